@@ -24,12 +24,14 @@ from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
 from megalfs.core.messages import PeerAddress
 from megalfs.core.node_key import NodeKey
+from megalfs.core.pull.plan import AttemptView
+from megalfs.core.pull.ranking import Candidate
 from megalfs.core.swarm.params import SwarmParams
 from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, MegalfsError
 from megalfs.formats.hostport import HostPort
+from megalfs.net.http import shown_url
 from megalfs.node.driver import SwarmDriver
-from megalfs.node.pull.manifests import Candidate
 from megalfs.node.pull.prover import Prover
 from megalfs.store.bases import similar
 from megalfs.store.open_blob import OpenBlob
@@ -399,26 +401,27 @@ class Attempt:
             dial.pause_s = min(2 * dial.pause_s, RECONNECT_S_MAX)
             self._changed()
 
-    def may_give(self, peer: HostPort) -> bool:
-        """Whether a peer that offers this manifest may still give pieces: it did not lie, nor fail us each time."""
-        dial = self._dials.get(peer)
-        is_banned = str(peer) in self.driver.totals.rejected
-        return dial is not None and dial.in_vain < IN_VAIN_MAX and not is_banned
-
-    @property
-    def has_origins(self) -> bool:
-        """Whether origins have come in, though they may have been dropped since."""
-        return bool(self._origins)
-
-    @property
-    def is_dialling(self) -> bool:
-        """Whether some peer is still being reached."""
-        return any(dial.task is not None for dial in self._dials.values()) and not self.driver.source_count
-
-    @property
-    def is_local_busy(self) -> bool:
-        """Whether this disk is still being read for pieces."""
-        return self._local is not None and self._local.is_alive()
+    def view(self) -> AttemptView:
+        """The state of this attempt, for the plan."""
+        driver, totals = self.driver, self.driver.totals
+        return AttemptView(
+            candidate=self.candidate,
+            is_growing=isinstance(self.manifest, Growing),
+            sessions=driver.session_count,
+            origins=driver.source_count - driver.session_count,
+            had_origins=bool(self._origins),
+            origin_failures=driver.origin_failures,
+            is_origin_failing=driver.is_origin_failing,
+            usable={
+                peer
+                for peer, dial in self._dials.items()
+                if dial.in_vain < IN_VAIN_MAX and str(peer) not in totals.rejected
+            },
+            senders=totals.by_peer.keys() - map(shown_url, self._origins),
+            is_dialling=any(dial.task is not None for dial in self._dials.values()),
+            is_reading_disk=self._local is not None and self._local.is_alive(),
+            is_complete=driver.swarm.is_complete,
+        )
 
     @property
     def idle_s(self) -> float:
@@ -427,8 +430,8 @@ class Attempt:
 
     # --- the end -----------------------------------------------------------------------------------------------
 
-    def outcome(self, *, switch_after_s: float) -> Outcome | None:
-        """How the attempt has ended, or None while it goes on.
+    def outcome(self) -> Outcome | None:
+        """PROVEN or REFUTED, or None while the proof is open.
 
         Raises:
             MegalfsError: this machine failed (disk full, an I/O error).
@@ -444,8 +447,6 @@ class Attempt:
             return Outcome.REFUTED
         if self.driver.swarm.is_complete:
             return Outcome.PROVEN if self.prover is None or self.prover.proof.is_proven else None
-        if not self.is_local_busy and self.idle_s > switch_after_s:
-            return Outcome.STARVED
         return None
 
     async def stop_writing(self) -> None:

@@ -1,161 +1,139 @@
-"""Which manifest to try next: those offered, ranked by how much speaks for them, less those refuted.
-
-Nothing here makes a manifest true; that is for the proof. The order only saves time: first one that a trusted
-key signed, then the one the link names, then those with chaining states (proven in parallel and from the
-end), then those that more peers hold. A manifest without states can only be proven serially: last.
-
-Which of several manifests lie, found out before anything large is fetched.
-
-Two manifests of one oid that differ agree on what comes after the last segment where they differ (at the very
-end on the oid itself). So the bytes of that segment, from anybody, decide: only the true ones lead from a true
-state to the one that both name (anything else is a second preimage). Both may fit, with other profiles.
-"""
+"""The manifests of one pull: loads them, and remembers which ones failed."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Sequence, Set
+from typing import TYPE_CHECKING
 
-from msgspec import Struct
-
-import megalfs_ext
-from megalfs.core.conflict import first_conflict
+from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
-from megalfs.core.node_key import NodeKey
-from megalfs.core.proof import Proof, Segment
-from megalfs.errors import MegalfsError
-from megalfs.formats.hostport import HostPort
+from megalfs.core.pull.ranking import Candidate, rank
+from megalfs.errors import (
+    MegalfsError,
+    NotFoundError,
+    TemporaryError,
+)
 from megalfs.formats.ids import ManifestId
-from megalfs.net.http import HttpClient
-from megalfs.node.pull.offers import Offer, node_url
+from megalfs.node.pull.comparison import find_liars
+from megalfs.node.pull.request import PullRequest
+from megalfs.node.pull.rounds import Rounds
+from megalfs.node.pull.sources import BlobSources
 from megalfs.node.threads import in_daemon_thread
 
-
-class Candidate(Struct, frozen=True):
-    """One manifest, who offers it, and the trusted key that signed it, if one did."""
-
-    manifest_id: ManifestId
-    peers: tuple[HostPort, ...]
-    size: int
-    trusted_by: NodeKey | None
-    has_states: bool
-
-
-def rank(
-    offers: Sequence[Offer],
-    *,
-    refuted: Iterable[ManifestId],
-    named: ManifestId | None,
-    trusted_keys: frozenset[NodeKey],
-    size: int | None,
-) -> list[Candidate]:
-    """The manifests worth trying, best first; offers of another size than the pointer says are left out."""
-    by_id: dict[ManifestId, list[Offer]] = {}
-    for offer in offers:
-        if size is None or offer.size == size:
-            by_id.setdefault(offer.manifest_id, []).append(offer)
-    for manifest_id in refuted:
-        by_id.pop(manifest_id, None)
-    candidates = [_candidate(manifest_id, group, trusted_keys) for manifest_id, group in by_id.items()]
-    return sorted(
-        candidates,
-        key=lambda each: (
-            each.trusted_by is None,
-            each.manifest_id != named,
-            not each.has_states,
-            -len(each.peers),
-            each.manifest_id,
-        ),
-    )
-
-
-def _candidate(manifest_id: ManifestId, offers: Sequence[Offer], trusted: frozenset[NodeKey]) -> Candidate:
-    return Candidate(
-        manifest_id,
-        tuple(dict.fromkeys(offer.peer for offer in offers)),
-        offers[0].size,
-        next(filter(None, (_signer(offer, trusted) for offer in offers)), None),
-        any(offer.has_states for offer in offers),
-    )
-
-
-def _signer(offer: Offer, trusted: frozenset[NodeKey]) -> NodeKey | None:
-    """The trusted key that really signed; a signature by a key that nobody named adds nothing."""
-    for signature in offer.signatures:
-        if signature.key in trusted and signature.is_genuine(offer.manifest_id):
-            return signature.key
-    return None
-
+if TYPE_CHECKING:
+    from megalfs.core.signing import ManifestSignature
+    from megalfs.node.node import Node
 
 log = logging.getLogger(__name__)
 
-# One deciding segment with the chunks around it is at most 1 MiB and two chunks of the largest profile.
-DECIDING_BYTES_MAX = 64 << 20
-COMPARED_MAX = 8
+
+# On a saturated link the manifest may time out once. Without it, the file would come from a single peer.
+MANIFEST_TRIES = 2
 
 
-async def find_liars(
-    ranked: Sequence[Candidate], load: Callable[[Candidate], Awaitable[Manifest]], http: HttpClient
-) -> set[ManifestId]:
-    """Compares the candidates with the best of them, pair by pair; returns those that were found false."""
-    liars: set[ManifestId] = set()
-    loaded: list[tuple[Candidate, Manifest]] = []
-    for candidate in ranked[:COMPARED_MAX]:
+def candidate_of(manifest: Manifest) -> Candidate:
+    """A manifest that no peer offers, as a candidate."""
+    return Candidate(manifest.id, (), manifest.size, None, manifest.has_states)
+
+
+class Manifests:
+    """The manifests of one blob.
+
+    Attributes:
+        refuted: false manifests.
+        starved: manifests whose missing pieces no source has.
+        handed: signatures that callers sent with their manifests.
+        notes: lines for the pull's summary.
+    """
+
+    def __init__(self, node: Node, request: PullRequest, sources: BlobSources) -> None:
+        self._node = node
+        self._request = request
+        self._sources = sources
+        self._unanswered: Counter[ManifestId] = Counter()
+        self.rounds = Rounds(node, request, sources)
+        self.refuted: set[ManifestId] = set()
+        self.starved: set[ManifestId] = set()
+        self.compared: set[ManifestId] = set()
+        self.handed: set[ManifestSignature] = set()
+        self.notes: list[str] = []
+
+    def ranked(self) -> list[Candidate]:
+        """The offered manifests that have not failed, best first."""
+        return rank(
+            self._sources.offers.offers(),
+            refuted=self.refuted | self.starved,
+            named=self._request.manifest,
+            trusted_keys=self._request.whom.keys,
+            size=self._request.size,
+        )
+
+    def growing(self) -> Candidate | None:
+        """The current round of the growing blob, unless it has starved."""
+        growing = self.rounds.current()
+        return None if growing is None or growing.id in self.starved else candidate_of(growing)
+
+    async def local(self) -> Candidate | None:
+        """A manifest from a caller, an origin or this root. It is needed only if no peer offers one."""
+        if not (self._sources.origins or self._sources.callers) or self.ranked():
+            return None
+        return await in_daemon_thread(self._find_local, self.refuted | self.starved)
+
+    def _find_local(self, failed: Set[ManifestId]) -> Candidate | None:
+        known, store, oid = self._sources.manifests, self._node.store, self._request.oid
+        self._sources.ask_origins()
+        for manifest in list(known.values()):
+            if manifest.id not in failed and not isinstance(manifest, Growing):
+                return candidate_of(manifest)
+        for manifest_id in store.manifests(oid):
+            if manifest_id not in failed:
+                with contextlib.suppress(NotFoundError):
+                    known[manifest_id] = store.load_manifest(manifest_id, oid)
+                    return candidate_of(known[manifest_id])
+        return None
+
+    async def load(self, candidate: Candidate) -> Manifest | None:
+        """The candidate's manifest. Records a failure and returns None."""
+        manifest_id = candidate.manifest_id
         try:
-            loaded.append((candidate, await load(candidate)))
+            return await self._fetch(candidate)
+        except TemporaryError as error:
+            # Busy or vanished peers say nothing about the manifest itself.
+            log.info("manifest %s: %s", manifest_id, error)
+            self._unanswered[manifest_id] += 1
+            if self._unanswered[manifest_id] >= MANIFEST_TRIES:
+                self.starved.add(manifest_id)
         except MegalfsError as error:
-            log.info("manifest %s: %s", candidate.manifest_id, error)
-    for index, (first, a) in enumerate(loaded):
-        for second, b in loaded[index + 1 :]:
-            if a.id not in liars and b.id not in liars:
-                peers = dict.fromkeys((*first.peers, *second.peers))
-                liars |= await in_daemon_thread(_compare, a, b, list(peers), http)
-    return liars
+            log.warning("manifest %s: %s", manifest_id, error)
+            self.refuted.add(manifest_id)
+        return None
 
+    async def _fetch(self, candidate: Candidate) -> Manifest:
+        sources, manifest_id = self._sources, candidate.manifest_id
+        manifest = sources.manifests.get(manifest_id) or self.rounds.offered(candidate)
+        if manifest is None:
+            manifest = await sources.offers.fetch_manifest(manifest_id, size_max=self._request.size)
+        sources.manifests[manifest_id] = manifest
+        return manifest
 
-def _compare(a: Manifest, b: Manifest, peers: Sequence[HostPort], http: HttpClient) -> set[ManifestId]:
-    conflict = first_conflict(a, b)
-    if conflict is None or not (a.has_states and b.has_states):
-        return set()
-    for peer in peers:
-        start, stop = conflict.fetch_offset, conflict.fetch_offset + conflict.fetch_length
-        headers = {"Range": f"bytes={start}-{stop - 1}"}
-        try:
-            reply = http.get(
-                node_url(peer, f"/v1/file/{a.oid}"), bytes_max=DECIDING_BYTES_MAX, headers=headers
-            )
-        except MegalfsError as error:
-            log.info("peer %s: %s", peer, error)
-            continue
-        if reply.status not in {200, 206} or not reply.body:
-            continue
-        base = start if reply.status == 206 else 0
-        fits_a = fits(a, conflict.of_a, reply.body, base)
-        fits_b = fits(b, conflict.of_b, reply.body, base)
-        if fits_a or fits_b:
-            return ({a.id} if not fits_a else set()) | ({b.id} if not fits_b else set())
-    return set()
+    async def compare(self, candidates: Sequence[Candidate]) -> None:
+        """Compares manifests with each other, and refutes the false ones."""
+        self.compared.update(each.manifest_id for each in candidates)
+        for manifest_id in await find_liars(candidates, self._fetch, self._node.peer_http):
+            await self.refute(manifest_id)
 
+    async def refute(self, manifest_id: ManifestId) -> None:
+        """Drops a false manifest, from the root too."""
+        self.notes.append(f"manifest {manifest_id} is false and was dropped")
+        log.info("%s", self.notes[-1])
+        self.refuted.add(manifest_id)
+        await asyncio.to_thread(self._node.store.refute, manifest_id, self._request.oid)
 
-def fits(manifest: Manifest, segment: Segment, body: bytes, base: int) -> bool:
-    """Whether these bytes (`body[0]` is byte `base` of the blob) fit the segment's link and its chunk ids."""
-    view = memoryview(body)
-    start = segment.offset - base
-    if start < 0 or start + segment.length > len(body):
-        return False
-    states = Proof(manifest).states_of((segment,))
-    part = view[start : start + segment.length]
-    if segment.k == len(manifest.states):
-        if segment.offset + segment.length + (len(body) - start - segment.length) > manifest.size:
-            return False  # there are bytes beyond the end that this manifest claims
-        if megalfs_ext.finish_segment(states[-32:], part, manifest.size) != manifest.oid.raw:
-            return False
-    elif megalfs_ext.verify_segments(part, states):
-        return False
-    first, count = manifest.chunks_covering(segment.offset, segment.length)
-    offset, length = manifest.run_extent(first, count)
-    if offset < base or offset + length > base + len(body):
-        return False
-    chunks = view[offset - base : offset - base + length]
-    chosen = slice(first, first + count)
-    return not megalfs_ext.verify_chunks(chunks, manifest.lengths[chosen].data, manifest.blake3[chosen].data)
+    def signatures(self, manifest_id: ManifestId) -> list[ManifestSignature]:
+        """The valid signatures that peers and callers sent."""
+        sent = self._sources.offers.signatures(manifest_id) | self.handed
+        return [each for each in sent if each.is_genuine(manifest_id)]

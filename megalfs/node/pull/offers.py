@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from enum import Enum
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
 from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import NodeKey
+from megalfs.core.pull.ranking import Offer, PeerAnswer
 from megalfs.core.signing import ManifestSignature
 from megalfs.errors import (
     IntegrityError,
@@ -46,27 +46,6 @@ HEDGE_S = 2.0
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 10.0
 NOT_YET_S_MAX = 5.0
-
-
-class PeerAnswer(Enum):
-    """What became of asking one peer."""
-
-    ASKING = "asking"
-    OFFERS = "offers"
-    NOT_FOUND = "not found"
-    NOT_YET = "not yet"
-    UNREACHABLE = "unreachable"
-
-
-class Offer(Struct, frozen=True):
-    """One manifest at one peer; `size` and `is_complete` are only its word."""
-
-    manifest_id: ManifestId
-    peer: HostPort
-    size: int
-    signatures: tuple[ManifestSignature, ...]
-    has_states: bool
-    is_complete: bool
 
 
 class NotYetError(TemporaryError):
@@ -129,26 +108,13 @@ class Offers:
                 self._peers[address] = _Peer(address)
                 self._start(self._peers[address], delay_s=0.0)
 
-    @property
-    def is_asking(self) -> bool:
-        """Whether some first answer is still to come."""
-        return any(peer.answer is PeerAnswer.ASKING for peer in self._peers.values())
-
     def offers(self) -> list[Offer]:
         """Everything offered by now."""
         return [offer for peer in self._peers.values() for offer in peer.offers]
 
-    def peers(self) -> list[HostPort]:
-        """Everybody known, whatever they answered."""
-        return list(self._peers)
-
-    def count(self, answer: PeerAnswer) -> int:
-        """How many peers gave this answer."""
-        return sum(peer.answer is answer for peer in self._peers.values())
-
-    def answer(self, address: HostPort) -> PeerAnswer:
-        """What became of asking this peer."""
-        return self._peers[address].answer
+    def answers(self) -> dict[HostPort, PeerAnswer]:
+        """The latest answer of each known peer."""
+        return {address: peer.answer for address, peer in self._peers.items()}
 
     def signatures(self, manifest_id: ManifestId) -> set[ManifestSignature]:
         """Every signature that came with this manifest, unchecked."""

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 import megalfs_ext
+from megalfs.core.pull.ranking import Offer, rank
 from megalfs.core.tally import Tally
 from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.net.webseed import Origin
-from megalfs.node.pull.manifests import rank
-from megalfs.node.pull.offers import Offer, ask_offers, fetch_manifest, node_url
+from megalfs.node.pull.offers import ask_offers, fetch_manifest, node_url
 from megalfs.node.pull.stream import ROUNDS_MAX, PlainSource, worst
 
 if TYPE_CHECKING:

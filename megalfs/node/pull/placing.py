@@ -1,0 +1,155 @@
+"""The file of one pull, from its partial to its final name.
+
+Chunks that were verified under a manifest stay in the partial until the file is complete or that manifest is refuted.
+This holds whatever else the pull tries, and however it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from megalfs.core.bitfield import Bitfield
+from megalfs.core.growing import Growing
+from megalfs.core.manifest import Manifest
+from megalfs.core.node_key import NodeKey
+from megalfs.errors import (
+    PolicyError,
+)
+from megalfs.formats.ids import ManifestId
+from megalfs.node.pull.attempt import Attempt
+from megalfs.node.pull.request import PullRequest
+from megalfs.node.pull.stream import PlainPull
+from megalfs.node.threads import StopSignal
+from megalfs.store.ingest import publish
+from megalfs.store.partial import Partial
+from megalfs.store.stamp import Stamp
+from megalfs.store.verify import stamp_holding
+
+if TYPE_CHECKING:
+    from megalfs.core.signing import ManifestSignature
+    from megalfs.node.node import Node
+
+
+class Placement:
+    """Owns the partial across attempts. Methods that touch the disk block.
+
+    Attributes:
+        bytes_kept: bytes that a failed pull leaves beside the target, for a later pull.
+        stop: interrupts hashing when the pull ends.
+    """
+
+    def __init__(self, node: Node, request: PullRequest, refuted: Set[ManifestId]) -> None:
+        self._node = node
+        self._request = request
+        self._refuted = refuted
+        self._verified: dict[ManifestId, tuple[Manifest, Bitfield]] = {}
+        self._is_done = False
+        self.partial: Partial | None = None
+        self.bytes_kept = 0
+        self.stop = StopSignal()
+
+    def open(self, manifest: Manifest) -> Partial:
+        """The partial under this manifest: new, resumed, or carried over from the last attempt."""
+        if self.partial is None:
+            self.partial = self._open_partial(manifest)
+        else:
+            _, claimed = self._verified.get(manifest.id, (None, None))
+            self.partial.rebase(manifest, claimed=claimed)
+        return self.partial
+
+    def open_plain(self) -> Partial:
+        """A separate partial for a stream without a manifest. The caller passes it to `put_away`."""
+        if self.fullest() is None:
+            self.discard()
+        return self._open_partial(None)
+
+    def _open_partial(self, manifest: Manifest | None) -> Partial:
+        request = self._request
+        return Partial.create_or_resume(
+            request.target,
+            manifest,
+            root=self._node.store.root,
+            oid=request.oid,
+            size=request.size,
+            below=request.below,
+        )
+
+    def remember(self, manifest: Manifest, partial: Partial) -> None:
+        """Records which chunks are verified under this manifest."""
+        self._verified[manifest.id] = manifest, partial.have.copy()
+
+    def fullest(self) -> Manifest | None:
+        """The unrefuted manifest with the most verified bytes."""
+        sizes = [
+            (int(manifest.lengths[have.bits].sum(dtype=np.uint64)), manifest)
+            for manifest, have in self._verified.values()
+            if have.count and manifest.id not in self._refuted
+        ]
+        return max(sizes, key=lambda pair: pair[0], default=(0, None))[1]
+
+    def discard(self) -> None:
+        """Deletes the partial."""
+        if self.partial is not None:
+            self.partial.discard()
+            self.partial = None
+
+    def commit(self, attempt: Attempt, signatures: Sequence[ManifestSignature]) -> None:
+        """Renames and records the file of a proven attempt."""
+        store, target = self._node.store, self._request.target
+        stamp = self._give_name(attempt.partial)
+        own = Stamp.of_fd(attempt.source.fileno())
+        attempt.source.settle(stamp if own.ino == stamp.ino else own)
+        if isinstance(attempt.manifest, Growing):
+            publish(store, target, progress=self.stop.go_on)
+        else:
+            store.adopt(target, attempt.manifest, stamp=stamp, signatures=signatures)
+        self.partial = None
+
+    def commit_plain(self, plain: PlainPull) -> None:
+        """Renames and records the file of a proven stream."""
+        request = self._request
+        if plain.readers:
+            self._node.coming_for(map(NodeKey.parse, plain.readers), request.oid)
+        self._give_name(plain.partial)
+        publish(self._node.store, request.target, progress=self.stop.go_on)
+        self._is_done = True
+
+    def _give_name(self, partial: Partial) -> Stamp:
+        """Renames the proven file to its target; an identical file from another pull stays there."""
+        request = self._request
+        durable = self._node.settings.durable and request.syncs
+        try:
+            return partial.commit(replace=False, executable=request.is_executable, durable=durable)
+        except PolicyError:
+            if (found := self._same_there()) is not None:
+                partial.discard()
+                return found
+            if not request.may_replace():
+                raise
+        return partial.commit(replace=True, executable=request.is_executable, durable=durable)
+
+    def _same_there(self) -> Stamp | None:
+        """The stamp of the target, when it is this blob already; a file that is known to be another is not read."""
+        request = self._request
+        known = self._node.store.at(request.target)
+        if known is not None and known.oid != request.oid:
+            return None
+        return stamp_holding(request.target, request.oid, size=request.size, progress=self.stop.go_on)
+
+    def put_away(self, partial: Partial) -> None:
+        """Closes a partial, unless it became the file. Deletes it if a later pull could not use it."""
+        if partial.fd < 0:
+            return
+        fullest = None if self._is_done else self.fullest()
+        if partial.manifest is not None and fullest is not None and fullest.id != partial.manifest.id:
+            partial.go_back(fullest, self._verified[fullest.id][1])  # later attempts got less
+        is_refuted = partial.manifest is not None and partial.manifest.id in self._refuted
+        kept = 0 if self._is_done or is_refuted else partial.bytes_kept
+        if not kept or (partial.manifest is None and fullest is not None):
+            partial.discard()
+            return
+        self.bytes_kept = kept
+        partial.close()

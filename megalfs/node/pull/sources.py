@@ -1,0 +1,156 @@
+"""The sources of one blob: peers, trackers, LAN neighbours, origins and buckets."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from megalfs.core.link import S3_SCHEME
+from megalfs.core.node_key import NodeKey
+from megalfs.core.pull.ranking import PeerAnswer
+from megalfs.errors import (
+    MegalfsError,
+)
+from megalfs.formats.hostport import HostPort
+from megalfs.net.http import HttpClient, shown_url
+from megalfs.net.s3 import Bucket
+from megalfs.net.tasks import Tasks
+from megalfs.net.webseed import Origin, origin_url
+from megalfs.node.pull.offers import Offers, fetch_origin_manifest, node_url
+from megalfs.node.pull.request import PullRequest
+from megalfs.node.pull.stream import PlainSource
+
+if TYPE_CHECKING:
+    from megalfs.node.node import Node
+
+log = logging.getLogger(__name__)
+
+
+# Trackers are asked often at first, because nodes that start together find each other only there.
+TRACKER_INTERVAL_S_MIN = 0.2
+TRACKER_INTERVAL_S_MAX = 5.0
+
+
+class BlobSources:
+    """Looks for sources in the background, and calls `changed` after each answer.
+
+    Attributes:
+        origins: the request headers for each URL.
+        callers: instance ids of nodes that dialled this node to hand over the blob.
+        manifests: the manifests that are known without asking a peer.
+        size: from the request, or else from an origin.
+    """
+
+    def __init__(self, node: Node, request: PullRequest, changed: Callable[[], None]) -> None:
+        self._node = node
+        self._request = request
+        self._changed = changed
+        self._tasks = Tasks()
+        self._buckets = [each for each in request.whom.origins if each.startswith(S3_SCHEME)]
+        self._has_asked_origins = False
+        self.started_at = asyncio.get_running_loop().time()
+        self.offers = Offers(request.oid, node.calls, changed=changed, restricted=self._restricted)
+        self.origins: dict[str, Mapping[str, str]] = {
+            origin_url(each, oid=request.oid, name=request.name): {}
+            for each in request.whom.origins
+            if each not in self._buckets
+        } | dict(request.located.origins)
+        self.callers: set[bytes] = set()
+        self.manifests = {manifest.id: manifest for manifest in request.located.manifests}
+        self.size = request.size
+        self.bucket_error: MegalfsError | None = None
+
+    def start(self, *, opens_sessions: bool) -> None:
+        """Asks all sources that the request names."""
+        named = self._request.whom
+        self.offers.add(named.peers)
+        if opens_sessions:
+            # A peer that only a repository names is untrusted, and must make an offer first.
+            self._node.hub.expect([peer for peer in named.peers if str(peer) not in named.strangers])
+        if self._request.uses_lan:
+            self._node.neighbours.listen(self.offers.add)
+        if named.trackers:
+            self._tasks.start(self._ask_trackers())
+        if self._buckets:
+            self._tasks.start(self._ask_buckets())
+
+    async def close(self) -> None:
+        """Stops asking."""
+        self._node.neighbours.unlisten(self.offers.add)
+        await self._tasks.close()
+        await self.offers.close()
+
+    @property
+    def is_asking_buckets(self) -> bool:
+        """Whether a bucket has yet to answer."""
+        return bool(self._buckets)
+
+    def plain(self) -> list[PlainSource]:
+        """The sources that may send the blob over HTTP, origins first."""
+        origins = [
+            PlainSource(shown_url(url), url, is_origin=True, headers=headers)
+            for url, headers in self.origins.items()
+        ]
+        path = f"/v1/file/{self._request.oid}"
+        peers = [
+            PlainSource(str(peer), node_url(peer, path), is_origin=False, private=self._node.key)
+            for peer, answer in self.offers.answers().items()
+            if answer is PeerAnswer.OFFERS
+        ]
+        return origins + peers
+
+    def ask_origins(self) -> None:
+        """Asks each origin once for a manifest, or else for the size. Blocks."""
+        if self._has_asked_origins:
+            return
+        self._has_asked_origins = True
+        client = HttpClient(proxies=self._node.proxies)
+        for url, headers in list(self.origins.items()):
+            if (found := fetch_origin_manifest(client, url, self._request.oid)) is not None:
+                self.manifests[found.id] = found
+            elif self.size is None:
+                with contextlib.suppress(MegalfsError):
+                    self.size = Origin(url, proxies=self._node.proxies, headers=headers).size()
+
+    async def _ask_buckets(self) -> None:
+        """Turns each bucket that has the blob into an origin."""
+        request = self._request
+        try:
+            for url in self._buckets:
+                try:
+                    found, manifest = await asyncio.to_thread(
+                        Bucket(url).find, request.oid, request.size, name=request.name
+                    )
+                except MegalfsError as error:
+                    log.info("%s: %s", url, error)
+                    self.bucket_error = error
+                    continue
+                self.origins[found] = {}
+                if manifest is not None:
+                    self.manifests.setdefault(manifest.id, manifest)
+        finally:
+            self._buckets = []
+            self._changed()
+
+    async def _ask_trackers(self) -> None:
+        pause_s = TRACKER_INTERVAL_S_MIN
+        while True:
+            for tracker in self._request.whom.trackers:
+                try:
+                    self.offers.add(await self._node.announcer.ask(tracker, self._request.oid))
+                except MegalfsError as error:
+                    log.info("tracker %s: %s", tracker, error)
+            self._changed()
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, TRACKER_INTERVAL_S_MAX)
+
+    async def _restricted(self, peer: HostPort, readers: Sequence[NodeKey]) -> None:
+        """Adopts a peer's access list for the blob.
+
+        If other peers offer the blob, only a named peer may restrict it. Otherwise any peer could stop a swarm.
+        """
+        if peer in self._request.whom.peers or not self.offers.offers():
+            await asyncio.to_thread(self._node.coming_for, readers, self._request.oid)
