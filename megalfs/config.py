@@ -31,6 +31,7 @@ LinkMode = Literal["auto", "hard", "sym", "copy"]
 LogFormat = Literal["text", "json"]
 
 SYSTEM_FILE = Path("/etc/megalfs/config.toml")
+PERSONA_FILE = "persona.toml"  # a root with this file of settings is a persona
 CONFIG_BYTES_MAX = 1 << 20
 COMMENT_COLUMNS = 108
 LIST_MAX = 1024  # entries of one list: a config file, not a database
@@ -107,6 +108,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     advertise: HostPort | None = None
     tls_cert: str = ""
     tls_key: str = ""
+    socks: HostPort | None = None
     share: bool = True
     discover: bool = True
     trackers: tuple[str, ...] = ()
@@ -121,6 +123,9 @@ class Settings(Struct, frozen=True, kw_only=True):
     alias: str = ""
     bootstrap_nodes: tuple[NodeAddress, ...] = ()
     relay: bool = False
+    dht: tuple[HostPort, ...] = ()
+    email: str = ""
+    mirror_hosts: tuple[str, ...] = ()
     gossip_interval_s: float = 10.0
     gossip_ttl: int = 16
     gossip_seen_s: float = 300.0
@@ -295,6 +300,20 @@ def parse_origin(text: str) -> str:
     return parse_s3_url(text) if text.startswith(S3_SCHEME) else parse_url(text)
 
 
+def _server(text: str) -> HostPort:
+    found = _host_port(text)
+    if not found.port:
+        raise ConfigError(f"port 0 is not a server's port: {text!r}")
+    return found
+
+
+def _email(value: object) -> str:
+    text = _text(value)
+    if text and not (re.fullmatch(r"[^\s<>@]+@[^\s<>@]+", text) and text.isprintable() and len(text) <= 100):
+        raise ConfigError(f"not an email address of at most 100 characters: {text[:80]!r}")
+    return text
+
+
 def _network(text: str) -> str:
     import ipaddress
 
@@ -407,6 +426,11 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             'The certificate chain that https shows, a PEM file. "": one of its own making.', _path
         ),
         "tls_key": Key('Its private key, a PEM file. "": it stands in tls_cert.', _path),
+        "socks": Key(
+            """HOST:PORT of a SOCKS5 server, such as Tor's "127.0.0.1:9050". Every connection goes through it, and it
+            resolves all names. The node listens on loopback only, and uses no QUIC, multicast or DHT.""",
+            _optional(_server),
+        ),
         "share": _switch("Serve what is verified while pulling."),
         "discover": _switch("Find peers that nobody named: on the local network, and from other peers."),
         "trackers": _entries(
@@ -446,6 +470,17 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         "relay": _switch(
             """Let any node wait here that nobody can dial, such as one at home, and connect its callers with it: up to
             10 GB a day for each. Our cluster and owners of repositories that this node follows may always do so."""
+        ),
+        "dht": _entries(
+            """HOST:PORT of any nodes of a BitTorrent DHT. Keys, commits and mirrors are looked up there.
+            `megalfs repo relay add dht` publishes a repository there. []: no DHT is used.""",
+            _server,
+        ),
+        "email": Key("An email address for this node's public entry in the DHT.", _email),
+        "mirror_hosts": _entries(
+            """Git servers with a private address, such as "git.corp.example", whose public repositories
+            gittorrent:// may mirror. Servers with a global address need no entry.""",
+            str.lower,
         ),
         "gossip_interval_s": _time(
             "How often a node says that it is there, and neighbours compare what they know."
@@ -658,8 +693,11 @@ def proxies(environ: Mapping[str, str]) -> dict[str, str]:
     return {scheme: value for scheme, value in found.items() if value}
 
 
-def config_files(environ: Mapping[str, str]) -> tuple[Path, Path]:
-    """The user's file and the system's, whether they exist or not."""
+def config_files(environ: Mapping[str, str]) -> tuple[Path, ...]:
+    """The user's file and the system's, whether they exist or not. A persona has only the file in its root."""
+    with suppress(NotFoundError, OSError):
+        if (own := root_path(environ) / PERSONA_FILE).exists():
+            return (own,)
     home = environ.get("XDG_CONFIG_HOME", "")
     base = Path(home) if home.startswith("/") else Path(environ.get("HOME", "/")) / ".config"
     return base / "megalfs" / "config.toml", SYSTEM_FILE
