@@ -115,9 +115,9 @@ def _uninstall(context: Context) -> int:
 
 
 def _init_repo(context: Context) -> int:
+    from megalfs.git.lfs.lookup import RepositoryFile
     from megalfs.git.lfs.server_url import server_of, spelled_in
     from megalfs.git.lfs.setup import init_repository
-    from megalfs.git.lfs.whom import RepositoryFile
     from megalfs.git.lfs.worktree import WorkTree
 
     args = context.args

@@ -27,10 +27,10 @@ from megalfs.git.lfs.addresses import MovedServers
 from megalfs.git.lfs.answers import Answer, Entry, ObjectError, read
 from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.logins import LogIn, Logins, log_in_here
+from megalfs.git.lfs.lookup import SSH_SCHEME
 from megalfs.git.lfs.renewal import Renewal
 from megalfs.git.lfs.requests import ANSWER_S_MAX, Requests, SilentError, merged
 from megalfs.git.lfs.transfer import Action
-from megalfs.git.lfs.whom import SSH_SCHEME
 from megalfs.net import reach
 from megalfs.net.routes import LinkHeaders
 

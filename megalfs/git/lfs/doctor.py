@@ -22,7 +22,7 @@ from megalfs.git.lfs.worktree import WorkTree
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
-    from megalfs.git.lfs.whom import Sources
+    from megalfs.git.lfs.lookup import LfsServers
 
 CONNECT_S_MAX = 2.0
 CONNECTIONS_MAX = 16
@@ -118,7 +118,7 @@ def _text(path: Path) -> str:
     return ""
 
 
-def _reach(sources: Sources) -> Iterator[Finding]:
+def _reach(sources: LfsServers) -> Iterator[Finding]:
     """Whether they can be asked: which answer a connection, and what a bucket needs."""
     if any(url.startswith(S3_SCHEME) for url in sources.servers) and find_spec("boto3") is None:
         yield Finding("lfs-s3", "bad", "a bucket needs the extra s3", "pip install 'megalfs[s3]'")

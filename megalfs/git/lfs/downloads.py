@@ -1,21 +1,10 @@
-"""Pulls for git-lfs: one per object, however many agents ask for it, and a bounded number at a time.
-
-Objects that git-lfs got before the disk had them.
-
-A sync of a gigabyte takes as long as its transfer, and git-lfs has work to do meanwhile: it hashes the object and
-copies it into the work tree. So a large one is handed over first and synced later. What a power cut could have
-damaged stands in a list that is on disk before the object is; a node that finds it hashes those files again
-before it serves them.
-"""
+"""Pulls for git-lfs: one per object, however many agents ask for it, and a bounded number at a time."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
-import os
-import threading
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -26,28 +15,28 @@ from msgspec.structs import replace
 
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.whom import Whom
-from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError, UsageError
+from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError
 from megalfs.formats.ids import Oid
-from megalfs.git.lfs.objects import expect_from, object_path, storage_of
+from megalfs.git.lfs.objects import object_path, storage_of
 from megalfs.git.lfs.origins import ask_servers
+from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs.small import SmallObjects
+from megalfs.git.lfs.unsynced import Unsynced
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.request import PullRequest
-from megalfs.store.files import fsync_dir, map_os_errors, write_atomic
 
 if TYPE_CHECKING:
     from megalfs.core.manifest import Manifest
     from megalfs.core.repos.repoid import RepoId
     from megalfs.core.signing import ManifestSignature
     from megalfs.git.lfs.client import LfsClient
+    from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.git.lfs.whom import Sources
     from megalfs.node.node import Node
-    from megalfs.store.blobs import Store
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +49,7 @@ WAIT_NOBODY_S = 0.5  # nobody is named, so nobody will come
 WAIT_AGAIN_S = 2.0  # the run has waited for peers already: this is for a tracker far away, and who it names
 # git-lfs hashes and copies a few GiB in that time, and wants the disk for it.
 SYNC_AFTER_S = 20.0
+LATE_BYTES_MIN = 32 << 20  # a smaller object is synced faster than `Unsynced` writes its list twice
 COPIED_MAX = 3  # an object that leaves the store while it is handed over is pulled again
 
 
@@ -140,7 +130,7 @@ class Downloads:
         """The last answer to an agent: an object, and where others of its run lie."""
         return {"path": str(path), "mode": transfer.mode, "ready": self.small.ready(transfer.session)}
 
-    def _look(self, transfer: Transfer) -> tuple[Sources, Path | None]:
+    def _look(self, transfer: Transfer) -> tuple[LfsServers, Path | None]:
         """Whom to ask for an object, and a name of it for git-lfs if it is here. Blocks."""
         sources = transfer.sources(self._node.settings)
         return sources, self._objects.hand_over(transfer.oid, transfer.storage)
@@ -276,7 +266,7 @@ class Downloads:
     def _start(
         self,
         request: PullRequest,
-        sources: Sources | None = None,
+        sources: LfsServers | None = None,
         troubles: Sequence[str] = (),
         repo: RepoId | None = None,
     ) -> _Running:
@@ -286,7 +276,7 @@ class Downloads:
         return running
 
     async def _run(
-        self, pull: Pull, sources: Sources | None, troubles: Sequence[str], repo: RepoId | None
+        self, pull: Pull, sources: LfsServers | None, troubles: Sequence[str], repo: RepoId | None
     ) -> None:
         oid = pull.request.oid
         try:
@@ -325,66 +315,10 @@ class Downloads:
             await asyncio.to_thread(self._unsynced.recheck, oids)
 
 
-def _explained(error: MegalfsError, sources: Sources, troubles: Sequence[str]) -> MegalfsError:
+def _explained(error: MegalfsError, sources: LfsServers, troubles: Sequence[str]) -> MegalfsError:
     """The error, who was asked by whose word, and what to do."""
     asked = sources.description or "at most this LAN, as no peer and no tracker is known"
     hint = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
     if not sources.is_empty:
         hint = "push it from a clone that has it, whose node runs: git lfs push --all REMOTE"
     return type(error)("; ".join([str(error), *troubles, f"asked: {asked}"]), hint=hint)
-
-
-LATE_BYTES_MIN = 32 << 20  # below, a sync takes less than two writes of the list
-LIST_FILE = "unsynced.json"
-
-
-class Unsynced:
-    """The list of one root, and its objects. Methods block, and may be called from any thread."""
-
-    def __init__(self, store: Store, directory: Path) -> None:
-        self._store = store
-        self._path = directory / LIST_FILE
-        self._lock = threading.Lock()
-        self._paths: dict[str, str] = {}
-
-    def add(self, oid: Oid, path: Path) -> None:
-        """An object will be at a path, and not be synced; raises StoreError."""
-        with self._lock:
-            self._paths[str(oid)] = str(path)
-            self._write()
-
-    def settle(self, oid: Oid) -> None:
-        """Syncs an object, or finds that it is not there; raises StoreError."""
-        with self._lock:
-            path = Path(self._paths[str(oid)])
-        with map_os_errors(f"cannot sync {str(path)!r}"), suppress(FileNotFoundError):
-            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
-            fsync_dir(path.parent)
-        with self._lock:
-            del self._paths[str(oid)]
-            self._write()
-
-    def withdraw(self) -> list[Oid]:
-        """Stops offering what an earlier node left on the list, and returns it: hash it again."""
-        found = []
-        with suppress(OSError, ValueError, UsageError):
-            for name, path in json.loads(self._path.read_bytes()).items():
-                oid = Oid.parse(name)
-                self._store.withdraw(oid, Path(path))
-                found.append(oid)
-        return found
-
-    def recheck(self, oids: list[Oid]) -> None:
-        """Hashes what `withdraw` returned; what is whole is offered again, the rest forgotten."""
-        for oid in oids:
-            if not self._store.recheck(oid):
-                log.warning("%s was damaged when this machine went down, and is forgotten", oid)
-        with self._lock:
-            self._write()
-
-    def _write(self) -> None:
-        write_atomic(self._path, json.dumps(self._paths).encode(), durable=True)

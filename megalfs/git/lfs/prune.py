@@ -26,8 +26,9 @@ from megalfs.core.whom import Whom
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.git.lfs.objects import expect_from, object_path, storage_of
+from megalfs.git.lfs.objects import object_path, storage_of
 from megalfs.git.lfs.origins import ask_servers
+from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.node.pull.offers import ask_offers, node_url
 
 if TYPE_CHECKING:

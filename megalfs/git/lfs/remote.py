@@ -35,7 +35,7 @@ from megalfs.store.repos import Repos
 if TYPE_CHECKING:
     from megalfs.core.signing import SigningKey
     from megalfs.formats.ids import Oid
-    from megalfs.git.lfs.objects import SharedLfs
+    from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.transfer import Transfer
     from megalfs.node.node import Node
     from megalfs.store.blobs import Store

@@ -31,7 +31,8 @@ from megalfs.git.repos.pipes import say_while_busy
 
 if TYPE_CHECKING:
     from megalfs.git.lfs.downloads import Downloads
-    from megalfs.git.lfs.objects import Intake, SharedLfs
+    from megalfs.git.lfs.objects import Intake
+    from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.repos.server import GitServing
     from megalfs.git.repos.sync import RepoSync
     from megalfs.net.p2p.stream import Stream

@@ -47,7 +47,8 @@ from megalfs.node.threads import for_asker
 
 if TYPE_CHECKING:
     from megalfs.git.lfs.downloads import Downloads
-    from megalfs.git.lfs.objects import Intake, Objects, SharedLfs
+    from megalfs.git.lfs.objects import Intake, Objects
+    from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.node.node import Node
 

@@ -33,11 +33,12 @@ from megalfs.git.lfs.client import LfsClient
 from megalfs.git.lfs.downloads import Downloads
 from megalfs.git.lfs.git_user import GIT_USER
 from megalfs.git.lfs.logins import REFUSED
-from megalfs.git.lfs.objects import Intake, Objects, SharedLfs
+from megalfs.git.lfs.objects import Intake, Objects
 from megalfs.git.lfs.prune import Elsewhere, Prune, PruneRequest
 from megalfs.git.lfs.remote import DirectLinks, Remotes
 from megalfs.git.lfs.server import LINES_TYPE, LfsServer, line_of, read_body
 from megalfs.git.lfs.setup import clone_settings, settle_clone
+from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.lfs.uploads import Uploads

@@ -23,8 +23,8 @@ from urllib.parse import urlsplit
 from megalfs.core.link import S3_SCHEME
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError, UsageError
 from megalfs.git.gitcmd import git_as_user
+from megalfs.git.lfs.lookup import CONFIG_NAME, NOBODY, RepositoryFile, parse_home
 from megalfs.git.lfs.server_url import SCHEMES, plain_url, server_of, spelled_url, ssh_url
-from megalfs.git.lfs.whom import CONFIG_NAME, NOBODY, RepositoryFile, parse_home
 from megalfs.git.lfs_agent_login import log_in
 from megalfs.git.lfs_settings import CLONES, clone_settings_name
 from megalfs.net.http import HttpClient

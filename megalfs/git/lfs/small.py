@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from megalfs.formats.hostport import HostPort
     from megalfs.formats.ids import Oid
     from megalfs.git.lfs.client import LfsClient
+    from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.git.lfs.whom import Sources
     from megalfs.node.node import Node
 
 log = logging.getLogger(__name__)
@@ -130,13 +130,13 @@ class SmallObjects:
         path = run.ready / str(transfer.oid)
         return path if path.is_file() else None
 
-    def taken(self, transfer: Transfer, sources: Sources) -> None:
+    def taken(self, transfer: Transfer, sources: LfsServers) -> None:
         """git-lfs got an object that was here."""
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
         self._go_on(run, self._fetch_ahead(run, transfer, sources))
 
-    async def fetch(self, transfer: Transfer, sources: Sources, told: Iterable[HostPort]) -> Path | None:
+    async def fetch(self, transfer: Transfer, sources: LfsServers, told: Iterable[HostPort]) -> Path | None:
         """Where an object lies that one of the peers had; None: look into the store, and then for others."""
         run = self._asked(transfer)
         run.peers += [peer for peer in told if peer not in run.peers]
@@ -147,7 +147,7 @@ class SmallObjects:
         self._go_on(run, self._fetch_ahead(run, transfer, sources))
         return await self.find(transfer)
 
-    def pushed(self, transfer: Transfer, sources: Sources, bring: Callable[[Oid], None]) -> None:
+    def pushed(self, transfer: Transfer, sources: LfsServers, bring: Callable[[Oid], None]) -> None:
         """git-lfs pushed an object to no server.
 
         Args:
@@ -179,7 +179,7 @@ class SmallObjects:
             return
         run.next = run.tasks.start(work)
 
-    async def _fetch_ahead(self, run: _Run, transfer: Transfer, sources: Sources) -> None:
+    async def _fetch_ahead(self, run: _Run, transfer: Transfer, sources: LfsServers) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(GATHER_S)
         group, run.wanted, run.next = run.wanted, {}, None
@@ -223,7 +223,7 @@ class SmallObjects:
         self,
         run: _Run,
         transfer: Transfer,
-        sources: Sources,
+        sources: LfsServers,
         group: dict[Oid, int],
         arrived: Callable[[Oid, str | MegalfsError], None],
     ) -> None:
@@ -252,7 +252,7 @@ class SmallObjects:
         self,
         run: _Run,
         transfer: Transfer,
-        sources: Sources,
+        sources: LfsServers,
         group: dict[Oid, int],
         arrived: Callable[[Oid, str | MegalfsError], None],
     ) -> None:
@@ -283,7 +283,7 @@ class SmallObjects:
         await asyncio.gather(*(bring(oid, size) for oid, size in group.items()))
 
     async def _take_ahead(
-        self, run: _Run, transfer: Transfer, sources: Sources, bring: Callable[[Oid], None]
+        self, run: _Run, transfer: Transfer, sources: LfsServers, bring: Callable[[Oid], None]
     ) -> None:
         run.next = None
         async with run.lock:

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.git.lfs.whom import Sources
     from megalfs.node.node import Node
 
 OBJECTS_MAX = 100_000  # that one tracker is told of
@@ -35,7 +35,7 @@ class RepositoryTrackers:
         # By the last part of a repository's name, which is all that its URLs have in common.
         self._repositories: dict[str, list[str]] = {}
 
-    def holds(self, transfer: Transfer, sources: Sources, oid: Oid | None = None) -> None:
+    def holds(self, transfer: Transfer, sources: LfsServers, oid: Oid | None = None) -> None:
         """The node has an object that somebody of this machine pushed or pulled, or another one of that repository."""
         trackers = [url for url in sources.whom.trackers if url not in self._node.settings.trackers]
         self.named((transfer.server, transfer.remote_url(is_push=False)), trackers)

@@ -15,8 +15,8 @@ from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.git_user import GitUser, git_user
+from megalfs.git.lfs.lookup import LfsServers, find_sources
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_in
-from megalfs.git.lfs.whom import Sources, find_sources
 from megalfs.git.lfs_settings import LfsSettings
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ class Transfer(Struct, frozen=True):
         url = server_of(self.remote_url(is_push=is_push), self.top)
         return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
 
-    def sources(self, settings: Settings, told: Sequence[HostPort] = ()) -> Sources:
+    def sources(self, settings: Settings, told: Sequence[HostPort] = ()) -> LfsServers:
         """Whom to ask for it; `told` are those of a p2p:// remote. Blocks; raises UsageError."""
         hints = self.action.hints if self.action is not None else []
         remote = self.remote_url(is_push=False)

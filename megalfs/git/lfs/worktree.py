@@ -21,11 +21,12 @@ from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError
 from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.git_index import refresh
-from megalfs.git.lfs.objects import Objects, expect_from, object_path
+from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources
+from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.patterns import Filter
 from megalfs.git.lfs.server_url import as_reached, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, remote_name, settle_clone
-from megalfs.git.lfs.whom import CONFIG_NAME, RepositoryFile, Sources, find_sources
+from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs_agent_login import log_in
 from megalfs.git.lfs_settings import WANTED_KEYS, LfsSettings, is_true, own_environ, parse_listed, storage_at
 from megalfs.node.threads import in_daemon_thread
@@ -72,7 +73,7 @@ class WorkTree(Struct, frozen=True):
             )
         return LfsSettings(parse_listed(listed), parse_listed(committed), own_environ())
 
-    def sources(self, settings: Settings) -> Sources:
+    def sources(self, settings: Settings) -> LfsServers:
         """Whom to ask, as the agent finds it. Raises UsageError."""
         return find_sources(settings, self.settings.git, *self._committed(CONFIG_NAME), remote=self.remote())
 
@@ -216,7 +217,7 @@ class WorkTreePull(Struct, frozen=True):
 
     tree: WorkTree
     files: tuple[tuple[Path, Pointer], ...]
-    sources: Sources
+    sources: LfsServers
     durable: bool
 
     @classmethod

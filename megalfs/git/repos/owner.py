@@ -18,7 +18,8 @@ from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.sync import succession
 from megalfs.errors import BusyError, NotFoundError, StoreError, UsageError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.lfs.objects import Objects, SharedLfs
+from megalfs.git.lfs.objects import Objects
+from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.repos.bundles import forget_past_bundles, make_bundle
 from megalfs.git.repos.shared import (
     Snapshot,

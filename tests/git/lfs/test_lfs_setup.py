@@ -20,10 +20,10 @@ from helpers_store import make_store
 from megalfs.config import Settings
 from megalfs.errors import ConfigError
 from megalfs.formats.hostport import HostPort
-from megalfs.git.lfs.downloads import Unsynced
+from megalfs.git.lfs.lookup import RepositoryFile, find_sources
 from megalfs.git.lfs.server_url import as_reached, server_of
 from megalfs.git.lfs.setup import stub_path
-from megalfs.git.lfs.whom import RepositoryFile, find_sources
+from megalfs.git.lfs.unsynced import Unsynced
 from megalfs.store.ingest import publish
 
 __all__ = ["new_person"]

@@ -22,7 +22,8 @@ from megalfs.core.signing import SigningKey
 from megalfs.errors import NotFoundError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.git.lfs.objects import Objects, SharedLfs
+from megalfs.git.lfs.objects import Objects
+from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.net.p2p.dial import open_stream
 from megalfs.node.node import Node
 from megalfs.store.blobs import Store

@@ -15,7 +15,7 @@ from helpers_lfs import Person, content, new_person, requires_git_lfs
 from processes import REPOSITORY, wait_until
 
 from megalfs.formats.hostport import HostPort
-from megalfs.git.lfs.whom import RepositoryFile
+from megalfs.git.lfs.lookup import RepositoryFile
 from megalfs.net import reach
 
 __all__ = ["new_person"]

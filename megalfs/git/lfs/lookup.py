@@ -1,9 +1,7 @@
-"""Whom to ask for the objects of one repository: its user's settings, its git configuration, what it commits.
+"""Finds the servers, peers and trackers of a repository: in the settings, git's configuration and `.megalfs.toml`.
 
-What a repository commits (`.megalfs.toml`) comes from strangers, so it may only name peers and trackers, and
-these are strangers: nothing is believed because they say so, and never an address is called that only means
-something on this link (cloud metadata services live there). It may also name the LFS
-server that it had before: git-lfs itself would ask that, with the login that `git credential` has for it.
+`.megalfs.toml` is committed, so strangers may have written it. Its peers and trackers are not trusted, and it may not
+name a link-local address. It may name LFS servers, since git-lfs itself would ask a server that a repository names.
 """
 
 from __future__ import annotations
@@ -125,8 +123,8 @@ def _check_host(host: str) -> None:
         raise UsageError(f"a repository may not name {host!r}: {fault}")
 
 
-class Sources(Struct, frozen=True):
-    """Whom to ask for the objects of one repository, and by whose word."""
+class LfsServers(Struct, frozen=True):
+    """The servers, peers and trackers of one repository, and where each was configured."""
 
     whom: Whom
     homes: tuple[str, ...]  # LFS servers and buckets that a push must reach, and
@@ -164,7 +162,7 @@ def find_sources(
     remote: str = "",
     hints: Sequence[HostPort] = (),
     told: Sequence[HostPort] = (),
-) -> Sources:
+) -> LfsServers:
     """Puts together whom to ask.
 
     Args:
@@ -211,7 +209,7 @@ def find_sources(
     # git and git-lfs go there as well
     reach.name((*own_peers, *own_trackers, *own_servers, *filter(None, (remote, *remotes)), *chosen_servers))
     own = Whom(peers=(*own_peers, *told), trackers=tuple(own_trackers), keys=keys)
-    return Sources(
+    return LfsServers(
         whom=own | Whom.of_strangers(peers=(*theirs.peers, *hints), trackers=theirs.trackers),
         homes=homes,
         servers=servers,
