@@ -107,7 +107,7 @@ def _export(context: Context) -> int:
 def _import_nostr(context: Context) -> int:
     """Read from the terminal or stdin: everybody on a machine sees the arguments of its programs."""
     from megalfs.formats import bech32
-    from megalfs.store.personas import keep_nostr_key
+    from megalfs.store.note_authors import keep_nostr_key
 
     if sys.stdin.isatty():
         from getpass import getpass
@@ -116,8 +116,8 @@ def _import_nostr(context: Context) -> int:
     else:
         text = sys.stdin.readline()
     root = context.root(create=True)
-    path, persona = keep_nostr_key(root, root.load_or_create_key(), bech32.decode("nsec", text.strip()))
-    public = bech32.encode("npub", bytes.fromhex(persona.pubkey))
+    path, author = keep_nostr_key(root, root.load_or_create_key(), bech32.decode("nsec", text.strip()))
+    public = bech32.encode("npub", bytes.fromhex(author.pubkey))
     context.ui.answer({"npub": public, "path": str(path)}, public)
     context.ui.note(
         f"what you write from now on is signed with it; without {path} it is the node's own key again"

@@ -95,11 +95,11 @@ class Desk:
 
     def write(self, draft: Draft) -> Note:
         """Signs and keeps a note, and has the node tell others."""
-        from megalfs.store.personas import load_persona
+        from megalfs.store.note_authors import load_note_author
 
         root = self._context.root(create=True)
-        persona = load_persona(root, root.load_or_create_key(), name=self.tree.user if self.tree else "")
-        note = self.notes.write(persona, draft)
+        author = load_note_author(root, root.load_or_create_key(), name=self.tree.user if self.tree else "")
+        note = self.notes.write(author, draft)
         self.wake()
         return note
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from megalfs.core.node_key import NodeKey
     from megalfs.core.repos.drafts import Draft
-    from megalfs.core.repos.notes import Persona, Tag
+    from megalfs.core.repos.notes import NoteAuthor, Tag
     from megalfs.core.repos.repoid import RepoId
     from megalfs.formats.ids import Oid
     from megalfs.store.repo_db import RepoDb
@@ -115,7 +115,7 @@ class RepoNotes:
             raise forged
         return count
 
-    def write(self, persona: Persona, draft: Draft) -> Note:
+    def write(self, author: NoteAuthor, draft: Draft) -> Note:
         """Signs a note and keeps it.
 
         Raises:
@@ -123,14 +123,12 @@ class RepoNotes:
             UsageError: it is too long.
         """
         with self._db.writing() as db:
-            about = (draft.about or persona.pubkey).encode()
+            about = (draft.about or author.pubkey).encode()
             counting = "pubkey = ? OR kind = ? OR instr(event, ?)"  # all of them would take long
-            known = [
-                Note.read(event) for event in self._events(counting, persona.pubkey, ANNOUNCEMENT, about)
-            ]
+            known = [Note.read(event) for event in self._events(counting, author.pubkey, ANNOUNCEMENT, about)]
             place = places(known, self._owner)[-1:]
             common: list[Tag] = [("r", self._root), *(("a", each) for each in place)]
-            note = sign(persona, draft, repo=self._repo, common=common, known=known, now=int(self._now()))
+            note = sign(author, draft, repo=self._repo, common=common, known=known, now=int(self._now()))
             kept = self._insert(db, [note])
         if not kept:
             raise BusyError(
@@ -138,14 +136,14 @@ class RepoNotes:
             )
         return note
 
-    def add_places(self, persona: Persona) -> int:
+    def add_places(self, author: NoteAuthor) -> int:
         """Writes copies of an author's notes that lack the repository's place on Nostr; returns how many."""
         known = [Note.read(event) for event in self._events("kind = ?", ANNOUNCEMENT)]
         place = places(known, self._owner)
         if not place:
             return 0
         with self._db.writing() as db:
-            return self._insert(db, list(missing_copies(persona, self.all(), place[-1])))
+            return self._insert(db, list(missing_copies(author, self.all(), place[-1])))
 
     def _put(self, notes: Sequence[Note]) -> int:
         """Writes those that belong here; returns how many stayed."""

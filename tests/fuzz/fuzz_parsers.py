@@ -32,7 +32,7 @@ from megalfs.core.repos.bundle_protocol import encode as encode_bundle
 from megalfs.core.repos.gossip import Announce, Want
 from megalfs.core.repos.gossip import decode as decode_gossip
 from megalfs.core.repos.gossip import encode as encode_gossip
-from megalfs.core.repos.notes import Note, Persona
+from megalfs.core.repos.notes import Note, NoteAuthor
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId, RepoUrl
 from megalfs.core.signing import SigningKey
@@ -100,7 +100,7 @@ def between_nodes() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
         ),
         "note": (
             Note.read,
-            [Persona.of(PRIVATE).write(kind=1621, tags=[("t", "x")], content="", now=1).encode()],
+            [NoteAuthor.of(PRIVATE).write(kind=1621, tags=[("t", "x")], content="", now=1).encode()],
         ),
         "repository url": (
             lambda data: RepoUrl.parse(data.decode("latin-1")),

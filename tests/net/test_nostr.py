@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from megalfs.core.repos.notes import ISSUE, Note, Persona
+from megalfs.core.repos.notes import ISSUE, Note, NoteAuthor
 from megalfs.core.signing import SigningKey
 from megalfs.errors import NotAuthorisedError, RemoteProtocolError, TemporaryError
 from megalfs.net import nostr
@@ -126,8 +126,8 @@ class Store(Relay):
 
 
 def note(number: int, content: str = "") -> Note:
-    persona = Persona.of(SigningKey(b"a" * 32))
-    return persona.write(kind=ISSUE, tags=(), content=content, now=number)
+    author = NoteAuthor.of(SigningKey(b"a" * 32))
+    return author.write(kind=ISSUE, tags=(), content=content, now=number)
 
 
 def test_an_event_that_is_too_long_is_skipped() -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from megalfs.core.repos.notes import ANNOUNCEMENT, BROADCAST, COPY, Note, Persona, Tag
+from megalfs.core.repos.notes import ANNOUNCEMENT, BROADCAST, COPY, Note, NoteAuthor, Tag
 
 _IDS = frozenset({"e", "E"})  # tags that name other notes
 
@@ -25,7 +25,7 @@ def originals(notes: Iterable[Note]) -> dict[str, str]:
     return {note.id: of for note in notes if (of := note.first(COPY)) and authors.get(of) == note.pubkey}
 
 
-def missing_copies(persona: Persona, notes: Sequence[Note], place: str) -> Iterator[Note]:
+def missing_copies(author: NoteAuthor, notes: Sequence[Note], place: str) -> Iterator[Note]:
     """Signs the copies that the notes of one author lack, the oldest first.
 
     What he said about the note of somebody else waits until that has its place, so that the copy can name it.
@@ -36,14 +36,14 @@ def missing_copies(persona: Persona, notes: Sequence[Note], place: str) -> Itera
     here = {note.id: note for note in notes}
     copies = {first: copy for copy, first in originals(notes).items()}
     for note in sorted(notes, key=lambda note: (note.created_at, note.root != "", note.id)):
-        is_own = note.pubkey == persona.pubkey and note.kind not in {ANNOUNCEMENT, BROADCAST}
+        is_own = note.pubkey == author.pubkey and note.kind not in {ANNOUNCEMENT, BROADCAST}
         if not is_own or note.first(COPY) or note.id in copies:
             continue
         about = here.get(note.root)
         has_place = place in note.all("a")
         is_found = about is None or about.id in copies or place in about.all("a")
         if is_found and (not has_place or note.root in copies):
-            copy = persona.write(
+            copy = author.write(
                 kind=note.kind, tags=_tags(note, place, copies), content=note.content, now=note.created_at
             )
             copies[note.id] = copy.id

@@ -20,7 +20,7 @@ from megalfs.core.repos.notes import (
     PATCH,
     UPDATE,
     Note,
-    Persona,
+    NoteAuthor,
     Tag,
 )
 from megalfs.errors import UsageError
@@ -99,7 +99,7 @@ def hide(identity: str, *, is_undone: bool) -> Draft:
 
 
 def sign(
-    persona: Persona, draft: Draft, *, repo: RepoId, common: Sequence[Tag], known: Sequence[Note], now: int
+    author: NoteAuthor, draft: Draft, *, repo: RepoId, common: Sequence[Tag], known: Sequence[Note], now: int
 ) -> Note:
     """Makes a note of a draft.
 
@@ -109,13 +109,13 @@ def sign(
             the last word of a minute is the last one for everybody.
         now: in seconds since 1970.
     """
-    own = [note for note in known if note.first("did") == persona.did[1] and not note.first(COPY)]
+    own = [note for note in known if note.first("did") == author.did[1] and not note.first(COPY)]
     named = {note.first("prev") for note in own}
     last = max((note for note in own if note.id not in named), key=lambda note: note.created_at, default=None)
     answered = (note.created_at for note in known if draft.about and draft.about in {note.id, note.root})
     later = min(max(answered, default=0) + 1, now + EARLY_S_MAX // 2)
     prev: tuple[Tag, ...] = (("prev", last.id),) if last else ()
-    return persona.write(
+    return author.write(
         kind=draft.kind,
         tags=(*draft.tags, ("repo", str(repo)), *common, *prev),
         content=draft.content,

@@ -77,7 +77,7 @@ class Note(Struct, frozen=True):
         if not _is_signed(bytes.fromhex(note.pubkey), bytes.fromhex(note.id), bytes.fromhex(note.sig)):
             raise PolicyError(f"the signature of the note {note.id} does not fit")
         if did := note.tag("did"):
-            _check_persona(did, note.pubkey)
+            _check_binding(did, note.pubkey)
         return note
 
     @classmethod
@@ -141,22 +141,22 @@ _reader = msgspec.json.Decoder(Note)
 _node = lru_cache(maxsize=1024)(NodeKey.parse)  # one author's notes all name the same
 
 
-class Persona(Struct, frozen=True):
+class NoteAuthor(Struct, frozen=True):
     """Who writes notes: a Nostr key, and the tag that says whose it is."""
 
     secret: bytes
     did: Tag
 
     @classmethod
-    def of(cls, private: SigningKey, *, name: str = "", secret: bytes | None = None) -> Persona:
-        """The persona of a node: its Nostr key comes from its own, so that there is nothing more to keep safe.
+    def of(cls, private: SigningKey, *, name: str = "", secret: bytes | None = None) -> NoteAuthor:
+        """The note author of a node: its Nostr key comes from its own, so that there is nothing more to keep safe.
 
         Args:
             name: what its user calls himself.
             secret: another Nostr key that he has.
         """
         secret = secret or nostr_secret(private)
-        signature = private.sign(_PERSONA, _public(secret))
+        signature = private.sign(_BINDING, _public(secret))
         return cls(secret, ("did", str(private.public), encode_signature(signature), name[:NAME_CHARS_MAX]))
 
     @property
@@ -183,7 +183,7 @@ class Persona(Struct, frozen=True):
         return note
 
 
-_PERSONA = "persona"
+_BINDING = "persona"  # the kind of signature that binds a Nostr key to a node key; part of the format
 
 
 def nostr_secret(private: SigningKey) -> bytes:
@@ -219,16 +219,16 @@ def _is_signed(public: bytes, message: bytes, signature: bytes) -> bool:
         return False
 
 
-def _check_persona(did: Tag, pubkey: str) -> None:
+def _check_binding(did: Tag, pubkey: str) -> None:
     """Raises PolicyError when the node's key did not sign the Nostr key, UsageError when the tag is malformed."""
     if len(did) != 3 or len(did[2]) > NAME_CHARS_MAX:
         raise UsageError("a did tag has a key, a signature and a name")
-    _verify_persona(did[0], did[1], pubkey)
+    _verify_binding(did[0], did[1], pubkey)
 
 
 @lru_cache(maxsize=1024)  # one signature for all notes of an author
-def _verify_persona(key: str, signature: str, pubkey: str) -> None:
-    verify(NodeKey.parse(key), _PERSONA, bytes.fromhex(pubkey), decode_signature(signature))
+def _verify_binding(key: str, signature: str, pubkey: str) -> None:
+    verify(NodeKey.parse(key), _BINDING, bytes.fromhex(pubkey), decode_signature(signature))
 
 
 def over_quota(sizes: Iterable[tuple[int, str, int]]) -> list[str]:

@@ -31,7 +31,7 @@ from megalfs.git.repos.repo_queue import RepoQueue
 from megalfs.git.repos.transfer import LEND
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import for_asker
-from megalfs.store.personas import load_persona
+from megalfs.store.note_authors import load_note_author
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
@@ -102,8 +102,8 @@ class PatchKeeper:
         row = await asyncio.to_thread(self._repos.find, repo)
         if row is None:
             return
-        persona = load_persona(self._node.store.root, self._node.key)
-        if await asyncio.to_thread(self._repos.notes(row).add_places, persona):
+        author = load_note_author(self._node.store.root, self._node.key)
+        if await asyncio.to_thread(self._repos.notes(row).add_places, author):
             self._noted()
         items = await asyncio.to_thread(self._patches, row)
         if row.path and not row.is_external and await asyncio.to_thread(self._close_merged, row, items):
@@ -280,7 +280,7 @@ class PatchKeeper:
         found = [item for item in items if tips.get(item.id) in in_head]
         notes = self._repos.notes(row)
         for item in found:
-            notes.write(load_persona(self._node.store.root, self._node.key), merged(item, head))
+            notes.write(load_note_author(self._node.store.root, self._node.key), merged(item, head))
             log.info("patch %s of %s is merged", item.short, row.name)
         return bool(found)
 

@@ -32,7 +32,7 @@ from megalfs.core.repos.refs import SHA1_BYTES
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.net.nostr import Filter, RelayTalk, talk_with
 from megalfs.net.tasks import Tasks
-from megalfs.store.personas import load_persona
+from megalfs.store.note_authors import load_note_author
 
 if TYPE_CHECKING:
     from megalfs.core.repos.repo_state import RepoState
@@ -162,7 +162,7 @@ class RelaySync:
         """Gives the relay what it lacks, and adds that to `there`; returns why it refuses some of it."""
         refusal = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
-        await asyncio.to_thread(notes.add_places, load_persona(self._node.store.root, self._node.key))
+        await asyncio.to_thread(notes.add_places, load_note_author(self._node.store.root, self._node.key))
         ours = await asyncio.to_thread(notes.all)
         copied = set(originals(ours).values())
         ours = [note for note in ours if note.id not in copied]
@@ -192,18 +192,18 @@ class RelaySync:
         states = self._repos.states.newest(repo.id)
         if len(states) != 1 or len(repo.root) != 2 * SHA1_BYTES:
             return []
-        persona, state = load_persona(self._node.store.root, self._node.key), states[0].state
+        author, state = load_note_author(self._node.store.root, self._node.key), states[0].state
         url, commit = f"p2p://{repo.creator.peer_id}/{repo.name}.git", state.refs.get(state.branch, "")
-        tell = partial(broadcast, pubkey=persona.pubkey, url=url, name=repo.name)
+        tell = partial(broadcast, pubkey=author.pubkey, url=url, name=repo.name)
         drafts = [] if repo.is_external else [(BRANCHES, _branch_tags(state), state.created)]
         if relay.with_broadcast and not repo.is_external:
             drafts.append((BROADCAST, tell("update", commit=commit), state.created))
         for note in notes if relay.with_broadcast else ():
-            if note.kind in ACTIONS and note.pubkey == persona.pubkey and _beside(note.id) not in there:
+            if note.kind in ACTIONS and note.pubkey == author.pubkey and _beside(note.id) not in there:
                 tags = tell(ACTIONS[note.kind], commit=note.first("c") or commit, of=note)
                 drafts.append((BROADCAST, tags, note.created_at))
         try:
-            return [persona.write(kind=kind, tags=tags, content="", now=now) for kind, tags, now in drafts]
+            return [author.write(kind=kind, tags=tags, content="", now=now) for kind, tags, now in drafts]
         except UsageError as error:
             log.info("%s has too many branches and tags for Nostr: %s", repo.name, error)
             return []

@@ -11,7 +11,7 @@ from megalfs.core.repos import drafts
 from megalfs.core.repos.board import Board, Item, fold
 from megalfs.core.repos.copies import missing_copies
 from megalfs.core.repos.drafts import Draft
-from megalfs.core.repos.notes import CLOSED, COMMENT, MAIL, MERGED, PATCH, Note, Persona, Tag
+from megalfs.core.repos.notes import CLOSED, COMMENT, MAIL, MERGED, PATCH, Note, NoteAuthor, Tag
 from megalfs.core.repos.repo_state import BundleRef
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.versions import Version
@@ -34,8 +34,8 @@ class Talk:
 
     def say(self, who: str, draft: Draft, *, minutes: int = 1) -> Note:
         self.now += 60 * minutes
-        persona = Persona.of(KEYS[who], name=who)
-        note = drafts.sign(persona, draft, repo=REPO, common=[], known=self.notes, now=self.now)
+        author = NoteAuthor.of(KEYS[who], name=who)
+        note = drafts.sign(author, draft, repo=REPO, common=[], known=self.notes, now=self.now)
         self.notes.append(note)
         return note
 
@@ -80,10 +80,10 @@ def test_who_may_close(talk: Talk, who: str, status: str) -> None:
 
 def test_who_brought_another_nostr_key_is_still_the_author(talk: Talk) -> None:
     for node, status in (("e", "open"), ("b", "closed")):
-        persona = Persona.of(KEYS[node], secret=node.encode() * 32)
+        author = NoteAuthor.of(KEYS[node], secret=node.encode() * 32)
         draft = drafts.close(talk.item)
         talk.now += 60
-        talk.notes.append(drafts.sign(persona, draft, repo=REPO, common=[], known=talk.notes, now=talk.now))
+        talk.notes.append(drafts.sign(author, draft, repo=REPO, common=[], known=talk.notes, now=talk.now))
         assert talk.item.status == status
 
 
@@ -92,8 +92,8 @@ def test_one_nostr_key_on_two_machines(talk: Talk) -> None:
 
     def say(node: str, draft: Draft) -> None:
         talk.now += 60
-        persona = Persona.of(KEYS[node], name=node, secret=b"n" * 32)
-        talk.notes.append(drafts.sign(persona, draft, repo=REPO, common=[], known=talk.notes, now=talk.now))
+        author = NoteAuthor.of(KEYS[node], name=node, secret=b"n" * 32)
+        talk.notes.append(drafts.sign(author, draft, repo=REPO, common=[], known=talk.notes, now=talk.now))
 
     say("a", drafts.close(talk.item))
     say("e", drafts.comment(talk.item, "From home"))
@@ -190,8 +190,8 @@ def test_an_issue_has_a_subject(message: str) -> None:
 def afar(talk: Talk, kind: int, content: str, *tags: Tag, key: bytes = b"f" * 32) -> Note:
     """A note of another program for Nostr, whose user has no node."""
     talk.now += 60
-    persona = Persona.of(KEYS["e"], secret=key)
-    signed = persona.write(kind=kind, tags=tags, content=content, now=talk.now)
+    author = NoteAuthor.of(KEYS["e"], secret=key)
+    signed = author.write(kind=kind, tags=tags, content=content, now=talk.now)
     note = structs.replace(signed, tags=signed.tags[:-1])
     talk.notes.append(note)
     return note
@@ -205,7 +205,7 @@ def test_what_was_written_before_the_repository_had_a_place_gets_one(talk: Talk)
     before = talk.board
 
     def copies(who: str) -> list[Note]:
-        return list(missing_copies(Persona.of(KEYS[who], name=who), talk.notes, place))
+        return list(missing_copies(NoteAuthor.of(KEYS[who], name=who), talk.notes, place))
 
     assert not copies("e"), "a copy of the comment has to name that of the issue"
     for who in "be":

@@ -18,7 +18,7 @@ from megalfs.core.repos.notes import (
     ISSUE,
     NOTE_BYTES_MAX,
     Note,
-    Persona,
+    NoteAuthor,
     nostr_secret,
     over_quota,
 )
@@ -50,7 +50,9 @@ def test_an_event_of_another_program() -> None:
 def test_what_we_write_others_read() -> None:
     nostr = pytest.importorskip("nostr_sdk")
     text = "".join(chr(code) for code in [*range(0x300), 0x2028, 0xD7FF, 0xFFFD, 0x1F600])
-    note = Persona.of(BOB, name="Bob").write(kind=ISSUE, tags=[("t", text)], content=text, now=1_790_000_000)
+    note = NoteAuthor.of(BOB, name="Bob").write(
+        kind=ISSUE, tags=[("t", text)], content=text, now=1_790_000_000
+    )
     assert Note.parse(note.encode()) == note
     assert note.node == BOB.public
     assert nostr.Event.from_json(note.encode().decode()).verify()
@@ -67,7 +69,7 @@ def test_an_event_as_the_first_system_of_this_kind_wrote_it() -> None:
         ("u", url),
         ("i", "It breaks"),
     )
-    note = Persona(b"n" * 32, ("c", "1de1c6f")).write(kind=111, tags=tags, content="Often", now=1)
+    note = NoteAuthor(b"n" * 32, ("c", "1de1c6f")).write(kind=111, tags=tags, content="Often", now=1)
     fields = msgspec.to_builtins(note)
     old = {"peer": fields.pop("pubkey"), "timestamp": fields.pop("created_at"), **fields}
     read = Note.parse(as_nostr(msgspec.json.encode(old)))
@@ -84,7 +86,7 @@ def test_an_event_as_the_first_system_of_this_kind_wrote_it() -> None:
 def test_only_an_owner_tells_of_new_commits() -> None:
     def update(of: SigningKey, commit: str, now: int) -> Note:
         tags = broadcast("update", pubkey="", url="", name="tiny", commit=commit)
-        return Persona.of(of).write(kind=111, tags=tags, content="", now=now)
+        return NoteAuthor.of(of).write(kind=111, tags=tags, content="", now=now)
 
     told = [update(BOB, "old", 1), update(BOB, "new", 2), update(EVE, "evil", 3)]
     assert last_update(told, BOB.public) == "new"
@@ -94,7 +96,7 @@ def test_only_an_owner_tells_of_new_commits() -> None:
 
 
 def test_every_flipped_bit_is_refused() -> None:
-    text = bytearray(Persona.of(BOB, name="Bob").write(kind=ISSUE, tags=[], content="x", now=1).encode())
+    text = bytearray(NoteAuthor.of(BOB, name="Bob").write(kind=ISSUE, tags=[], content="x", now=1).encode())
     for index in range(0, len(text), 5):
         text[index] ^= 1
         with pytest.raises(MegalfsError):
@@ -105,18 +107,18 @@ def test_every_flipped_bit_is_refused() -> None:
 
 def test_nobody_speaks_for_the_node_of_another() -> None:
     """Eve signs with her own Nostr key and shows Bob's tag."""
-    eve = msgspec.structs.replace(Persona.of(EVE), did=Persona.of(BOB).did)
+    eve = msgspec.structs.replace(NoteAuthor.of(EVE), did=NoteAuthor.of(BOB).did)
     with pytest.raises(PolicyError, match="persona"):
         Note.parse(eve.write(kind=ISSUE, tags=[], content="I am Bob", now=1).encode())
 
 
 def test_the_nostr_key_is_derived_and_stays() -> None:
     assert nostr_secret(BOB) == HKDF(SHA256(), 32, None, b"megalfs:nostr:v1").derive(BOB.seed)
-    assert Persona.of(BOB).pubkey == "45989f9495825ce2af11dc8d6a9054596461d7ae7a02237bdd9a053b6812f6d0"
+    assert NoteAuthor.of(BOB).pubkey == "45989f9495825ce2af11dc8d6a9054596461d7ae7a02237bdd9a053b6812f6d0"
 
 
 def test_limits() -> None:
-    bob = Persona.of(BOB)
+    bob = NoteAuthor.of(BOB)
     frame = len(bob.write(kind=ISSUE, tags=[], content="", now=1).encode())
     note = bob.write(kind=ISSUE, tags=[], content="x" * (NOTE_BYTES_MAX - frame), now=1)
     assert Note.parse(note.encode()) == note

@@ -14,7 +14,7 @@ from sim import IS_LONG
 from megalfs.core.repos import drafts
 from megalfs.core.repos.board import Board, fold
 from megalfs.core.repos.note_exchange import answer, exchange
-from megalfs.core.repos.notes import AUTHOR_NOTES_MAX, EARLY_S_MAX, ISSUE, Persona
+from megalfs.core.repos.notes import AUTHOR_NOTES_MAX, EARLY_S_MAX, ISSUE, NoteAuthor
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
 from megalfs.errors import BusyError, PolicyError
@@ -56,7 +56,7 @@ class World:
     def write(self, number: int, count: int) -> None:
         """What somebody does who sees only his own board."""
         notes = self.notes[number]
-        persona = Persona.of(KEYS[number])
+        author = NoteAuthor.of(KEYS[number])
         board = self.board(number)
         for _ in range(count):
             self.now += self.rng.random()
@@ -65,7 +65,7 @@ class World:
             if item is not None:
                 acts += [drafts.comment(item, "Yes"), drafts.close(item), drafts.reopen(item)]
                 acts += [drafts.label(item, ["bug"], is_undone=self.rng.random() < 0.5)]
-            notes.write(persona, self.rng.choice(acts))
+            notes.write(author, self.rng.choice(acts))
 
     def meet(self, one: int, other: int, *, messages_max: int = 1 << 20) -> int:
         """Two nodes exchange notes until the connection breaks; returns what came to the first one."""
@@ -110,7 +110,7 @@ def test_equal_sets_after_any_order_of_meetings(tmp_path: Path, seed: int, count
 
 def test_what_does_not_belong_here_is_not_taken(tmp_path: Path) -> None:
     world = World(tmp_path, 0)
-    owner, stranger = world.notes[OWNER], Persona.of(KEYS[STRANGER])
+    owner, stranger = world.notes[OWNER], NoteAuthor.of(KEYS[STRANGER])
     now = int(world.now)
     own = ("repo", str(REPO))
     elsewhere = ("repo", str(RepoId.of("2" * 40, KEYS[OWNER].public)))
@@ -132,10 +132,10 @@ def test_what_does_not_belong_here_is_not_taken(tmp_path: Path) -> None:
 
 def test_a_comment_of_another_program_belongs_where_its_issue_is(tmp_path: Path) -> None:
     owner = World(tmp_path, 0).notes[OWNER]
-    writer = Persona(b"n" * 32, ("client", "ngit"))
+    writer = NoteAuthor(b"n" * 32, ("client", "ngit"))
     owner.take(
         [
-            Persona.of(KEYS[OWNER])
+            NoteAuthor.of(KEYS[OWNER])
             .write(kind=30617, tags=[("d", "tiny"), ("repo", str(REPO))], content="", now=1)
             .encode()
         ]
@@ -150,7 +150,7 @@ def test_a_comment_of_another_program_belongs_where_its_issue_is(tmp_path: Path)
 
 def test_quota_of_strangers(tmp_path: Path) -> None:
     world = World(tmp_path, 0)
-    stranger = Persona.of(KEYS[STRANGER])
+    stranger = NoteAuthor.of(KEYS[STRANGER])
     notes = [
         stranger.write(kind=ISSUE, tags=[("repo", str(REPO))], content=str(at), now=at).encode()
         for at in range(AUTHOR_NOTES_MAX + 1)

@@ -94,19 +94,19 @@ WRITE = """
 import time
 from pathlib import Path
 from megalfs.core.repos.drafts import issue, sign
-from megalfs.store.personas import load_persona
+from megalfs.store.note_authors import load_note_author
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
 root = Root.open(Path.home() / ".megalfs", create=False)
 repos = Repos(root)
 (repo,) = [each for each in repos.all() if each.name == "tiny"]
-persona = load_persona(root, root.load_or_create_key())
-known = [note for note in repos.notes(repo).all() if note.pubkey == persona.pubkey]
+author = load_note_author(root, root.load_or_create_key())
+known = [note for note in repos.notes(repo).all() if note.pubkey == author.pubkey]
 before = len(known)
 for number in range(500):
     draft = issue(str(number), [])
-    known.append(sign(persona, draft, repo=repo.id, common=[], known=known, now=int(time.time())))
+    known.append(sign(author, draft, repo=repo.id, common=[], known=known, now=int(time.time())))
 assert repos.notes(repo).take([note.encode() for note in known[before:]]) == 500
 """
 

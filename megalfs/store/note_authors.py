@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.notes import Persona
+from megalfs.core.repos.notes import NoteAuthor
 from megalfs.errors import StoreError, UsageError
 from megalfs.store.files import map_os_errors, write_atomic
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 SECRET_BYTES = 32
 
 
-def load_persona(root: Root, private: SigningKey, *, name: str = "") -> Persona:
+def load_note_author(root: Root, private: SigningKey, *, name: str = "") -> NoteAuthor:
     """Signs notes for a host.
 
     Args:
@@ -29,29 +29,29 @@ def load_persona(root: Root, private: SigningKey, *, name: str = "") -> Persona:
         try:
             text = path.read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
-            return Persona.of(private, name=name)
+            return NoteAuthor.of(private, name=name)
     try:
-        return Persona.of(private, name=name, secret=_secret(text))
+        return NoteAuthor.of(private, name=name, secret=_secret(text))
     except ValueError as error:
         raise StoreError(
             f"damaged key: {str(path)!r}", hint="megalfs auth import-nostr writes it again"
         ) from error
 
 
-def keep_nostr_key(root: Root, private: SigningKey, secret: bytes) -> tuple[Path, Persona]:
+def keep_nostr_key(root: Root, private: SigningKey, secret: bytes) -> tuple[Path, NoteAuthor]:
     """Signs notes with another Nostr key from now on.
 
     Raises:
         UsageError: it is none.
     """
     try:
-        persona = Persona.of(private, secret=_secret(secret.hex()))
+        author = NoteAuthor.of(private, secret=_secret(secret.hex()))
     except ValueError as error:
         raise UsageError("not a key of Nostr") from error
     path = _path(root)
     with map_os_errors(f"cannot write the key {str(path)!r}"):
         write_atomic(path, secret.hex().encode() + b"\n", durable=True)
-    return path, persona
+    return path, author
 
 
 def _secret(text: str) -> bytes:
