@@ -35,7 +35,7 @@ INITIAL_STATE: Final = bytes.fromhex("6a09e667bb67ae853c6ef372a54ff53a510e527f9b
 _SHA256_BYTES_END = 1 << 61  # the length in bits must fit 64 bits (FIPS 180-4, section 1)
 _REFERENCE = "reference"
 _COMPILED_NAMES = {
-    "cdc": ("portable", "strips", "vbmi"),
+    "cdc": ("portable", "strips", "avx2", "vbmi"),
     "sha256": ("portable", "shani", "avx512", "shani+avx512"),
     "blake3": ("portable", "avx2", "avx512"),
     "weights": ("portable", "avx2", "vbmi2"),

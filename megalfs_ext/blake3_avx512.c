@@ -14,12 +14,18 @@ bool blake3_avx512_can_run(void)
            __builtin_cpu_supports("avx512dq");
 }
 
+#define ADD _mm256_add_epi32
+#define XOR _mm256_xor_si256
 #define ROR16(x) _mm256_ror_epi32(x, 16)
 #define ROR12(x) _mm256_ror_epi32(x, 12)
 #define ROR8(x) _mm256_ror_epi32(x, 8)
 #define ROR7(x) _mm256_ror_epi32(x, 7)
+#include "blake3_rounds.h"
+
 #include "blake3_eight.h"
 
+#undef ADD
+#undef XOR
 #undef ROR16
 #undef ROR12
 #undef ROR8

@@ -1,30 +1,30 @@
 /* Eight BLAKE3 inputs in 256-bit vectors, for every instruction set that has them.
  *
- * An includer defines TARGET and the four rotations of blake3_rounds.h, which is all that AVX2 and AVX-512VL
- * do differently here.  */
+ * The including file defines TARGET and SEVEN_ROUNDS. Only the rounds differ between AVX2 and AVX-512VL.  */
 #include <immintrin.h>
 
-#define ADD _mm256_add_epi32
-#define XOR _mm256_xor_si256
-#include "blake3_rounds.h"
-
-/* Turns eight vectors, one input each, into eight of one word each, or back.  */
-TARGET static inline void transpose_eight(__m256i x[8])
+/* Transposes 4 x 4 words within each half of four vectors.  */
+TARGET static inline void transpose_halves(__m256i to[4], const __m256i x[4])
 {
-    __m256i pairs[8], fours[8];
-    for (int i = 0; i < 8; i += 2) {
-        pairs[i] = _mm256_unpacklo_epi32(x[i], x[i + 1]);
-        pairs[i + 1] = _mm256_unpackhi_epi32(x[i], x[i + 1]);
-    }
-    for (int i = 0; i < 8; i += 4) {
-        fours[i] = _mm256_unpacklo_epi64(pairs[i], pairs[i + 2]);
-        fours[i + 1] = _mm256_unpackhi_epi64(pairs[i], pairs[i + 2]);
-        fours[i + 2] = _mm256_unpacklo_epi64(pairs[i + 1], pairs[i + 3]);
-        fours[i + 3] = _mm256_unpackhi_epi64(pairs[i + 1], pairs[i + 3]);
-    }
-    for (int i = 0; i < 4; i++) {
-        x[i] = _mm256_permute2x128_si256(fours[i], fours[i + 4], 0x20);
-        x[i + 4] = _mm256_permute2x128_si256(fours[i], fours[i + 4], 0x31);
+    __m256i low_01 = _mm256_unpacklo_epi32(x[0], x[1]), high_01 = _mm256_unpackhi_epi32(x[0], x[1]);
+    __m256i low_23 = _mm256_unpacklo_epi32(x[2], x[3]), high_23 = _mm256_unpackhi_epi32(x[2], x[3]);
+    to[0] = _mm256_unpacklo_epi64(low_01, low_23);
+    to[1] = _mm256_unpackhi_epi64(low_01, low_23);
+    to[2] = _mm256_unpacklo_epi64(high_01, high_23);
+    to[3] = _mm256_unpackhi_epi64(high_01, high_23);
+}
+
+/* Loads one block of each input, so that m[w] holds word w of all eight.  */
+TARGET static inline void load_eight(__m256i m[16], const uint8_t *const in[8], size_t at)
+{
+#pragma GCC unroll 4
+    for (int word = 0; word < 16; word += 4, at += 16) {
+        __m256i rows[4];
+        for (int i = 0; i < 4; i++) {
+            rows[i] = _mm256_set_m128i(_mm_loadu_si128((const __m128i *)(in[i + 4] + at)),
+                                       _mm_loadu_si128((const __m128i *)(in[i] + at)));
+        }
+        transpose_halves(m + word, rows);
     }
 }
 
@@ -50,12 +50,12 @@ TARGET static inline void batch_eight(const blake3_batch *batch, size_t first)
         uint32_t flags = batch->flags | (block == 0 ? batch->flags_first : 0) |
                          (block + 1 == batch->blocks ? batch->flags_last : 0);
         __m256i m[16], v[16];
-        for (int i = 0; i < 8; i++) {
-            m[i] = _mm256_loadu_si256((const __m256i *)(in[i] + block * BLAKE3_BLOCK));
-            m[i + 8] = _mm256_loadu_si256((const __m256i *)(in[i] + block * BLAKE3_BLOCK + 32));
+        load_eight(m, in, block * BLAKE3_BLOCK);
+        /* The next eight leaves usually follow these in memory.  */
+        for (size_t i = 0; i < 8; i++) {
+            uintptr_t next = (uintptr_t)in[7] + BLAKE3_LEAF + (8 * block + i) * BLAKE3_BLOCK;
+            _mm_prefetch((const char *)next, _MM_HINT_T0);
         }
-        transpose_eight(m);
-        transpose_eight(m + 8);
         for (int i = 0; i < 8; i++) {
             v[i] = cv[i];
         }
@@ -68,14 +68,17 @@ TARGET static inline void batch_eight(const blake3_batch *batch, size_t first)
         v[15] = _mm256_set1_epi32((int)flags);
         SEVEN_ROUNDS(v, m)
         for (int i = 0; i < 8; i++) {
-            cv[i] = XOR(v[i], v[i + 8]);
+            cv[i] = _mm256_xor_si256(v[i], v[i + 8]);
         }
     }
-    transpose_eight(cv);
+    __m256i front[4], back[4], out[8];
+    transpose_halves(front, cv);
+    transpose_halves(back, cv + 4);
+    for (int i = 0; i < 4; i++) {
+        out[i] = _mm256_permute2x128_si256(front[i], back[i], 0x20);
+        out[i + 4] = _mm256_permute2x128_si256(front[i], back[i], 0x31);
+    }
     for (size_t i = 0; i < count; i++) {
-        _mm256_storeu_si256((__m256i *)batch->out[first + i], cv[i]);
+        _mm256_storeu_si256((__m256i *)batch->out[first + i], out[i]);
     }
 }
-
-#undef ADD
-#undef XOR

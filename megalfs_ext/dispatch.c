@@ -21,6 +21,7 @@
 const cdc_kernel CDC_KERNELS[] = {
     {.name = "portable", .cut = cdc_cut_portable},
     {.name = "strips", .cut = cdc_cut_strips},
+    {.name = "avx2", ON_X86(.cut = cdc_cut_avx2, .can_run = cdc_avx2_can_run)},
     {.name = "vbmi", ON_X86(.cut = cdc_cut_vbmi, .can_run = cdc_vbmi_can_run)},
 };
 /* chunk_share: where two chains of SHA-NI run at the speed of one, the file's takes all chunks along; beside it in
@@ -176,7 +177,7 @@ static void answer_of(stage which, size_t index, const uint8_t *sample, uint8_t 
     memset(answer, 0, ANSWER_BYTES);
     if (which == STAGE_CDC) {
         cdc_params params;
-        if (!cdc_params_init(&params, 512, 2 << 10, 8 << 10, 1)) {
+        if (!cdc_params_init(&params, 512, 8 << 10, 64 << 10, 0)) {
             for (size_t at = 0, i = 0; at < CDC_SAMPLE && i < CUTS_MAX; i++) {
                 size_t length = CDC_KERNELS[index].cut(&params, sample + at, CDC_SAMPLE - at);
                 store_le64(answer + i * sizeof(uint64_t), length);

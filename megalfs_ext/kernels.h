@@ -80,8 +80,8 @@ typedef struct {
     bool (*can_run)(void); /* NULL: everywhere */
 } cdc_kernel;
 
-cdc_cut_fn cdc_cut_portable, cdc_cut_strips, cdc_cut_vbmi;
-bool cdc_vbmi_can_run(void);
+cdc_cut_fn cdc_cut_portable, cdc_cut_strips, cdc_cut_avx2, cdc_cut_vbmi;
+bool cdc_avx2_can_run(void), cdc_vbmi_can_run(void);
 
 /* First cut in [from, to) of a chunk whose hash starts at `origin`, or `to`; all three even.  */
 size_t cdc_find_strips(const uint8_t *bytes, size_t origin, size_t from, size_t to, uint64_t mask);

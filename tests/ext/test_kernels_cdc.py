@@ -3,10 +3,13 @@
 The golden values here never change: a changed cut is another chunk id on every machine.
 """
 
+import ctypes
 import hashlib
 import json
 import os
+import platform
 import random
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -109,6 +112,34 @@ def test_every_alignment_of_one_buffer(kernel):
         buffer = memoryview(STREAMS[0])[start : start + 40_000]
         expected = megalfs_ext.scan(buffer, 512, 2048, 8192, is_final=True, kernel="portable")
         assert megalfs_ext.scan(buffer, 512, 2048, 8192, is_final=True, kernel=kernel) == expected, start
+
+
+@pytest.mark.parametrize("kernel", COMPILED)
+def test_one_cut_is_found_at_every_position(kernel):
+    """The cut moves through all strips, their borders, and the change of masks at the average."""
+    sizes = (64, 10_000, 20_000)
+    strict = megalfs_ext.cut_points(STREAMS[0], *sizes, kernel="portable").tolist()
+    cut = next(end for start, end in pairwise(strict) if 200 < end - start < 9_000)
+    buffer = memoryview(bytes(20_000) + STREAMS[0][cut - 47 : cut + 1] + bytes(20_000))
+    for position in range(64 + 47, 20_000):
+        ends = megalfs_ext.scan(buffer[20_047 - position :][:20_000], *sizes, is_final=False, kernel=kernel)
+        assert int.from_bytes(ends, "little") == position
+
+
+@pytest.mark.parametrize("kernel", COMPILED)
+def test_denormals_treated_as_zero_change_no_cut(kernel):
+    """`torch.set_flush_denormal(True)` sets this mode, and the AVX2 kernel compares hashes as doubles."""
+    if (platform.machine(), platform.libc_ver()[0]) != ("x86_64", "glibc"):
+        pytest.skip("needs the fenv_t of glibc on x86-64")
+    expected = megalfs_ext.scan(STREAMS[0], *SEVERAL_PROFILES[0], is_final=True, kernel="portable")
+    libm, before, denormal = ctypes.CDLL("libm.so.6"), (ctypes.c_uint32 * 8)(), 5e-324
+    libm.fegetenv(before)
+    libm.fesetenv((ctypes.c_uint32 * 8)(*before[:7], before[7] | 0x8040))  # FTZ and DAZ in MXCSR
+    try:
+        assert denormal == 0
+        assert megalfs_ext.scan(STREAMS[0], *SEVERAL_PROFILES[0], is_final=True, kernel=kernel) == expected
+    finally:
+        libm.fesetenv(before)
 
 
 @pytest.mark.parametrize("kernel", COMPILED)
