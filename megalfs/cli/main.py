@@ -96,7 +96,9 @@ def entry() -> NoReturn:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # What imports make stays; at the default of 700 new objects the collector looks at it hundreds of times.
     gc.set_threshold(GC_THRESHOLD, 10, 10)
-    sys.exit(main(sys.argv[1:], os.environ))
+    code = main(sys.argv[1:], os.environ)
+    gc.freeze()  # the exit then skips collecting and freeing the objects of all modules
+    sys.exit(code)
 
 
 def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
@@ -108,7 +110,7 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
     try:
         if argv[:1] == ["help"]:
             argv = [*argv[1:], "--help"]
-        args, unknown = make_parser().parse_known_args(argv)
+        args, unknown = make_parser(*argv[:1]).parse_known_args(argv)
         if unknown:
             raise _unrecognised(args.parser, unknown)
         ui = Ui(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, is_debug=args.debug)
@@ -172,8 +174,8 @@ def _forget_stdout() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def make_parser() -> argparse.ArgumentParser:
-    """Everything that can be typed."""
+def make_parser(command: str = "") -> argparse.ArgumentParser:
+    """The parser of all commands. For a frequent `command` it leaves out the others, which take 15 ms to add."""
     parser = _Parser(
         prog="megalfs",
         description="Distribute large files through a verified swarm. To begin: megalfs seed FILE",
@@ -189,6 +191,6 @@ def make_parser() -> argparse.ArgumentParser:
         *(publish, pull, serve, keep, versions, fleet, inspect),
         *(auth, config, lfs, repo, issue, patch, names),
     )
-    for family in families:
+    for family in {"publish": [publish], "pull": [pull]}.get(command, families):
         family.add_commands(commands)
     return parser

@@ -14,11 +14,10 @@ order by `SerialProof`.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from msgspec import Struct
-from numpy.typing import NDArray
 
 from megalfs.core.manifest import Manifest, segment_count
 from megalfs.formats.manifest_fields import SEGMENT_BYTES
@@ -43,36 +42,37 @@ def segment_of(size: int, k: int) -> Segment:
 class _Coverage:
     """Which segments have all their bytes on disk, kept from runs of chunks."""
 
-    __slots__ = ("_first", "_has", "_last", "_missing", "chunks_left")
+    __slots__ = ("_has", "_missing", "_offsets", "chunks_left")
 
     def __init__(self, manifest: Manifest) -> None:
-        offsets = manifest.offsets
-        self._first = (offsets[:-1] // SEGMENT_BYTES).astype(np.int64)  # first and last segment of each chunk
-        self._last = ((offsets[1:] - np.uint64(1)) // SEGMENT_BYTES).astype(np.int64)
-        self._has = np.zeros(manifest.chunk_count, np.bool_)
+        self._offsets = manifest.offsets
+        self._has = bytearray(manifest.chunk_count)
         self.chunks_left = manifest.chunk_count
-        touched = self._segments(np.arange(manifest.chunk_count))
-        self._missing = np.bincount(touched, minlength=segment_count(manifest.size))
+        full = segment_count(manifest.size) - 1
+        self._missing = [SEGMENT_BYTES] * full + [
+            manifest.size - full * SEGMENT_BYTES
+        ]  # bytes of each segment
 
     def add(self, runs: Sequence[tuple[int, int]]) -> list[int]:
-        """Notes runs of chunks, known ones included; returns the segments that became whole, ascending."""
-        assert all(0 <= first <= first + count <= len(self._has) for first, count in runs)
-        chunks = np.concatenate([np.arange(first, first + count) for first, count in runs])
-        new = np.unique(chunks[~self._has[chunks]])
-        self._has[new] = True
-        self.chunks_left -= len(new)
-        touched, times = np.unique(self._segments(new), return_counts=True)
-        self._missing[touched] -= times
-        whole: list[int] = touched[self._missing[touched] == 0].tolist()
-        return whole
+        """Records runs of chunks, known ones included; returns the segments that became complete."""
+        complete: list[int] = []
+        for first, count in runs:
+            stop, end = first, first + count
+            assert 0 <= first <= end <= len(self._has)
+            while (start := self._has.find(0, stop, end)) >= 0:
+                known = self._has.find(1, start, end)
+                stop = end if known < 0 else known
+                self._has[start:stop] = b"\1" * (stop - start)
+                self.chunks_left -= stop - start
+                complete += self._cover(self._offsets.item(start), self._offsets.item(stop))
+        return complete
 
-    def _segments(self, chunks: NDArray[np.int64]) -> NDArray[np.int64]:
-        """The segments that each of these chunks touches, one after the other."""
-        first = self._first[chunks]
-        counts = self._last[chunks] - first + 1
-        begins = np.cumsum(counts) - counts
-        touched: NDArray[np.int64] = np.repeat(first - begins, counts) + np.arange(counts.sum())
-        return touched
+    def _cover(self, start: int, end: int) -> Iterator[int]:
+        """Records a range of new bytes; yields the segments that it completes."""
+        for k in range(start // SEGMENT_BYTES, -(-end // SEGMENT_BYTES)):
+            self._missing[k] -= min(end, (k + 1) * SEGMENT_BYTES) - max(start, k * SEGMENT_BYTES)
+            if not self._missing[k]:
+                yield k
 
 
 class Proof:

@@ -362,11 +362,14 @@ class Partial:
         Raises:
             SpaceError: the disk or a quota is full; what was marked stays for a resume.
         """
-        with map_os_errors(f"cannot write {str(self.path)!r}"):
+        try:
             # Of a growing blob nobody could say before where its holes are, and all of it was allocated.
             is_hole = isinstance(self.manifest, Growing) and buffer == bytes(len(buffer))
             if not (is_hole and _fallocate(self.fd, offset, len(buffer), mode=_PUNCH_HOLE)):
                 write_all(self.fd, buffer, offset)
+        except OSError:  # the message is built only now: this runs a thousand times a second
+            with map_os_errors(f"cannot write {str(self.path)!r}"):
+                raise
 
     def mark(self, first: int, count: int) -> int:
         """Notes that chunks are verified and written; returns how many of them are new."""
