@@ -47,7 +47,8 @@ def _forget(context: Context) -> int:
         raise NotFoundError(f"no tracker knows a machine called '{name}'", hint="megalfs fleet shows all")
     if not answer["forgotten"]:
         raise BusyError(
-            f"{name} is there", hint="stop its node first: a few minutes later it can be forgotten"
+            f"{name} reported a moment ago",
+            hint="stop its node first; if the machine crashed, try again in 4 minutes",
         )
     context.ui.answer(answer, f"{name} is forgotten")
     return 0
@@ -63,9 +64,13 @@ def _fleet(context: Context) -> int:
         ui.record(document)
     else:
         ui.result(document["say"])
+        states: dict[str, list[str]] = {}
+        for node in document["nodes"]:
+            for kept in node["kept"]:
+                states.setdefault(kept["name"], []).append(kept["state"])
         for model in document["models"]:
-            if not names or model["name"] in names:
-                ui.result(_model_line(document, model))
+            if _is_wanted(names, model["name"]):
+                ui.result(_model_line(model, states[model["name"]]))
         for each in document["findings"]:
             what = f"{each['name']}: " if each["name"] else ""
             hint = f"; {each['hint']}" if each["hint"] else ""
@@ -85,7 +90,7 @@ def _wait(context: Context, names: set[str]) -> tuple[dict[str, Any], list[str]]
     while True:
         is_over = time.monotonic() >= deadline
         try:
-            document = _ask(context)
+            document = ask_fleet(context)
             lacking = _lacking(document, names)
             if is_over or (document["nodes"] and not lacking):
                 return document, lacking
@@ -101,27 +106,36 @@ def _wait(context: Context, names: set[str]) -> tuple[dict[str, Any], list[str]]
 
 def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
     """Machines that lack something; a name that nobody keeps yet is lacked by the cluster."""
+    from megalfs.core.keep import without_channel
+
+    bad = {each["node"] for each in document["findings"] if each["level"] == "bad"}
     found = [
         node["name"]
         for node in document["nodes"]
-        if any(kept["state"] != "ready" for kept in node["kept"] if not names or kept["name"] in names)
-        or any(each["node"] == node["name"] and each["level"] == "bad" for each in document["findings"])
+        if any(kept["state"] != "ready" for kept in node["kept"] if _is_wanted(names, kept["name"]))
+        or node["name"] in bad
     ]
-    return found + sorted(names - {model["name"] for model in document["models"]})
+    kept = {model["name"] for model in document["models"]}
+    return found + sorted(names - kept - set(map(without_channel, kept)))
 
 
-def _model_line(document: dict[str, Any], model: dict[str, Any]) -> str:
+def _is_wanted(names: set[str], name: str) -> bool:
+    """Asking for a name includes its channels."""
+    from megalfs.core.keep import without_channel
+
+    return not names or name in names or without_channel(name) in names
+
+
+def _model_line(model: dict[str, Any], states: list[str]) -> str:
     from megalfs.cli.ui import size_text
 
-    kept = [each for node in document["nodes"] for each in node["kept"] if each["name"] == model["name"]]
-    ready = sum(each["state"] == "ready" for each in kept)
     date = (
         datetime.fromtimestamp(model["seq"]).astimezone().strftime("%Y-%m-%d %H:%M") if model["seq"] else "-"
     )
-    return f"{model['name']}  {ready} of {len(kept)}  {size_text(model['size'])}  {date}"
+    return f"{model['name']}  {states.count('ready')} of {len(states)}  {size_text(model['size'])}  {date}"
 
 
-def _ask(context: Context) -> dict[str, Any]:
+def ask_fleet(context: Context) -> dict[str, Any]:
     """What a tracker knows: told by the node of this machine, or by the tracker for the word of `read_token`."""
     settings, error = context.settings(), None
     if not context.args.tracker:

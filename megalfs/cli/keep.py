@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 Post: TypeAlias = "Callable[..., dict[str, object]]"  # as `post_node`, of the node that was found
 ASK_S_MAX = 60.0
+RETRY_S = 1.0
 _ERRORS: dict[int, type[MegalfsError]] = {
     each.exit_code: each for each in (NotFoundError, PolicyError, SpaceError, TemporaryError)
 }
@@ -39,7 +41,8 @@ def add_commands(commands: Commands) -> None:
         type=word,
         default="",
         metavar="WHO",
-        help="a wish of its own, such as a job's: it stays on the version whose path is printed",
+        help="a wish of its own, such as a job's: it stays on the version whose path is printed"
+        " (without NAME: list WHO's versions, or with --wait wait for them)",
     )
     keep.add_argument(
         "--until", type=seconds, metavar="TIME", help="how long, such as 8d (until it is dropped)"
@@ -63,8 +66,8 @@ def add_commands(commands: Commands) -> None:
 
 def _keep(context: Context) -> int:
     args, post = context.args, find_node(context)
-    if not args.names:
-        for kept in _ask(post, [], again=False):
+    if not args.names and not (args.who and args.wait):
+        for kept in _ask(post, [], again=False, who=args.who, wait=0):
             context.ui.answer(kept, _line(kept))
         return 0
     wish = {
@@ -73,6 +76,8 @@ def _keep(context: Context) -> int:
         "dir": "" if args.dir is None else str(args.dir.absolute()),
     }
     found = _wait(context, post, wish)
+    if not found:
+        raise NotFoundError(f"no name is kept for {args.who}")
     for kept in found:
         if kept["state"] == "ready":
             context.ui.answer(kept, str(kept["path"]))
@@ -102,17 +107,22 @@ def _wait(context: Context, post: Post, wish: dict[str, object]) -> list[dict[st
     names = list(dict.fromkeys(context.args.names))
     again = True
     while True:
-        found = _ask(post, names, again=again, **wish)
+        asked_at = time.monotonic()
+        left_s = None if deadline is None else max(0.0, deadline - asked_at)
+        found = _ask(post, names, again=again, wait=left_s, **wish)
         again = False
         is_over = deadline is not None and time.monotonic() >= deadline
         # Whoever said how long to wait waits for a tracker that is not up yet, too.
         patient = TemporaryError.exit_code if deadline is not None else None
         left = [each for each in found if each["state"] == "fetching" or (each["code"] == patient)]
-        if not left or is_over:
+        # A job needs all of its names, so it does not wait for the rest once one has failed.
+        is_lost = not names and any(each["code"] not in {0, patient} for each in found)
+        if not left or is_over or is_lost:
             ui.show_below("")
             return found
         if ui.has_bars:
             ui.show_below("; ".join(map(_line, left))[: ui.columns - 1])
+        threading.Event().wait(asked_at + RETRY_S - time.monotonic())  # the node reports a failure at once
 
 
 def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, object]], count: int) -> None:
@@ -121,7 +131,7 @@ def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, obj
         return
     refusals = {NotFoundError.exit_code, PolicyError.exit_code}
     refused = [each for each in failed if each["code"] in refusals and not each["seq"]]
-    if refused:
+    if refused and context.args.names:
         body = {"names": [each["name"] for each in refused], "who": context.args.who}
         post("/v1/local/drop", body=body)
     texts = [f"{each['name']}: {each['why'] or 'it is still arriving'}" for each in failed]
@@ -146,7 +156,8 @@ def _line(kept: dict[str, object]) -> str:
         how = f"{kept['why']}{'; the version before is here' if kept['have'] else ''}"
     else:
         how = f"{share_text(done, size)} of {size_text(size)}, {rate_text(cast('int', kept['rate']), 1)}"
-    return f"{kept['name']}  {how}"
+    why = f"; {kept['why']}" if kept["why"] and state != "failed" else ""
+    return f"{kept['name']}  {how}{why}"
 
 
 def _drop(context: Context) -> int:

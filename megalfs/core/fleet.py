@@ -7,13 +7,14 @@ day, since a dead machine is the one to show.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from statistics import median
 from typing import Annotated, Literal, TypeAlias
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct, field, msgpack
 from msgspec.structs import replace
 
-from megalfs.core.keep import Disk, Kept
+from megalfs.core.keep import Disk, Kept, without_channel
 from megalfs.core.node_key import KEY_BYTES, NodeKey
 
 SILENT_S = 210.0  # as a tracker forgets peers
@@ -22,6 +23,10 @@ NODES_MAX = 4096
 NAMES_MAX = 4096  # of one machine
 OLDER_NAMES_MAX = 256  # that trackers of versions up to b3f75ce take; they refuse a machine with more
 TEXT_CHARS_MAX = 64 << 20  # of all machines together: without a cluster_secret anybody may say that he is one
+MESSAGE_BYTES_MAX = 900_000  # a call between nodes carries 1 MiB
+TROUBLE_CHARS_MAX = 1000
+TROUBLES_MAX = 64
+STOPPED = "its node was stopped"
 DISK_SHARE_MAX = 0.95
 SLOW_SHARE = 0.25  # of the median of those that fetch the same
 SLOW_COUNT_MIN = 3
@@ -35,9 +40,19 @@ Name: TypeAlias = tuple[str, str]
 class Trouble(Struct, frozen=True):
     """What is wrong with a machine itself, and what mends it."""
 
-    text: Annotated[str, Meta(max_length=1000)]
-    hint: Annotated[str, Meta(max_length=1000)] = ""
+    text: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)]
+    hint: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)] = ""
     is_bad: bool = False
+
+    def shortened(self) -> Trouble:
+        """Cuts the texts to the length that trackers accept."""
+        return replace(self, text=self.text[:TROUBLE_CHARS_MAX], hint=self.hint[:TROUBLE_CHARS_MAX])
+
+
+def count_fitting(items: Sequence[Struct]) -> int:
+    """Returns how many leading items fit into one call between nodes, at least one if there is any."""
+    sizes = accumulate(len(msgpack.encode(each)) for each in items)
+    return next((max(1, count) for count, size in enumerate(sizes) if size > MESSAGE_BYTES_MAX), len(items))
 
 
 class State(Struct, frozen=True, kw_only=True):
@@ -54,15 +69,16 @@ class State(Struct, frozen=True, kw_only=True):
     rate_out: int = 0
     kept: Annotated[tuple[Kept, ...], Meta(max_length=NAMES_MAX)] = ()
     disk: Disk
-    troubles: Annotated[tuple[Trouble, ...], Meta(max_length=64)] = ()
+    troubles: Annotated[tuple[Trouble, ...], Meta(max_length=TROUBLES_MAX)] = ()
     left: int = 0
 
     def shortened(self, names_max: int) -> State:
         """The same for a tracker that takes so many names: those that need somebody first."""
-        if len(self.kept) <= names_max:
+        if len(self.kept) <= min(names_max, count_fitting(self.kept)):
             return self
         kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why))
-        return replace(self, kept=tuple(kept[:names_max]), left=len(kept) - names_max)
+        count = count_fitting(kept[:names_max])
+        return replace(self, kept=tuple(kept[:count]), left=len(kept) - count)
 
 
 class Seen(Struct, frozen=True):
@@ -70,6 +86,11 @@ class Seen(Struct, frozen=True):
 
     state: State
     seen_s: float
+
+    @property
+    def order(self) -> tuple[str, str, str]:
+        """The key by which machines are listed."""
+        return self.state.rack, self.state.name, self.state.at
 
 
 class Finding(Struct, frozen=True):
@@ -97,6 +118,7 @@ class Fleet(Struct):
     _told: dict[tuple[NodeKey, str], tuple[State, float]] = field(default_factory=dict)
     _chars: dict[tuple[NodeKey, str], int] = field(default_factory=dict)
     _chars_sum: int = 0
+    full_at: float | None = None  # when a machine was last dropped for lack of room
     # when, which machine, what; newest first
     events: list[tuple[float, str, str]] = field(default_factory=list)
 
@@ -108,8 +130,10 @@ class Fleet(Struct):
             return 30.0
         if before is None and len(self._told) >= NODES_MAX:
             self._drop(next(iter(self._told)))  # who has been silent for longest
+            self.full_at = now
         while self._told and self._chars_sum + _chars_of(state) > TEXT_CHARS_MAX:
             self._drop(max(self._chars, key=self._chars.__getitem__))
+            self.full_at = now
         self._add(machine, state, now)
         had = {each.name: each.have for each in before[0].kept} if before is not None else {}
         for each in state.kept:
@@ -129,12 +153,16 @@ class Fleet(Struct):
         return self._told.pop(machine, None)
 
     def forget(self, name: str, *, now: float) -> bool | None:
-        """Forgets a machine that is silent; False for one that is there, None for one that nobody knows."""
-        found = [(machine, at) for machine, (_, at) in self._told.items() if machine[1] == name]
-        silent = [machine for machine, at in found if now - at >= SILENT_S]
-        for machine in silent:
-            self._drop(machine)
-        return bool(silent) if found else None
+        """Forgets a silent or stopped machine. Returns False if it is running, None if it is unknown."""
+        found = {
+            machine: now - at >= SILENT_S or all(each.why == STOPPED for each in state.kept)
+            for machine, (state, at) in self._told.items()
+            if machine[1] == name
+        }
+        for machine, is_gone in found.items():
+            if is_gone:
+                self._drop(machine)
+        return any(found.values()) if found else None
 
     def told(self, *, now: float, date: float) -> list[Told]:
         """All of it, with the times on another clock, which shows `date` now."""
@@ -161,7 +189,7 @@ class Fleet(Struct):
             if now - at > REMEMBERED_S or (now - at >= SILENT_S and is_here):
                 self._drop(machine)
         found = [Seen(state, now - at) for state, at in self._told.values()]
-        return sorted(found, key=lambda each: (each.state.rack, each.state.name))
+        return sorted(found, key=lambda each: each.order)
 
 
 def brought_up(seen: list[Seen], signed: Mapping[Name, int]) -> list[Seen]:
@@ -175,9 +203,12 @@ def brought_up(seen: list[Seen], signed: Mapping[Name, int]) -> list[Seen]:
         for kept in each.state.kept:
             newest[kept.name, kept.key] = max(kept.seq, newest.get((kept.name, kept.key), 0))
 
+    # A channel goes back to a lower `seq` when it is withdrawn, so only the records decide.
+    newest |= {name: seq for name, seq in signed.items() if seq and without_channel(name[0]) != name[0]}
+
     def as_it_is(kept: Kept) -> Kept:
         seq = newest[kept.name, kept.key]
-        is_old = kept.key and kept.state == "ready" and kept.have < seq
+        is_old = kept.key and kept.state == "ready" and kept.have != seq
         # With a reason why it does not follow any more, such as a wrong clock, it will not come.
         return replace(kept, seq=seq, state="failed" if kept.why else "fetching", done=0) if is_old else kept
 
@@ -210,7 +241,7 @@ def findings(seen: list[Seen]) -> list[Finding]:
             found.append(Finding("slow", state.name, "", text))
         # What is here stays, though its name is not followed: such as one that expired.
         found += [
-            Finding("bad" if kept.state == "failed" else "slow", state.name, kept.name, kept.why)
+            Finding("bad" if "failed" in {kept.state, kept.hook} else "slow", state.name, kept.name, kept.why)
             for kept in state.kept
             if kept.why
         ]
@@ -225,13 +256,12 @@ def _slow(seen: list[Seen]) -> list[Finding]:
         for kept in each.state.kept if each.seen_s < SILENT_S else ():
             if kept.state == "fetching" and kept.done:
                 rates.setdefault(kept.name, {})[each.state.name] = kept.rate
+    usual = {name: median(of.values()) for name, of in rates.items() if len(of) >= SLOW_COUNT_MIN}
     return [
-        Finding(
-            "slow", node, name, f"{rate / 1e6:.1f} MB/s, the others get {median(of.values()) / 1e6:.1f} MB/s"
-        )
-        for name, of in rates.items()
-        for node, rate in of.items()
-        if len(of) >= SLOW_COUNT_MIN and rate < SLOW_SHARE * median(of.values())
+        Finding("slow", node, name, f"{rate / 1e6:.1f} MB/s, the others get {others / 1e6:.1f} MB/s")
+        for name, others in usual.items()
+        for node, rate in rates[name].items()
+        if rate < SLOW_SHARE * others
     ]
 
 

@@ -3,11 +3,14 @@
 A wish is a name, who wishes it, and until when. The configuration, people and jobs all make wishes; what nobody wishes
 may go, and there is no other rule. A wish of somebody with a name of his own (a job) stays on the version that it found
 first, so that ranks which start again do not mix two; every other wish follows the name to each newer version.
+
+A name such as `llama@canary` is a channel of `llama`. A machine that follows it has the channel's version while the
+channel is published, and the version of `llama` otherwise. Programs find either at the path `llama`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
@@ -28,6 +31,7 @@ HUB_NAMES = "hf/"  # how names begin that the Hugging Face Hub gives, and no pub
 
 Spot: TypeAlias = tuple[str, str]
 """The directory of models, and the name in it."""
+HookState: TypeAlias = Literal["", "running", "failed"]
 Spotted = TypeVar("Spotted", "Wish", "Version")
 
 
@@ -48,6 +52,17 @@ def parse_kept_name(text: str) -> str:
     if any(part.startswith(".") for part in name.split("/")):
         raise UsageError(f"'{escape_for_terminal(name)}' begins with a dot, which no kept name may")
     return name
+
+
+def without_channel(name: str) -> str:
+    """Returns `llama` for `llama@canary`, and any other name unchanged. In a Hub name, `@` starts a revision."""
+    main, _, channel = name.rpartition("@")
+    is_channel = main and channel and "/" not in channel and not main.endswith("/")
+    return main if is_channel and not name.startswith(HUB_NAMES) else name
+
+
+def _main_spot(spot: Spot) -> Spot:
+    return spot[0], without_channel(spot[1])
 
 
 class Wish(Struct, frozen=True, kw_only=True):
@@ -110,6 +125,8 @@ class Kept(Struct, frozen=True, kw_only=True):
         key: who signs what it follows; "" where only jobs wish it, which stay on a version.
         why: what keeps it from being ready, or what is here from being the newest; `code` is the exit code of that.
         since: since when what is here may not be the newest, in seconds since 1970; 0: it is.
+        version: the first digits of the oid that belongs to `seq`.
+        hook: the state of `keep_hook` after the last switch; "" if it succeeded or none is set.
     """
 
     name: str
@@ -124,6 +141,8 @@ class Kept(Struct, frozen=True, kw_only=True):
     why: str = ""
     code: int = 0
     since: int = 0
+    version: str = ""
+    hook: HookState = ""
 
 
 class Disk(Struct, frozen=True, kw_only=True):
@@ -174,7 +193,7 @@ def with_newest(
 ) -> list[Version]:
     """The versions, and the newest of each wished name among them: not that of a name which jobs keep as it was.
 
-    Dates of one key say nothing about another's: what the one signed that is followed no longer counts as older.
+    The followed record gets the highest `seq`, even if another key or a withdrawn channel signed a later one.
     """
     found = {(*version.spot, version.oid): version for version in versions}
     oids: dict[Spot, list[str]] = {}
@@ -197,7 +216,7 @@ def with_newest(
             )  # fmt: skip
             for oid in oids[spot]:
                 each = found[*spot, oid]
-                if each.key != str(signed.key) and each.seq >= record.seq:
+                if oid != str(record.oid) and each.seq >= record.seq:
                     found[*spot, oid] = replace(each, seq=record.seq - 1)
     return list(found.values())
 
@@ -210,8 +229,23 @@ def by_spot(each: Iterable[Spotted]) -> dict[Spot, list[Spotted]]:
     return found
 
 
+def channel_spots(wishes: Iterable[Wish]) -> dict[Spot, Spot]:
+    """Maps each followed channel to the main name's spot, unless that name or a second channel is followed too."""
+    followed: dict[Spot, set[Spot]] = {}
+    for wish in wishes:
+        if not wish.who:
+            followed.setdefault(_main_spot(wish.spot), set()).add(wish.spot)
+    return {min(spots): main for main, spots in followed.items() if len(spots) == 1 and main not in spots}
+
+
 def decide(
-    wishes: Sequence[Wish], versions: Sequence[Version], *, now: float, grace_s: float, earlier_max: int = 0
+    wishes: Sequence[Wish],
+    versions: Sequence[Version],
+    *,
+    now: float,
+    grace_s: float,
+    earlier_max: int = 0,
+    withdrawn: Collection[str] = (),
 ) -> Plan:
     """What follows from wishes that were settled, and from versions with the newest ones among them.
 
@@ -219,25 +253,27 @@ def decide(
         now: in seconds since 1970.
         grace_s: how long the version before stays: a program that loads it has nothing open between two files.
         earlier_max: so many earlier versions of each wished name stay as long as there is room.
+        withdrawn: these names stay on the whole version that is here.
     """
     fetch: list[Version] = []
     links: dict[Spot, Version | None] = {}
     drop: list[Version] = []
     spare: list[Version] = []
     all_wished, all_here = by_spot(wishes), by_spot(versions)
+    followed = {_main_spot(wish.spot) for wish in wishes if not wish.who}
     for spot in all_wished | all_here:
         wished = all_wished.get(spot, [])
         here = sorted(all_here.get(spot, []), key=lambda each: each.seq, reverse=True)
         wanted = {wish.oid for wish in wished if wish.who}
         follows = any(not wish.who for wish in wished)
-        if follows and here:
+        if follows and here and spot[1] not in withdrawn:
             wanted.add(here[0].oid)
         # While the newest arrives, the name leads to what is there.
         target = next((each for each in here if each.is_whole and (follows or each.oid in wanted)), None)
         links[spot] = target
         fetch += [each for each in here if each.oid in wanted and not each.is_whole]
         is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
-        earlier_left = earlier_max
+        earlier_left = earlier_max if wished else 0
         for each in here:
             if each.oid in wanted or each is target:
                 continue
@@ -247,6 +283,24 @@ def decide(
                 is_recent = True
             # What of an older version came is of use to the newest, whose files are mostly the same.
             is_useful = is_recent if each.is_whole else not is_complete
-            (spare if wished and is_useful else drop).append(each)
+            (spare if is_useful and (wished or _main_spot(spot) in followed) else drop).append(each)
+    links |= _main_links(wishes, versions, links)
+    linked = set(links.values())
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
+    drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
     return Plan(tuple(fetch), links, tuple(drop), tuple(spare))
+
+
+def _main_links(
+    wishes: Sequence[Wish], versions: Sequence[Version], links: Mapping[Spot, Version | None]
+) -> dict[Spot, Version | None]:
+    """Points main names at their channels. A machine that joins or leaves a channel keeps its path meanwhile."""
+    found = {main: links.get(main) for spot in links if (main := _main_spot(spot)) != spot}
+    channels = channel_spots(wishes)
+    found |= {main: links[spot] for spot, main in channels.items()}
+    followed = {wish.spot for wish in wishes if not wish.who}
+    waiting = {main for main in (*channels.values(), *followed) if main in found and found[main] is None}
+    for each in sorted(versions, key=lambda each: each.seq):
+        if each.is_whole and each.spot not in followed and _main_spot(each.spot) in waiting:
+            found[_main_spot(each.spot)] = each
+    return found

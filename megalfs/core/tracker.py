@@ -185,6 +185,7 @@ class TrackerTable:
         self._holders: dict[Oid, dict[_Id, int]] = {}
         self._of_source: dict[str, dict[_Id, None]] = {}
         self._entry_count = 0
+        self.evictions = 0  # how often a node's entries were dropped to make room
         self._sweep_at = 0.0
 
     @property
@@ -230,7 +231,7 @@ class TrackerTable:
         if part and self._entry_count + len(blobs) > ENTRIES_MAX:
             return False
         while self._entry_count + len(blobs) > ENTRIES_MAX and self._make_room(besides=node):
-            pass
+            self.evictions += 1
         known.parts[part] = blobs
         self._entry_count += len(blobs)
         for oid, is_whole in blobs.blobs():

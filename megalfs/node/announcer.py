@@ -21,6 +21,7 @@ from megalfs.config import Settings
 from megalfs.core.names import SignedName
 from megalfs.core.tracker import (
     BLOBS_PER_PART_MAX,
+    ENTRIES_MAX,
     INTERVAL_S,
     NAMES_PER_PART_MAX,
     PARTS_MAX,
@@ -53,6 +54,7 @@ log = logging.getLogger(__name__)
 STORE_POLL_S = 1.0
 REST_SHARE = 10  # of the time that it took to look: 50,000 files take half a second
 RETRY_S = 5.0
+LEAVE_S_MAX = 3.0  # a silent tracker must not delay the end of a node
 PEERS_PER_ANSWER_MAX = 50
 
 
@@ -125,6 +127,7 @@ class Announcer:
         self.scoped: dict[str, set[Oid]] = {}
         self._look_s = 0.0
         self._troubles = Troubles(self._loop.time)
+        self._table_troubles = Troubles(self._loop.time)  # used by threads, under the lock
         self.last_answers = last_answers
         self.also: set[Oid] = set()  # ids of services: what else this node can tell of
         self.found: set[Oid] = set()  # files of models that were here before, hashed or not
@@ -159,22 +162,22 @@ class Announcer:
         began = self._loop.time()
         said, private = await asyncio.to_thread(self._announcements)
         self._look_s = self._loop.time() - began
-        intervals = [await self._announce(tracker, said) for tracker in self._settings.trackers]
+        intervals = await asyncio.gather(*(self._announce(each, said) for each in self._settings.trackers))
         for tracker in self._settings.trackers:
             if await self._is_ours(tracker):
                 await self._announce(tracker, private)
         intervals += [
             await self._announce(tracker, _only(said, oids)) for tracker, oids in list(self.scoped.items())
         ]
-        return min(intervals)
+        return min(intervals, default=INTERVAL_S)  # a reload may have removed the last tracker
 
     async def _announce(self, tracker: str, parts: Sequence[Announcement]) -> float:
         """Tells a tracker as many parts as it takes; returns when to do it again, in seconds."""
         answer = _Announced(RETRY_S)
         for number, said in enumerate(parts):
-            if number and number >= answer.parts_max:
+            if number and number >= min(answer.parts_max, PARTS_MAX):
                 break
-            said = replace(said, part=number, parts=min(len(parts), max(1, answer.parts_max)))
+            said = replace(said, part=number, parts=min(len(parts), PARTS_MAX))
             if (found := self.elsewhere(place_of(tracker))) is not None:
                 relayed, own = found
                 said = replace(said, host=relayed.host, port=relayed.port, within=str(own))
@@ -202,7 +205,7 @@ class Announcer:
 
     def _say_left_out(self, tracker: str, parts: Sequence[Announcement], answer: _Announced) -> None:
         """Who looks for what a tracker was not told finds it only by other ways."""
-        topic, count = ("left out", tracker), sum(len(each.listing) for each in parts)
+        topic, count = ("left out", tracker, parts[0].is_private), sum(len(each.listing) for each in parts)
         if answer.is_full:
             text = f"{tracker} has no room for all of this node's {count} files and its names"
         elif answer.parts_max < len(parts):
@@ -257,7 +260,7 @@ class Announcer:
             named = [each.encode() for each in names if (each.record.oid in private) is is_private]
             count = max(-(-len(chosen) // BLOBS_PER_PART_MAX), -(-len(named) // NAMES_PER_PART_MAX), 1)
             parts = []
-            for part in range(min(count, PARTS_MAX)):
+            for part in range(count):
                 told = Listing.of(dict(chosen[part * BLOBS_PER_PART_MAX :][:BLOBS_PER_PART_MAX]))
                 parts.append(
                     Announcement(
@@ -280,7 +283,9 @@ class Announcer:
         if not trackers or not self._hub.port:
             return
         said = Announcement(host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True)
-        await asyncio.gather(*(self._announce(tracker, [said]) for tracker in trackers))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_S_MAX):
+                await asyncio.gather(*(self._announce(tracker, [said]) for tracker in trackers))
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
         """Who has a blob, by one tracker's word.
@@ -325,9 +330,15 @@ class Announcer:
             raise NotAuthorisedError("what is private is told to machines of one's own cluster")
         names = self._names.get(said.is_private)
         with self._lock:
-            has_room = self._tables[said.is_private].announce(
+            table = self._tables[said.is_private]
+            evictions = table.evictions
+            has_room = table.announce(
                 peer, blobs, now=now, is_leaving=said.is_leaving, part=said.part, parts=said.parts
             )
+            if table.evictions != evictions:
+                self._table_troubles.say(
+                    f"the tracker is full at {ENTRIES_MAX:,} entries: it lists fewer holders of some files"
+                )
             if said.is_leaving:
                 self._tables[True].announce(peer, blobs, now=now, is_leaving=True)
             unknown = names.renew(said.names, now=now) if names is not None else []
@@ -339,7 +350,10 @@ class Announcer:
             with self._lock:
                 has_room &= not names.put(signed, source=asker.host, now=now)
         if not has_room:
-            self._troubles.say(f"no room for all that {asker.host} announces", topic=("full", asker.host))
+            with self._lock:
+                self._table_troubles.say(
+                    f"no room for all that {asker.host} announces", topic=("full", asker.host)
+                )
         return _Announced(INTERVAL_S, PARTS_MAX, is_full=not has_room)
 
     async def _listed(self, asker: Asker, wanted: _Wanted) -> _Listed:
@@ -384,6 +398,7 @@ class Announcer:
 
 def _only(parts: Sequence[Announcement], oids: set[Oid]) -> list[Announcement]:
     """An announcement for one repository's tracker: what else lies here, and its names, is not its business."""
-    blobs = {oid: is_whole for said in parts for oid, is_whole in said.listing.blobs() if oid in oids}
-    told = Listing.of(blobs)
-    return [replace(parts[0], whole=told.whole, partial=told.partial, names=[])]
+    blobs = [(oid, is_whole) for said in parts for oid, is_whole in said.listing.blobs() if oid in oids]
+    starts = range(0, max(1, len(blobs)), BLOBS_PER_PART_MAX)
+    listings = (Listing.of(dict(blobs[at : at + BLOBS_PER_PART_MAX])) for at in starts)
+    return [replace(parts[0], whole=each.whole, partial=each.partial, names=[]) for each in listings]

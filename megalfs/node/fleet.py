@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING
 
@@ -20,7 +21,12 @@ from msgspec.structs import replace
 
 from megalfs.core.fleet import (
     NAMES_MAX,
+    NODES_MAX,
     OLDER_NAMES_MAX,
+    SILENT_S,
+    STOPPED,
+    TROUBLES_MAX,
+    Finding,
     Fleet,
     Name,
     Seen,
@@ -28,9 +34,11 @@ from megalfs.core.fleet import (
     Told,
     Trouble,
     brought_up,
+    count_fitting,
     findings,
     sentence,
 )
+from megalfs.core.keep import Keeping, without_channel
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_loopback
 from megalfs.core.whom import place_of
@@ -49,6 +57,7 @@ log = logging.getLogger(__name__)
 RETRY_S = 5.0
 REMEMBER_S = 60.0
 LEAVE_S_MAX = 2.0
+LOOK_S = 1.0
 LOOK_SHARE = 20  # of the time that a look at all kept names took
 FORGET_PATH = "/v1/local/fleet/forget"
 # Texts of other machines reach the page as text; this holds even if one did not.
@@ -68,7 +77,10 @@ class _Told(Struct):
 
 
 class _Wanted(Struct):
-    """Who is there?"""
+    """Asks for the machines, sorted by rack and name; with `after`, for the next page."""
+
+    after: tuple[str, str, str] | None = None
+    takes_pages: bool = False
 
 
 class _Retired(Struct):
@@ -89,6 +101,8 @@ class _Known(Struct):
     by: str
     seen: list[Seen]
     events: list[tuple[float, str, str]] = []
+    has_more: bool = False
+    is_full: bool = False
 
 
 class FleetService:
@@ -132,8 +146,7 @@ class FleetService:
         """Tells the trackers that this machine is not looked after: who waits for all of them waits for it, too."""
         await self._tasks.close()
         if self._last is not None:
-            why = "its node was stopped"
-            gone = [replace(each, state="failed", why=why) for each in self._last.kept]
+            gone = [replace(each, state="failed", why=STOPPED) for each in self._last.kept]
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
                     await self._tell_all(replace(self._last, rate_in=0, rate_out=0, kept=tuple(gone)))
@@ -154,7 +167,7 @@ class FleetService:
         before = (0, 0, self._node.now() - 1)
         while True:
             keeping = self._node.keeping()
-            interval_s = RETRY_S
+            interval_s, states = RETRY_S, self._states(keeping)
             if keeping.disk is not None:
                 swarms, now = self._node.swarms, self._node.now()
                 traffic = swarms.bytes_received(), swarms.bytes_sent(), now
@@ -163,11 +176,12 @@ class FleetService:
                 self._last = State(
                     name=socket.gethostname(), at=str(next(iter(self._node.own_addresses()), "")),
                     rack=self._node.settings.rack, rate_in=rates[0], rate_out=rates[1],
-                    kept=keeping.kept, disk=keeping.disk, troubles=tuple(self._troubles()),
+                    kept=keeping.kept, disk=keeping.disk,
+                    troubles=tuple(each.shortened() for each in self._troubles())[-TROUBLES_MAX:],
                 )  # fmt: skip
                 interval_s = await self._tell_all(self._last)
             await self._remember()
-            await self._pause(interval_s)
+            await self._pause(interval_s, states)
 
     async def _tell_all(self, state: State) -> float:
         """Returns when to tell again, in seconds."""
@@ -186,17 +200,23 @@ class FleetService:
             yield Trouble(f"{each.place} does not answer it {since}".rstrip(), each.why)
         yield from self._node.troubles.values()
 
-    async def _pause(self, interval_s: float) -> None:
+    async def _pause(self, interval_s: float, states: object) -> None:
         """Until it is time, or a name has come to another state."""
-        states, end_s = self._states(), self._node.now() + interval_s
+        end_s = self._node.now() + interval_s
+        await asyncio.sleep(LOOK_S)
         while (began := self._node.now()) < end_s:
-            if self._states() != states:
+            if self._states(self._node.keeping()) != states:
                 return
             took_s = self._node.now() - began
-            await asyncio.sleep(min(end_s - began, max(1.0, LOOK_SHARE * took_s)))
+            await asyncio.sleep(min(end_s - began, max(LOOK_S, LOOK_SHARE * took_s)))
 
-    def _states(self) -> list[tuple[str, str, int]]:
-        return [(each.name, each.state, each.have) for each in self._node.keeping().kept]
+    def _states(self, keeping: Keeping) -> object:
+        """The facts whose change trackers hear of at once."""
+        kept = [
+            (each.name, each.state, each.have, each.version, each.hook, bool(each.why))
+            for each in keeping.kept
+        ]
+        return kept, keeping.disk is None, set(self._node.troubles)
 
     async def _tell_one(self, tracker: str, state: State) -> float:
         names_max = self._names_max.get(tracker, OLDER_NAMES_MAX)
@@ -250,33 +270,52 @@ class FleetService:
                 f"{socket.gethostname()} shows the cluster only to itself and to machines with the same cluster_secret"
             )
 
-    async def _known(self, asker: Asker, _wanted: _Wanted) -> _Known:
+    async def _known(self, asker: Asker, wanted: _Wanted) -> _Known:
         self._check(asker)
         now = self._node.now()
         seen = self._fleet.seen(now=now)
         signed = await asyncio.to_thread(self._signed, seen)
         events = [(now - at, node, text) for at, node, text in self._fleet.events]
-        return _Known(socket.gethostname(), brought_up(seen, signed), events)
+        seen = await asyncio.to_thread(brought_up, seen, signed)
+        seen = [each for each in seen if wanted.after is None or each.order > wanted.after]
+        count = count_fitting(seen) if wanted.takes_pages else len(seen)
+        is_full = self._fleet.full_at is not None and now < self._fleet.full_at + SILENT_S
+        return _Known(socket.gethostname(), seen[:count], events, has_more=count < len(seen), is_full=is_full)
 
     def _signed(self, seen: list[Seen]) -> dict[Name, int]:
         """The newest versions that this node knows of what most machines follow, its own and those it was told."""
         followed = Counter(
             (kept.name, kept.key) for each in seen for kept in each.state.kept if kept.key and kept.seq
         )
-        own, found = self._node.key.public, dict[Name, int]()
+        found: dict[Name, int] = {}
         for (name, key), _ in followed.most_common(NAMES_MAX):
             with suppress(UsageError):
-                known = self._node.names_of(name, asker=own, keys={NodeKey.parse(key)})
-                records = [each.record for each in known if str(each.key) == key]
-                found[name, key] = max((each.seq for each in records if not each.is_withdrawn), default=0)
+                signer = NodeKey.parse(key)
+                found[name, key] = self._seq(name, signer) or self._seq(without_channel(name), signer)
         return found
+
+    def _seq(self, name: str, key: NodeKey) -> int:
+        """Returns 0 for a name that is unknown or withdrawn."""
+        known = self._node.names_of(name, asker=self._node.key.public, keys={key})
+        return max(
+            (each.record.seq for each in known if each.key == key and not each.record.is_withdrawn), default=0
+        )
+
+    async def _ask_pages(self, tracker: str) -> _Known:
+        ask = partial(self._node.calls.ask, place_of(tracker), "fleet", shape=_Known)
+        page = await ask(_Wanted(takes_pages=True))
+        seen = list(page.seen)
+        while page.has_more and page.seen and len(seen) < NODES_MAX:
+            page = await ask(_Wanted(after=seen[-1].order, takes_pages=True))
+            seen += page.seen
+        return replace(page, seen=seen)
 
     async def _ask(self) -> _Known:
         """What the first tracker knows that answers; where this node is the tracker, what we know."""
         failed: MegalfsError | None = None
         for tracker in self._node.settings.trackers:
             try:
-                return await self._node.calls.ask(place_of(tracker), "fleet", _Wanted(), _Known)
+                return await self._ask_pages(tracker)
             except OwnNodeError:
                 failed = None
                 break
@@ -291,12 +330,17 @@ class FleetService:
         return web.Response(text=text, content_type="text/html", headers=_HEADERS)
 
     async def _document(self, _: web.Request) -> web.Response:
-        return web.json_response(_as_document(await self._ask()), headers=_HEADERS)
+        body = msgspec.json.encode(await asyncio.to_thread(_as_document, await self._ask()))
+        return web.Response(body=body, content_type="application/json", charset="utf-8", headers=_HEADERS)
 
 
 def _as_document(known: _Known) -> dict[str, object]:
     now = time.time()  # noqa: TID251 - shown to people
     found = findings(known.seen)
+    if known.is_full:
+        found.insert(
+            0, Finding("bad", known.by, "", "the tracker's table is full: some machines are not shown")
+        )
     needing = {each.node for each in found if each.level == "bad"}
     models: dict[str, dict[str, object]] = {}
     nodes = []
@@ -313,7 +357,8 @@ def _as_document(known: _Known) -> dict[str, object]:
                 "kept": [
                     {
                         "name": kept.name, "seq": kept.seq, "have": kept.have, "state": kept.state, "bytes": kept.done,
-                        "rate": kept.rate, "why": kept.why,
+                        "rate": kept.rate, "why": kept.why, "code": kept.code, "version": kept.version,
+                        "hook": kept.hook,
                         "done": now + (kept.bytes - kept.done) / kept.rate if kept.rate else None,
                     }
                     for kept in state.kept

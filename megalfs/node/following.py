@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.core.keep import HUB_NAMES
-from megalfs.errors import MegalfsError
+from megalfs.core.keep import HUB_NAMES, without_channel
+from megalfs.errors import MegalfsError, SpaceError, StoreError
 from megalfs.net.lan import nobody
-from megalfs.node.pull.names import Names, newest
+from megalfs.node.pull.names import Names, WithdrawnError, newest
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 BUCKETS_S = 60.0  # how often buckets are asked for newer versions: each question costs money there
 LOOK_S = 4.0  # a new version is heard of so soon; a tracker answers 64 machines 16 times a second then
-REST_SHARE = 10  # of the time that a look took: 2,000 names are a second's work
+REST_SHARE = 10  # of the CPU time that a look took: 2,000 names are a second's work
+REST_S_MAX = 20.0
 AT_ONCE = 64
 
 
@@ -45,17 +46,22 @@ class Follower:
         self.newest: dict[str, SignedName] = {}
         self.unknown: dict[str, MegalfsError] = {}  # why a name cannot be followed
 
+    @property
+    def withdrawn(self) -> set[str]:
+        """The names that their publishers have withdrawn."""
+        return {name for name, error in self.unknown.items() if isinstance(error, WithdrawnError)}
+
     async def run(self, names: Callable[[], Collection[str]]) -> None:
         """Looks again and again."""
         while True:
-            began = self._node.now()
+            began, cpu_s = self._node.now(), time.thread_time()
             wished = names()
             for name in self.newest.keys() - wished:
                 del self.newest[name]
             for name in self.unknown.keys() - wished:
                 del self.unknown[name]
             await self.look(wished, asks_buckets=began >= self._buckets_at + BUCKETS_S)
-            await asyncio.sleep(REST_SHARE * (self._node.now() - began))
+            await asyncio.sleep(min(REST_S_MAX, REST_SHARE * (time.thread_time() - cpu_s)))
             # All machines of a cluster look at once: who starts late gets from the publisher what others have.
             await asyncio.sleep(LOOK_S - time.time() % LOOK_S)  # noqa: TID251
 
@@ -76,22 +82,33 @@ class Follower:
         nodes = replace(asked, whom=replace(asked.whom, origins=()))
         if asks_buckets:
             self._buckets_at = self._node.now()
+        known = self.newest.keys() | self.withdrawn
         await asyncio.gather(
-            *(
-                self._follow(name, asked if asks_buckets or name not in self.newest else nodes)
-                for name in names
-            )
+            *(self._follow(name, asked if asks_buckets or name not in known else nodes) for name in names)
         )
         self._changed()
+
+    async def _newest(self, name: str, names: Names) -> SignedName:
+        if name.startswith(HUB_NAMES):
+            return await in_daemon_thread(self._hub.newest, name)
+        if (main := without_channel(name)) != name:
+            try:
+                return await newest(name, self._node.store, names, asks_all=True)
+            except MegalfsError as error:
+                # The machine follows the main name unless a trusted key has published the channel.
+                stored = await asyncio.to_thread(self._node.store.names, name)
+                is_open = any(each.key in names.followed and not each.record.is_withdrawn for each in stored)
+                if is_open or isinstance(error, SpaceError | StoreError):
+                    raise
+        return await newest(main, self._node.store, names, asks_all=True)
 
     async def _follow(self, name: str, names: Names) -> None:
         async with self._turns:
             try:
-                if name.startswith(HUB_NAMES):
-                    found = await in_daemon_thread(self._hub.newest, name)
-                else:
-                    found = await newest(name, self._node.store, names, asks_all=True)
+                found = await self._newest(name, names)
             except MegalfsError as error:
+                if isinstance(error, WithdrawnError):
+                    self.newest.pop(name, None)
                 self.unknown[name] = error
                 self._troubles.say(
                     f"{name} is not followed: {error.line}", topic=("follow", name, error.exit_code)

@@ -7,16 +7,93 @@ import logging
 import os
 import signal
 import tempfile
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
+from pathlib import Path
+
+from megalfs.config import Settings
+from megalfs.core.keep import HookState, Spot
+from megalfs.net.tasks import Tasks
+from megalfs.store.versions import Hook, Notes
 
 log = logging.getLogger(__name__)
 
 HOOK_S_MAX = 600.0
+RETRY_S = 10.0
+HOOKS_AT_ONCE = 8
 OUTPUT_BYTES_MAX = 64 << 10
 
 
-async def run_hook(command: str, *, name: str, path: str, old: str) -> bool:
-    """Runs a shell command with what it is to know in its environment; returns whether it succeeded in time."""
+class HookRunner:
+    """Runs `keep_hook` for each switch. A hook stays in the notes until it succeeds, so a restart runs it again."""
+
+    def __init__(self, settings: Settings, notes: Notes, *, save: Callable[[], Awaitable[None]]) -> None:
+        self._settings = settings
+        self._notes = notes
+        self._save = save
+        self._pending = {(hook.directory, hook.name): hook for hook in notes.hooks}
+        self._failures: dict[Spot, str] = {}
+        self._started: set[Hook] = set()
+        self._turns = asyncio.Semaphore(HOOKS_AT_ONCE)
+        self._tasks = Tasks()
+
+    def state(self, spot: Spot) -> tuple[HookState, str]:
+        """Returns the state of a name's hook, and the reason if it failed."""
+        if spot in self._failures:
+            return "failed", self._failures[spot]
+        return "running" if spot in self._pending else "", ""
+
+    def replace(self, spots: Collection[Spot], hooks: Iterable[Hook] = ()) -> None:
+        """Forgets the hooks of these names and notes new ones. The caller saves the notes."""
+        for spot in spots:
+            self._pending.pop(spot, None)
+            self._failures.pop(spot, None)
+        self._pending |= {(hook.directory, hook.name): hook for hook in hooks}
+        self._notes.hooks = list(self._pending.values())
+
+    def start(self) -> None:
+        """Starts the noted hooks that have not started yet."""
+        for hook in self._pending.values():
+            if hook not in self._started:
+                self._tasks.start(self._run((hook.directory, hook.name), hook))
+        self._started = set(self._pending.values())
+
+    async def close(self) -> None:
+        """Ends the running hooks."""
+        await self._tasks.close()
+
+    async def _run(self, spot: Spot, hook: Hook) -> None:
+        """Retries for `HOOK_S_MAX`. After that only a changed `keep_hook` is tried."""
+        given_up = None
+        while self._pending.get(spot) is hook:
+            if (command := self._settings.keep_hook) != given_up:
+                failure = await self._try(command, hook)
+                if self._pending.get(spot) is not hook:
+                    return
+                if not failure:
+                    self.replace([spot])
+                    await self._save()
+                    return
+                self._failures[spot] = f"keep_hook failed: {failure}"
+                if time.time() > hook.at + HOOK_S_MAX:  # noqa: TID251 - may be noted by an earlier process
+                    log.warning("keep_hook failed for %s; it runs again when the node restarts", hook.name)
+                    given_up = command
+            await asyncio.sleep(RETRY_S)
+
+    async def _try(self, command: str, hook: Hook) -> str:
+        async with self._turns:
+            if Path(hook.directory, hook.name).resolve() != Path(hook.path).resolve():
+                return ""
+            try:
+                return await run_hook(command, name=hook.name, path=hook.path, old=hook.old)
+            except OSError as error:
+                log.warning("keep_hook for %s cannot start: %s", hook.name, error)
+                return str(error)
+
+
+async def run_hook(command: str, *, name: str, path: str, old: str) -> str:
+    """Runs a shell command for one switch. Returns why it failed, or "" if it succeeded in time."""
     values = (f"MEGALFS_NAME={name}", f"MEGALFS_PATH={path}", f"MEGALFS_OLD={old}")
     ours = ("-u", "OPENBLAS_NUM_THREADS")  # one is enough for us, not for a server that is started here
     with tempfile.TemporaryFile() as output:  # no pipe: a server that it starts may keep that open for ever
@@ -30,18 +107,18 @@ async def run_hook(command: str, *, name: str, path: str, old: str) -> bool:
         try:
             async with asyncio.timeout(HOOK_S_MAX):
                 code = await process.wait()
+            failure = f"exit {code}" if code else ""
         except TimeoutError:
-            code = -1
-            log.warning("keep_hook for %s took longer than %.0f s", name, HOOK_S_MAX)
+            failure = f"not finished after {HOOK_S_MAX:.0f} s"
         finally:
             if process.returncode is None:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)  # what it started, too
                 await process.wait()
         output.seek(max(0, output.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
-        said = output.read()
-    for line in said.decode("utf-8", "replace").splitlines():
-        log.log(logging.WARNING if code else logging.INFO, "keep_hook for %s: %s", name, line)
-    if code > 0:
-        log.warning("keep_hook for %s: exit %d", name, code)
-    return code == 0
+        lines = output.read().decode("utf-8", "replace").strip().splitlines()
+    for line in lines:
+        log.log(logging.WARNING if failure else logging.INFO, "keep_hook for %s: %s", name, line)
+    if failure:
+        log.warning("keep_hook for %s: %s", name, failure)
+    return failure

@@ -12,9 +12,10 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,9 @@ from aiohttp import web
 from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
+from megalfs.core.fleet import Trouble
 from megalfs.core.keep import (
+    ID_DIGITS,
     Disk,
     Keeping,
     Kept,
@@ -31,6 +34,7 @@ from megalfs.core.keep import (
     Version,
     Wish,
     by_spot,
+    channel_spots,
     decide,
     parse_kept_name,
     settle,
@@ -45,13 +49,14 @@ from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.events import tell
 from megalfs.node.following import Follower
 from megalfs.node.hf.names import HubNames
-from megalfs.node.hook import HOOK_S_MAX, run_hook
+from megalfs.node.hook import HookRunner
 from megalfs.node.http.callers import may_steer, uid_of
 from megalfs.node.http.requests import read_json
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.names import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.troubles import Troubles
+from megalfs.store.files import map_os_errors
 from megalfs.store.versions import (
     Hook,
     Notes,
@@ -72,14 +77,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOOK_S = 4.0
-REST_SHARE = 5  # of the time that a plan took; with 2,000 names it takes 50 ms
+REST_SHARE = 5  # of the CPU time that a plan took; with 2,000 names it takes 50 ms
 CHECK_S = 60.0  # how often the files of whole versions are looked at
 CHECK_SHARE = 20  # and of the time that this took
 RETRY_S = 10.0
 # A small model has come by then. So many begin at once: each has connections and threads, and 2,000 had no memory left.
 BEGINNING_S = 20.0
 BEGINNING_MAX = 8
-HOOKS_AT_ONCE = 8
 LOOK_SHARE = 50  # of the time that it took to see how far a version is
 PATHS = ("/v1/local/keep", "/v1/local/drop")
 ANSWER_S_MAX = 5.0  # who waits for a name asks again then, and shows how far it is meanwhile
@@ -119,6 +123,7 @@ class Keeper:
         """
         self._node = node
         self._hub = hub
+        self._own_key = str(node.key.public)
         self._settings = node.settings
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
         self._notes = Notes.read(node.store.root)
@@ -129,8 +134,9 @@ class Keeper:
         self._fetches: dict[str, _Fetch] = {}  # by path
         self._to_fetch: deque[Version] = deque()  # by the last plan
         self._blocked: dict[Spot, MegalfsError] = {}  # what else has the place of a name
-        self._hooks: list[Hook] = []  # that run now
-        self._hook_turns = asyncio.Semaphore(HOOKS_AT_ONCE)
+        # The path of the version that each name leads to. None until the links were first checked.
+        self._linked: dict[Spot, str] | None = None
+        self._hooks = HookRunner(node.settings, self._notes, save=self._try_write)
         self._room = asyncio.Lock()  # two versions that arrive do not count on the same bytes
         self._writing = asyncio.Lock()
         self._changes = self._written = 0  # of the notes, and how many of them are on the disk
@@ -161,14 +167,17 @@ class Keeper:
     async def close(self) -> None:
         """Stops what arrives; it goes on there at the next start."""
         await self._tasks.close()
-        with contextlib.suppress(MegalfsError):
-            await self._write()
+        await self._hooks.close()
+        await self._try_write()
 
     def _wake_up(self) -> None:
         self._wake.set()
 
     async def _keep(self, request: web.Request) -> web.Response:
-        """Somebody wishes names; answers when they are here or cannot be, or after `ANSWER_S_MAX`."""
+        """Notes wishes, and answers when they are here or have failed, or after `wait` seconds.
+
+        Without names it reports the wishes of `who`, or all names if `who` is empty.
+        """
         match await read_json(request):
             case {
                 "names": list(names),
@@ -176,6 +185,7 @@ class Keeper:
                 "until": None | int() | float() as until,
                 "dir": str(place),
                 "again": bool(again),
+                **more,
             }:
                 wishes = [
                     Wish(
@@ -190,16 +200,22 @@ class Keeper:
                 raise UsageError("not a wish")
         self._check(request, is_wish=bool(wishes))
         if wishes:
-            await self._take(wishes, again=again)
-            await self._until_known({wish.spot for wish in wishes}, who)
-        found = self.kept() if not wishes else [self._state(wish.spot, who) for wish in wishes]
-        return web.json_response({"kept": to_builtins(found)})
-
-    async def _until_known(self, spots: set[Spot], who: str) -> None:
+            # `keep llama` must not take a machine out of the channel that its settings name.
+            channels = {} if who else {main: spot for spot, main in channel_spots(self._own_wishes()).items()}
+            await self._take([wish for wish in wishes if wish.spot not in channels], again=again)
+            spots = [channels.get(wish.spot, wish.spot) for wish in wishes]
+        elif who:
+            spots = [wish.spot for wish in self._notes.wishes if wish.who == who]
+        else:
+            return web.json_response({"kept": to_builtins(self.kept())})
+        wait_s = more.get("wait")
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_S_MAX):
-                while any(self._state(spot, who).state == "fetching" for spot in spots):
+            async with asyncio.timeout(
+                min(wait_s, ANSWER_S_MAX) if isinstance(wait_s, int | float) else ANSWER_S_MAX
+            ):
+                while any(each.state == "fetching" for each in self._states(spots, who)):
                     await self._changed.wait()
+        return web.json_response({"kept": to_builtins(self._states(spots, who))})
 
     async def _drop(self, request: web.Request) -> web.Response:
         """Nobody called `who` wishes these names any more; without names, none."""
@@ -226,17 +242,20 @@ class Keeper:
         if not (is_user or self._node.guard.is_local(request)):
             raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
 
-    async def _take(self, wishes: Iterable[Wish], *, again: bool) -> None:
+    async def _take(self, wishes: Sequence[Wish], *, again: bool) -> None:
         """Notes wishes; with `again`, what failed before is tried now."""
         known = {(wish.spot, wish.who): wish for wish in self._notes.wishes}
         before = dict(known)
         for wish in wishes:
             earlier = known.get((wish.spot, wish.who))
             known[wish.spot, wish.who] = replace(wish, oid=None if earlier is None else earlier.oid)
-            if again and self._state(wish.spot, wish.who).state != "ready":
-                self._follower.unknown.pop(wish.name, None)
-                for version in self._notes.versions:
-                    if version.spot == wish.spot:
+        if again and wishes:
+            states = self._states([wish.spot for wish in wishes], wishes[0].who)
+            versions = by_spot(self._notes.versions)
+            for wish, state in zip(wishes, states, strict=True):
+                if state.state != "ready":
+                    self._follower.unknown.pop(wish.name, None)
+                    for version in versions.get(wish.spot, ()):
                         self._failures.pop(version.path, None)
         if known != before:
             self._notes.wishes = list(known.values())
@@ -248,80 +267,102 @@ class Keeper:
 
     def kept(self) -> list[Kept]:
         """Every name that is wished, and how far it is."""
-        versions, now = by_spot(self._notes.versions), self._node.last_answers.silent_since
-        return [
-            self._how(
-                spot, versions.get(spot, []), is_followed=any(not wish.who for wish in wishes), silent=now
-            )
-            for spot, wishes in by_spot(self._all_wishes()).items()
-        ]
+        return self._states(by_spot(self._all_wishes()), "")
 
-    def _state(self, spot: Spot, who: str) -> Kept:
-        """How a name is, for one who wishes it: for a job, the version that it stays on."""
-        here = [version for version in self._notes.versions if version.spot == spot]
-        silent = self._node.last_answers.silent_since
-        if not who:
-            follows = any(wish.spot == spot and not wish.who for wish in self._all_wishes())
-            return self._how(spot, here, is_followed=follows, silent=silent)
-        mine = {wish.oid for wish in self._notes.wishes if wish.spot == spot and wish.who == who}
-        here = [version for version in here if version.oid in mine]
-        found = self._how(spot, here, is_followed=False, silent=None, is_job=True)
-        return replace(found, path=max(here, key=lambda each: each.seq).path if here else "")
+    def _states(self, spots: Iterable[Spot], who: str) -> list[Kept]:
+        """Reports on names. For a job (`who`) it reports the version that the job is pinned to."""
+        versions, wishes = by_spot(self._notes.versions), self._all_wishes()
+        pinned = {wish.spot: wish.oid for wish in wishes if wish.who == who}
+        channels = channel_spots(wishes)
+        found = []
+        for spot in spots:
+            here = versions.get(spot, [])
+            if who:
+                here = [version for version in here if version.oid == pinned.get(spot)]
+                found.append(
+                    replace(self._how(spot, here, is_followed=False), path=here[0].path if here else "")
+                )
+            elif spot in pinned:
+                found.append(
+                    self._at_link(self._how(spot, here, is_followed=True), channels.get(spot, spot), here)
+                )
+            else:
+                state = self._how(spot, here, is_followed=False)
+                found.append(
+                    _failed(replace(state, have=0), self._blocked[spot]) if spot in self._blocked else state
+                )
+        return found
 
-    def _how(
-        self,
-        spot: Spot,
-        here: Sequence[Version],
-        *,
-        is_followed: bool,
-        silent: int | None,
-        is_job: bool = False,
-    ) -> Kept:
-        """How a name is, by its versions.
+    def _at_link(self, state: Kept, link: Spot, here: Sequence[Version]) -> Kept:
+        """Corrects a state by what programs find at the name's path: a version counts once the link leads to it."""
+        hook, failure = self._hooks.state(link)
+        state = replace(state, path="/".join(link), hook=hook)
+        if self._linked is not None:
+            linked = self._linked.get(link)
+            # A machine that has just changed its channel still has the version of the other one.
+            known = chain(here, self._notes.versions) if linked else ()
+            state = replace(state, have=next((each.seq for each in known if each.path == linked), 0))
+        if link in self._blocked:
+            return _failed(replace(state, since=state.seq), self._blocked[link])
+        if state.state != "ready":
+            return state
+        if state.have != state.seq or self._linked is None:
+            return replace(state, state="fetching", since=state.seq)
+        return replace(state, why="; ".join(filter(None, [failure, state.why])))
 
-        Args:
-            silent: since when nobody has told of newer versions.
-            is_job: who asks needs the version, and not the name that leads to it.
-        """
+    def _how(self, spot: Spot, here: Sequence[Version], *, is_followed: bool) -> Kept:
+        """Reports on a name by its versions."""
         directory, name = spot
         wanted = max(here, key=lambda each: each.seq, default=None)
         have = max((each.seq for each in here if each.is_whole), default=0)
         state = Kept(name=name, path=f"{directory}/{name}", have=have, since=have)
-        unknown, blocked = self._follower.unknown.get(name), self._blocked.get(spot)
+        unknown = self._follower.unknown.get(name)
         if wanted is None:
             return state if unknown is None else _failed(state, unknown)
-        state = replace(state, seq=wanted.seq, key=wanted.key if is_followed else "", since=wanted.seq)
-        if blocked is not None and not is_job:
-            return _failed(replace(state, have=0), blocked)
+        key = wanted.key if is_followed else ""
+        state = replace(state, seq=wanted.seq, version=wanted.oid[:ID_DIGITS], key=key, since=wanted.seq)
         if wanted.is_whole:
-            is_own = wanted.key == str(self._node.key.public)
-            return _ready(state, wanted, unknown, silent if is_followed and not is_own else None)
+            is_asked = is_followed and wanted.key != self._own_key
+            return _ready(state, wanted, unknown, self._node.last_answers.silent_since if is_asked else None)
         if (fetch := self._fetches.get(wanted.path)) is not None:
             now = fetch.snapshot()
             rate = now.bytes_fetched / max(self._node.now() - fetch.since, 1.0)
-            return replace(state, bytes=now.bytes_total, done=now.bytes_verified, rate=round(rate))
+            # A retry that has received nothing yet still shows why the last attempt failed.
+            last = None if now.bytes_fetched else self._failures.get(wanted.path)
+            why = "" if last is None else last[0].line
+            return replace(state, bytes=now.bytes_total, done=now.bytes_verified, rate=round(rate), why=why)
         failure = self._failures.get(wanted.path)
         return state if failure is None else _failed(state, failure[0])
 
+    def _own_wishes(self) -> list[Wish]:
+        return [Wish(name=name, directory=self._directory) for name in self._settings.keep]
+
     def _all_wishes(self) -> list[Wish]:
-        own = [Wish(name=name, directory=self._directory) for name in self._settings.keep]
-        return [*own, *self._notes.wishes]
+        return [*self._own_wishes(), *self._notes.wishes]
+
+    @contextlib.contextmanager
+    def _reporting(self, topic: str) -> Iterator[None]:
+        """Shows an error of the block in log, status, metrics and fleet, until the block succeeds."""
+        try:
+            yield
+        except MegalfsError as error:
+            self._troubles.say(error.line, topic=topic)
+            self._node.troubles[topic] = Trouble(error.line, is_bad=True)
+        else:
+            self._troubles.end(topic)
+            self._node.troubles.pop(topic, None)
 
     # --- keeping ---------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
         while True:
             self._wake.clear()
-            began = self._node.now()
-            try:
+            cpu_s = time.thread_time()
+            with self._reporting("keep"):
                 await self._arrange()
-            except MegalfsError as error:  # of the root or the disk: it may be back next time
-                self._troubles.say(f"cannot look after what is kept: {error.line}", topic="arrange")
-            else:
-                self._troubles.end("arrange")
             self._changed.set()
             self._changed = asyncio.Event()
-            await asyncio.sleep(REST_SHARE * (self._node.now() - began))
+            await asyncio.sleep(min(LOOK_S, REST_SHARE * (time.thread_time() - cpu_s)))
             await wait_at_most(LOOK_S, self._wake)
 
     async def _arrange(self) -> None:
@@ -332,18 +373,19 @@ class Keeper:
         self._notes.wishes = settle(self._notes.wishes, newest, now=now)
         wishes = self._all_wishes()
         self._notes.versions = with_newest(self._notes.versions, wishes, newest)
-        if before != (self._notes.wishes, self._notes.versions):
-            await self._write()
+        if before != (self._notes.wishes, self._notes.versions) or self._written < self._changes:
+            await self._try_write()
         await self._lead(self._plan(now).links)
+        self._hooks.start()
         plan = self._plan(now)  # again: what a name left just now stays for `keep_grace`
         wanted = {version.path for version in plan.fetch}
         for path in self._fetches.keys() - wanted:
             self._fetches[path].task.cancel()
+        self._failures = {path: failure for path, failure in self._failures.items() if path in wanted}
         self._to_fetch = deque(plan.fetch)
         self._fetch_more()
         for version in plan.drop:
             await self._let_go(version)
-        self._run_hooks()
 
     def _plan(self, now: float) -> Plan:
         settings = self._settings
@@ -353,18 +395,23 @@ class Keeper:
             now=now,
             grace_s=settings.keep_grace,
             earlier_max=settings.keep_versions,
+            withdrawn=self._follower.withdrawn,
         )
 
     async def _check_files(self) -> None:
         """A version that lost a file is fetched again: that file, that is."""
         while True:
             began = self._node.now()
-            with contextlib.suppress(MegalfsError):  # the disk is away; `_arrange` says so
+            try:
                 self._disk = await asyncio.to_thread(disk_of, Path(self._directory))
+            except (
+                MegalfsError
+            ):  # the kept names report the error, and the fleet must still list this machine
+                self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in list(self._notes.versions):
                 if version.is_whole and not await asyncio.to_thread(is_whole, self._node.store, version):
                     log.warning("%s lost files, and is completed", version.path)
-                    self._note(replace(version, is_whole=False))
+                    self._note(version, is_whole=False)
                     self._wake.set()
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
 
@@ -379,52 +426,66 @@ class Keeper:
                 await asyncio.to_thread(Notes.write, self._node.store.root, content)
                 self._written = changes
 
-    def _note(self, version: Version) -> None:
+    async def _try_write(self) -> None:
+        """Writes the notes if the disk allows it. A full disk must not stop the removal of old versions."""
+        with self._reporting("keep notes"):
+            await self._write()
+
+    def _note(self, version: Version, **changes: object) -> None:
         self._notes.versions = [
-            version if (each.path, each.oid) == (version.path, version.oid) else each
+            replace(each, **changes) if each.oid == version.oid and each.spot == version.spot else each
             for each in self._notes.versions
         ]
 
     async def _lead(self, links: Mapping[Spot, Version | None]) -> None:
-        """Switches. The hooks are noted before, so that they run whatever happens in between."""
-        now = time.time()  # noqa: TID251 - outlives this process
+        """Makes each name lead to its version, and records the names for which that fails."""
         changed, blocked = await asyncio.to_thread(changed_links, links)
+        linked = {spot: each.path for spot, each in links.items() if each is not None and spot not in blocked}
+        failed = await self._switch(links, changed) if changed else {}
+        blocked |= failed
         for spot, error in blocked.items():
             self._troubles.say(error.line, topic=("blocked", spot))
         for spot in self._blocked.keys() - blocked.keys():
             self._troubles.end(("blocked", spot))
-        self._blocked = blocked
-        if not changed:
-            return
-        before = list(self._notes.hooks)
-        if self._settings.keep_hook:
-            self._notes.hooks = [each for each in before if (each.directory, each.name) not in changed]
-            self._notes.hooks += [
-                Hook(spot[0], spot[1], version.path, old if old and Path(old).exists() else "", now)
-                for spot, old in changed.items()
-                if (version := links[spot]) is not None
-            ]
-            await self._write()
+        self._blocked, self._linked = blocked, linked | {spot: changed[spot] for spot in failed}
+        if changed:
+            await self._try_write()
+
+    async def _switch(
+        self, links: Mapping[Spot, Version | None], changed: Mapping[Spot, str]
+    ) -> dict[Spot, MegalfsError]:
+        """Changes links, and returns the failures. Hooks are saved first, so that they run after a crash too."""
+        now = time.time()  # noqa: TID251 - outlives this process
+        channels = channel_spots(self._all_wishes())  # their hooks run for the main name
+        hooks = [
+            Hook(*spot, version.path, old if old and Path(old).exists() else "", now)
+            for spot, old in changed.items()
+            if self._settings.keep_hook and (version := links[spot]) is not None and spot not in channels
+        ]
+        self._hooks.replace(changed, hooks)
+        if hooks:
+            await self._try_write()
+        failed: dict[Spot, MegalfsError] = {}
+        left_at: dict[str, float | None] = {}
         for spot, old in changed.items():
             version = links[spot]
             try:
                 await asyncio.to_thread(lead_to, spot, version)
             except MegalfsError as error:
-                self._troubles.say(error.line, topic=("link", spot))
-                self._notes.hooks = [
-                    each for each in self._notes.hooks if (each.directory, each.name) != spot
-                ]
+                failed[spot] = error
                 continue
-            self._troubles.end(("link", spot))
-            for each in self._notes.versions:
-                if version is not None and each.path == version.path:
-                    self._note(replace(each, left_at=None))
-                elif each.path == old:
-                    self._note(replace(each, left_at=now))
+            left_at.setdefault(old, now)
             if version is not None:
+                left_at[version.path] = None
+                if self._linked is not None:
+                    self._linked[spot] = version.path
                 text = f"{Path(*spot)} is the version {version.oid[:12]}"
                 tell("switched", text, name=spot[1], oid=version.oid[:12])
-        await self._write()
+        self._hooks.replace(failed)
+        self._notes.versions = [
+            replace(each, left_at=left_at.get(each.path, each.left_at)) for each in self._notes.versions
+        ]
+        return failed
 
     # --- fetching ----------------------------------------------------------------------------------------------
 
@@ -458,7 +519,8 @@ class Keeper:
         name, started = version.name.rpartition("/")[2], self._node.now()
         link = Link(oid=Oid.parse(version.oid), name=name, kind=version.kind, key=NodeKey.parse(version.key))
         try:
-            await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
+            with map_os_errors(f"cannot use {version.directory!r}"):
+                await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
             if version.kind == "blob":
                 await self._make_room(version, {link.oid: version.size})
             names = Names(self._node.calls, self._node.record_questions, self._settings.whom)
@@ -472,8 +534,8 @@ class Keeper:
             if (failure := self._failures.pop(version.path, None)) is not None:
                 self._troubles.end(("fetch", version.path, failure[0].exit_code))
             tally = pulls.tally()
-            self._note(replace(version, is_whole=True, size=pulls.snapshot().bytes_total, left_at=None))
-            await self._write()
+            self._note(version, is_whole=True, size=pulls.snapshot().bytes_total, left_at=None)
+            await self._try_write()
             size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
             tell(
                 "ready",
@@ -537,18 +599,18 @@ class Keeper:
         if (fetch := self._fetches.get(version.path)) is not None:
             fetch.task.cancel()
             return False
-        if Path(*version.spot).resolve() == Path(version.path).resolve():
+        if self._linked is None or version.path in self._linked.values():
             return False  # the next look leads the name on
         others = [each for each in self._notes.versions if each.path != version.path]
         self._node.swarms.let_go_below(Path(version.path))
         if version.is_whole and await asyncio.to_thread(is_open, version, others):
             return False
         # Noted first: half of a version is not taken for a whole one by whoever comes after a crash.
-        self._note(replace(version, is_whole=False))
-        await self._write()
+        self._note(version, is_whole=False)
+        await self._try_write()
         await asyncio.to_thread(remove_version, self._node.store, version)
         self._notes.versions = [each for each in self._notes.versions if each.path != version.path]
-        await self._write()
+        await self._try_write()
         for path, (error, _) in list(self._failures.items()):
             if isinstance(error, SpaceError):  # there may be room now
                 del self._failures[path]
@@ -556,31 +618,6 @@ class Keeper:
         text = f"{version.name}: the version {version.oid[:12]} went"
         tell("dropped", text, name=version.name, oid=version.oid[:12])
         return True
-
-    # --- hooks -------------------------------------------------------------------------------------------------
-
-    def _run_hooks(self) -> None:
-        for hook in self._notes.hooks:
-            if hook not in self._hooks:
-                self._hooks.append(hook)
-                self._tasks.start(self._run_hook(hook))
-
-    async def _run_hook(self, hook: Hook) -> None:
-        """Runs the program for a switch until it succeeds, for 10 minutes at most; a node that stops does it again."""
-        while Path(hook.directory, hook.name).resolve() == Path(hook.path).resolve():
-            async with self._hook_turns:
-                is_done = await run_hook(
-                    self._settings.keep_hook, name=hook.name, path=hook.path, old=hook.old
-                )
-            if is_done:
-                break
-            if time.time() > hook.at + HOOK_S_MAX:  # noqa: TID251 - noted by an earlier process, maybe
-                log.warning("keep_hook failed for %s, and is not run again", hook.name)
-                break
-            await asyncio.sleep(RETRY_S)
-        self._notes.hooks.remove(hook)
-        self._hooks.remove(hook)
-        await self._write()
 
 
 def _failed(state: Kept, error: MegalfsError) -> Kept:

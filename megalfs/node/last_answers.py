@@ -46,11 +46,13 @@ class LastAnswers:
         self._at = dict.fromkeys(places, 0)
         self._why: dict[str, str] = {}
         self._last = 0
+        self._answering: set[str] = set()  # places that answered their latest question
 
     def follow(self, places: Iterable[str]) -> None:
         """Other places are named from now on."""
         self._at = {place: self._at.get(place, 0) for place in places}
         self._why = {place: why for place, why in self._why.items() if place in self._at}
+        self._answering &= self._at.keys()
 
     def recall(self, at: dict[str, int]) -> None:
         """Takes what an earlier process noted."""
@@ -67,11 +69,13 @@ class LastAnswers:
         if error is not None and error.is_retryable:
             if where in self._at:
                 self._why[where] = str(error)
+                self._answering.discard(where)
             return
         self._last = int(self._clock())
         self._why.pop(where, None)
         if where in self._at:
             self._at[where] = self._last
+            self._answering.add(where)
 
     def all(self) -> list[LastAnswer]:
         """Each place of the settings."""
@@ -94,5 +98,7 @@ class LastAnswers:
     @property
     def silent_since(self) -> int | None:
         """Since when nobody at all has answered; None: somebody did a moment ago."""
+        if self._answering:  # buckets are asked only once a minute
+            return None
         last = self._last or int(self._started)
         return last if self._clock() > last + SILENT_S else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Hashable
 
 log = logging.getLogger(__name__)
@@ -15,7 +16,7 @@ class Troubles:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._seen: dict[Hashable, float] = {}
+        self._seen: OrderedDict[Hashable, float] = OrderedDict()  # oldest first
 
     def say(self, text: str, *, topic: Hashable = None) -> None:
         """Logs a warning, unless it is known.
@@ -29,10 +30,9 @@ class Troubles:
     def begins(self, topic: Hashable) -> bool:
         """Notes a trouble; whether it is new."""
         now = self._now()
-        for each, at in list(self._seen.items()):
-            if now >= at + QUIET_S:
-                del self._seen[each]
-        is_new = topic not in self._seen
+        while self._seen and now >= next(iter(self._seen.values())) + QUIET_S:
+            self._seen.popitem(last=False)
+        is_new = self._seen.pop(topic, None) is None
         self._seen[topic] = now
         return is_new
 
