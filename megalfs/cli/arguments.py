@@ -98,6 +98,7 @@ EXAMPLES = {
     "repo remove": "megalfs repo remove proj",
     "repo sync": "megalfs repo sync",
     "rm": "megalfs rm model.safetensors",
+    "rollout": "megalfs rollout minilm@canary",
     "seed": "megalfs seed model.safetensors",
     "status": "megalfs status --watch",
     "tracker": "megalfs tracker",
