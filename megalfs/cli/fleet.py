@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator
 from datetime import datetime
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
@@ -86,22 +87,29 @@ def _fleet(context: Context) -> int:
 
 def _wait(context: Context, names: set[str]) -> tuple[dict[str, Any], list[str]]:
     """What the cluster has when nothing is lacking any more or the time is over, and what lacks then."""
-    ui, deadline, pause = context.ui, time.monotonic() + (context.args.wait or 0.0), threading.Event()
-    while True:
+    lacking: list[str] = []
+    for document in watch_fleet(context):
+        lacking = _lacking(document, names)
+        if document["nodes"] and not lacking:
+            break
+        if context.ui.has_bars:
+            context.ui.show_below(document["say"][: context.ui.columns - 1])
+    return document, lacking
+
+
+def watch_fleet(context: Context) -> Iterator[dict[str, Any]]:
+    """Yields the fleet's document at least once, and then repeatedly until `--wait` is over."""
+    deadline, is_over = time.monotonic() + (context.args.wait or 0.0), False
+    while not is_over:
         is_over = time.monotonic() >= deadline
         try:
-            document = ask_fleet(context)
-            lacking = _lacking(document, names)
-            if is_over or (document["nodes"] and not lacking):
-                return document, lacking
-            doing = str(document["say"])
-        except TemporaryError as error:  # a tracker starts again, as in an upgrade
+            yield _ask(context)
+        except TemporaryError as error:  # a tracker restarts, as in an upgrade
             if is_over:
                 raise
-            doing = str(error)
-        if ui.has_bars:
-            ui.show_below(doing[: ui.columns - 1])
-        pause.wait(LOOK_S)
+            if context.ui.has_bars:
+                context.ui.show_below(str(error)[: context.ui.columns - 1])
+        threading.Event().wait(min(LOOK_S, deadline - time.monotonic()))
 
 
 def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
@@ -135,7 +143,7 @@ def _model_line(model: dict[str, Any], states: list[str]) -> str:
     return f"{model['name']}  {states.count('ready')} of {len(states)}  {size_text(model['size'])}  {date}"
 
 
-def ask_fleet(context: Context) -> dict[str, Any]:
+def _ask(context: Context) -> dict[str, Any]:
     """What a tracker knows: told by the node of this machine, or by the tracker for the word of `read_token`."""
     settings, error = context.settings(), None
     if not context.args.tracker:
@@ -174,8 +182,8 @@ def _look(tracker: str, read_token: str) -> dict[str, Any]:
     reply = HttpClient().get(url, headers=headers)
     if reply.status == HTTPStatus.UNAUTHORIZED:
         raise NotAuthorisedError(
-            f"{tracker} shows the cluster only to itself, and to who has the word of its read_token",
-            hint="type it there, or name a file with that word in read_token here too",
+            f"{tracker} shows the cluster only to itself and to trusted machines",
+            hint="run this on the tracker's machine, or give both machines the same cluster_secret or read_token",
         )
     check_status(reply.status, url)
     return reply.read(dict[str, Any])

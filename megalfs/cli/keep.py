@@ -109,7 +109,13 @@ def _wait(context: Context, post: Post, wish: dict[str, object]) -> list[dict[st
     while True:
         asked_at = time.monotonic()
         left_s = None if deadline is None else max(0.0, deadline - asked_at)
-        found = _ask(post, names, again=again, wait=left_s, **wish)
+        try:
+            found = _ask(post, names, again=again, wait=left_s, **wish)
+        except (NotFoundError, TemporaryError):
+            if again or not left_s:
+                raise
+            threading.Event().wait(RETRY_S)  # the node answered before, so it is probably restarting
+            continue
         again = False
         is_over = deadline is not None and time.monotonic() >= deadline
         # Whoever said how long to wait waits for a tracker that is not up yet, too.

@@ -27,9 +27,8 @@ def allow_many_files() -> None:
 
 def obey_hangups(context: Context, stop: asyncio.Event, node: Node) -> None:
     """At SIGHUP the settings are read again, as `systemctl reload` asks. A node ends when its terminal closes."""
-    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # nohup: it is to outlive its terminal
-        return
-    had_terminal = _has_terminal()
+    # Under nohup the node outlives its terminal.
+    had_terminal = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
 
     def obey() -> None:
         if had_terminal and not _has_terminal():

@@ -1,46 +1,66 @@
-"""`megalfs versions`: what a name has meant, and who still has each version. `publish --version` goes back to one."""
+"""Commands for the versions of a name: `versions`, `rollout`, `publish --version` and `unpublish NAME`."""
 
 from __future__ import annotations
 
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-from megalfs.cli.arguments import add_command, kept_name
-from megalfs.errors import NotFoundError, UsageError
+from megalfs.cli.arguments import add_command, add_many, bucket, http_url, kept_name, seconds
+from megalfs.errors import BusyError, NotFoundError, PartialError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.core.names import NameRecord, SignedName
+    from megalfs.core.rollout import Rollout
+    from megalfs.store.blobs import Store
 
 ASK_S_MAX = 60.0
 ID_DIGITS = 12
 SHOWN_MAX = 4
+ROLLOUT_S = 3600.0
 
 
 def add_commands(commands: Commands) -> None:
-    """Adds `versions`."""
+    """Adds `versions` and `rollout`."""
     parser = add_command(
         commands, "versions", _versions, "the versions of a published name, and which machines have each"
     )
     parser.add_argument("name", type=kept_name, metavar="NAME", help="a name that is published or kept here")
+    parser = add_command(
+        commands, "rollout", _rollout, "give a channel's version to all machines once it works there"
+    )
+    parser.add_argument(
+        "channel", type=kept_name, metavar="NAME@CHANNEL", help="published here, such as llama@canary"
+    )
+    parser.add_argument(
+        "--wait", type=seconds, default=ROLLOUT_S, metavar="TIME", help="give up after this time (1h)"
+    )
+    parser.add_argument("--to", type=bucket, metavar="URL", help="update the names in s3://BUCKET/PREFIX too")
+    add_many(parser, "--tracker", http_url, "URL", "the tracker to ask")
 
 
 def _versions(context: Context) -> int:
     name = context.args.name
-    for version in _ask(context, name):
+    answer = _ask(context, name)
+    if not answer["versions"]:
+        raise NotFoundError(f"no version of '{name}' was seen here", hint="ask where it is published or kept")
+    for version in answer["versions"]:
         context.ui.answer({"name": name, **version}, _line(version))
+    if answer["older"]:
+        context.ui.note(f"older versions that are not shown: {answer['older']}")
+    if answer["withdrawn"]:
+        context.ui.note(f"{name} is withdrawn")
     return 0
 
 
-def _ask(context: Context, name: str) -> list[dict[str, Any]]:
+def _ask(context: Context, name: str, version: str = "") -> dict[str, Any]:
     from megalfs.cli.keep import find_node
 
-    answer = find_node(context)("/v1/local/versions", timeout_s=ASK_S_MAX, body={"name": name})
-    found = cast("list[dict[str, Any]]", answer["versions"])
-    if not found:
-        raise NotFoundError(f"no version of '{name}' was seen here", hint="ask where it is published or kept")
-    return found
+    return find_node(context)(
+        "/v1/local/versions", timeout_s=ASK_S_MAX, body={"name": name, "version": version}
+    )
 
 
 def _line(version: dict[str, Any]) -> str:
@@ -49,7 +69,8 @@ def _line(version: dict[str, Any]) -> str:
 
     machines = version["machines"]
     shown = ", ".join(machines[:SHOWN_MAX]) + ", ..." * (len(machines) > SHOWN_MAX)
-    where = f"on {count_text(len(machines), 'machine')}: {shown}" if machines else "nobody has it whole"
+    where = f"on {count_text(len(machines), 'machine')}: {shown}" if machines else "whole on no machine"
+    where += " (more machines may have it)" * version["is_partial_list"]
     date = datetime.fromtimestamp(version["seq"]).astimezone().strftime("%Y-%m-%d %H:%M")
     size = size_text(version["size"]) if version["size"] else "-"
     return f"{version['oid'][:ID_DIGITS]}  {date}  {size}  {'newest, ' * version['is_newest']}{where}"
@@ -62,23 +83,94 @@ def publish_version(context: Context, name: str, version: str) -> int:
         NotFoundError: there is no such version, or nobody has it whole any more.
     """
     from megalfs.core.keep import HUB_NAMES
-    from megalfs.store.name_history import read_history
-    from megalfs.store.naming import sign_name
+    from megalfs.store.naming import known_records
 
     if name.startswith(HUB_NAMES):
-        raise UsageError(f"'{name}' is what the Hub says, and nobody else")
-    found = [each for each in _ask(context, name) if each["oid"].startswith(version.lower())]
+        raise UsageError(f"'{name}' follows the Hub, and cannot be published")
+    found = _ask(context, name, version)["versions"]
     if len(found) != 1:
         what = "no version" if not found else "more than one version"
         raise NotFoundError(f"{what} of '{name}' begins with {version}", hint=f"megalfs versions {name}")
     if not found[0]["machines"]:
-        raise NotFoundError(f"nobody has the version {version} of '{name}' whole any more")
+        raise NotFoundError(f"no machine has the version {version} of '{name}' whole any more")
+    if context.args.dry_run:
+        context.ui.answer({"name": name, "oid": found[0]["oid"], "dry_run": True}, _line(found[0]))
+        return 0
     with context.store(create=False) as store:
         records = [
-            each.record for each in read_history(store.root, name) if str(each.record.oid) == found[0]["oid"]
+            each.record for each in known_records(store, name) if str(each.record.oid) == found[0]["oid"]
         ]
-        signed = sign_name(store, records[-1])
+        signed = _sign(store, records[-1], context.args.to)
     date = time.strftime("%Y-%m-%d", time.gmtime(found[0]["seq"]))
     fields = {"name": name, "oid": str(signed.record.oid), "seq": signed.record.seq, "key": str(signed.key)}
     context.ui.answer(fields, f"{name} is the version {str(signed.record.oid)[:ID_DIGITS]} of {date} again")
     return 0
+
+
+def _sign(store: Store, meaning: NameRecord, to: str | None, *, is_withdrawn: bool = False) -> SignedName:
+    """Signs the next record of a name. With `to`, that bucket gets the record too."""
+    from megalfs.store.naming import sign_name
+
+    signed = sign_name(store, meaning, is_withdrawn=is_withdrawn)
+    if to is not None:
+        from megalfs.net.s3 import Bucket
+
+        Bucket(to).put_name(signed)
+    return signed
+
+
+def _rollout(context: Context) -> int:
+    from msgspec.structs import replace
+
+    from megalfs.cli.ui import count_text
+    from megalfs.core.keep import without_channel
+    from megalfs.core.rollout import Rollout
+    from megalfs.store.naming import published_record
+
+    channel = context.args.channel
+    name = without_channel(channel)
+    if name == channel:
+        raise UsageError(
+            f"'{name}' is not a channel", hint=f"megalfs publish PATH --name {name}@canary starts one"
+        )
+    with context.store(create=False) as store:
+        record = published_record(store, channel)
+        rollout = Rollout(channel, str(record.oid)[:ID_DIGITS])
+        _await_channel(context, rollout)
+        if published_record(store, channel).oid != record.oid:
+            raise BusyError(f"{channel} was published again meanwhile", hint=f"megalfs rollout {channel}")
+        # In this order, so that the channel's machines never fall back to the previous version.
+        signed = _sign(store, replace(record, name=name), context.args.to)
+        _sign(store, record, context.args.to, is_withdrawn=True)
+    context.ui.note(f"{channel} works on {count_text(len(rollout.done), 'machine')}")
+    fields = {"name": name, "oid": str(record.oid), "seq": signed.record.seq, "machines": rollout.done}
+    context.ui.answer(fields, f"{name} is now the version {rollout.version}")
+    return 0
+
+
+def _await_channel(context: Context, rollout: Rollout) -> None:
+    """Returns when the version works on every machine of the channel.
+
+    Raises:
+        PartialError: it failed on a machine, or the time is over.
+        NotFoundError: no machine follows the channel.
+    """
+    from megalfs.cli.fleet import watch_fleet
+
+    for document in watch_fleet(context):
+        rollout.observe(document, now=time.monotonic())
+        if rollout.failed or not rollout.waiting:
+            break
+        if context.ui.has_bars:
+            context.ui.show_below("; ".join(rollout.waiting)[: context.ui.columns - 1])
+    context.ui.show_below("")
+    channel = rollout.channel
+    if obstacles := rollout.failed or rollout.waiting:
+        raise PartialError(
+            f"the roll-out stopped at {'; '.join(obstacles)}",
+            hint=f"repeat this command after a repair, or go back: megalfs unpublish {channel}",
+        )
+    if not rollout.done:
+        raise NotFoundError(
+            f"no machine follows {channel}", hint=f'set keep = ["{channel}"] on some machines'
+        )

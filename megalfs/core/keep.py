@@ -144,6 +144,10 @@ class Kept(Struct, frozen=True, kw_only=True):
     version: str = ""
     hook: HookState = ""
 
+    def answers_to(self, name: str) -> bool:
+        """Whether this is that name, or the channel that programs find under it."""
+        return name == self.name or (name == without_channel(self.name) and self.path.endswith(f"/{name}"))
+
 
 class Disk(Struct, frozen=True, kw_only=True):
     """Where a machine keeps its models, in bytes; `ours` is what they take there, each file counted once."""

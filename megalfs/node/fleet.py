@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -43,6 +42,7 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_loopback
 from megalfs.core.whom import place_of
 from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
+from megalfs.net.socks import host_name
 from megalfs.net.tasks import Tasks
 from megalfs.node.calls import Asker, OwnNodeError
 from megalfs.node.http.callers import may_steer, uid_of
@@ -174,7 +174,7 @@ class FleetService:
                 rates = [max(0, round((traffic[i] - before[i]) / max(now - before[2], 0.1))) for i in (0, 1)]
                 before = traffic
                 self._last = State(
-                    name=socket.gethostname(), at=str(next(iter(self._node.own_addresses()), "")),
+                    name=host_name(), at=str(next(iter(self._node.own_addresses()), "")),
                     rack=self._node.settings.rack, rate_in=rates[0], rate_out=rates[1],
                     kept=keeping.kept, disk=keeping.disk,
                     troubles=tuple(each.shortened() for each in self._troubles())[-TROUBLES_MAX:],
@@ -267,7 +267,7 @@ class FleetService:
     def _check(self, asker: Asker) -> None:
         if not (self._node.cluster.has(asker.key) or is_loopback(asker.host)):
             raise NotAuthorisedError(
-                f"{socket.gethostname()} shows the cluster only to itself and to machines with the same cluster_secret"
+                f"{host_name()} shows the cluster only to itself and to machines with the same cluster_secret"
             )
 
     async def _known(self, asker: Asker, wanted: _Wanted) -> _Known:
@@ -280,7 +280,7 @@ class FleetService:
         seen = [each for each in seen if wanted.after is None or each.order > wanted.after]
         count = count_fitting(seen) if wanted.takes_pages else len(seen)
         is_full = self._fleet.full_at is not None and now < self._fleet.full_at + SILENT_S
-        return _Known(socket.gethostname(), seen[:count], events, has_more=count < len(seen), is_full=is_full)
+        return _Known(host_name(), seen[:count], events, has_more=count < len(seen), is_full=is_full)
 
     def _signed(self, seen: list[Seen]) -> dict[Name, int]:
         """The newest versions that this node knows of what most machines follow, its own and those it was told."""
@@ -358,7 +358,7 @@ def _as_document(known: _Known) -> dict[str, object]:
                     {
                         "name": kept.name, "seq": kept.seq, "have": kept.have, "state": kept.state, "bytes": kept.done,
                         "rate": kept.rate, "why": kept.why, "code": kept.code, "version": kept.version,
-                        "hook": kept.hook,
+                        "hook": kept.hook, "follows": bool(kept.key or not kept.seq),
                         "done": now + (kept.bytes - kept.done) / kept.rate if kept.rate else None,
                     }
                     for kept in state.kept

@@ -423,7 +423,9 @@ class Node:
         own = {self.key.public, *self.settings.trusted_keys}
         said = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
         told = self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
-        found = said + [signed for signed in told if signed.key not in own]
+        stored = {signed.key: signed.record.seq for signed in said}
+        newer = [signed for signed in told if signed.record.seq > stored.get(signed.key, -1)]
+        found = {signed.key: signed for signed in said + newer}.values()
         return [signed for signed in found if self.may_read(asker, signed.record.oid)]
 
     def meaning_of(self, digits: str) -> Meant:

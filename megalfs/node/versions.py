@@ -7,7 +7,6 @@ have a version. Each is asked whether it has all of it, since a directory is ann
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -19,11 +18,13 @@ from megalfs.core.names import parse_name
 from megalfs.core.tree import TREE_BYTES_MAX, Tree, TreeEntry
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
+from megalfs.net.socks import host_name
+from megalfs.node.announcer import PEERS_PER_ANSWER_MAX
 from megalfs.node.calls import Asker, Digest32
 from megalfs.node.http.callers import uid_of
 from megalfs.node.http.requests import read_json
 from megalfs.node.threads import for_asker
-from megalfs.store.name_history import read_history
+from megalfs.store.naming import known_records
 
 if TYPE_CHECKING:
     from megalfs.core.names import SignedName
@@ -55,6 +56,7 @@ class NameVersion(Struct, frozen=True, kw_only=True):
         size: of all its files in bytes; 0 when nobody here knows it.
         is_newest: the name means it now.
         machines: that have it whole.
+        is_partial_list: more machines may have it: a tracker did not answer, or named only some holders.
     """
 
     oid: str
@@ -64,6 +66,7 @@ class NameVersion(Struct, frozen=True, kw_only=True):
     size: int
     is_newest: bool
     machines: list[str]
+    is_partial_list: bool
 
 
 class VersionsService:
@@ -87,7 +90,7 @@ class VersionsService:
         """Nothing is left."""
 
     async def _answer(self, asker: Asker, wanted: _Wanted) -> _Has:
-        return _Has(socket.gethostname()[:255], await for_asker(self._has, wanted, asker))
+        return _Has(host_name()[:255], await for_asker(self._has, wanted, asker))
 
     def _has(self, wanted: _Wanted, asker: Asker) -> bool:
         """Whether all of it is here, for who may know that. Blocks."""
@@ -105,24 +108,40 @@ class VersionsService:
         return ()
 
     async def _versions(self, request: web.Request) -> web.Response:
+        if uid_of(request) is None and not self._node.guard.is_local(request):
+            raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
         match await read_json(request):
-            case {"name": str(name)}:
-                records = await for_asker(read_history, self._node.store.root, parse_name(name))
+            case {"name": str(name), **more}:
+                prefix = str(more.get("version", "")).lower()
+                records = await for_asker(known_records, self._node.store, parse_name(name))
             case _:
                 raise UsageError("not a name")
         newest = {signed.record.oid: signed for signed in records if not signed.record.is_withdrawn}
         last = max(records, key=lambda each: each.record.seq, default=None)
-        chosen = sorted(newest.values(), key=lambda each: each.record.seq, reverse=True)[:SHOWN_MAX]
-        found = await asyncio.gather(*(self._version(each, last) for each in chosen))
-        return web.json_response({"versions": to_builtins(found)})
+        chosen = [each for oid, each in newest.items() if str(oid).startswith(prefix)]
+        chosen.sort(key=lambda each: each.record.seq, reverse=True)
+        found = await asyncio.gather(*(self._version(each, last) for each in chosen[:SHOWN_MAX]))
+        return web.json_response(
+            {
+                "versions": to_builtins(found),
+                "older": len(chosen) - len(found),
+                "withdrawn": last is not None and last.record.is_withdrawn,
+            }
+        )
 
     async def _version(self, signed: SignedName, last: SignedName | None) -> NameVersion:
         record, node = signed.record, self._node
         wanted = _Wanted(record.oid.raw, record.kind)
         places: dict[HostPort, None] = dict.fromkeys(node.settings.peers)
+        is_partial_list = False
         for tracker in node.settings.trackers:
-            with suppress(MegalfsError):
-                places |= dict.fromkeys(await node.announcer.ask(tracker, record.oid))
+            try:
+                listed = await node.announcer.ask(tracker, record.oid)
+            except MegalfsError:
+                is_partial_list = True
+            else:
+                places |= dict.fromkeys(listed)
+                is_partial_list |= len(listed) >= PEERS_PER_ANSWER_MAX - 1  # this node is left out
         own = Asker(node.key.public, node.hub.instance, "")
         answers = await asyncio.gather(
             self._answer(own, wanted), *(self._ask(place, wanted) for place in places)
@@ -134,6 +153,7 @@ class VersionsService:
             key=str(signed.key),
             seq=record.seq,
             size=size if record.kind == "tree" else record.size,
+            is_partial_list=is_partial_list,
             is_newest=last is signed,
             machines=sorted({answer.name for answer in answers if answer is not None and answer.is_whole}),
         )

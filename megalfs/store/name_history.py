@@ -25,6 +25,11 @@ def _history(root: Root, name: str) -> Path:
     return root.host / "name-history" / hashlib.sha256(name.encode()).hexdigest()
 
 
+def has_history(root: Root, name: str) -> bool:
+    """Whether a record of the name was noted."""
+    return _history(root, name).exists()
+
+
 def remember_name(root: Root, signed: SignedName) -> None:
     """Notes a record, the newest last."""
     path = _history(root, signed.record.name)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import NotFoundError
+from megalfs.store.name_history import has_history, read_history, remember_name
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
@@ -52,6 +53,8 @@ def sign_name(store: Store, meaning: NameRecord, *, is_withdrawn: bool = False) 
         expires=min(seq, now_s) if is_withdrawn else seq + NAME_LIFE_S,
     )
     signed = SignedName.sign(private, record)
+    if known is not None and not has_history(store.root, meaning.name):
+        remember_name(store.root, known)  # signed by a release that kept no history
     store.put_name(signed)
     return signed
 
@@ -66,7 +69,29 @@ def withdraw_name(store: Store, name: str) -> SignedName:
     Raises:
         NotFoundError: it published none of that name.
     """
+    return sign_name(store, published_record(store, name), is_withdrawn=True)
+
+
+def is_published(store: Store, name: str) -> bool:
+    """Whether this root has published a name and has not withdrawn it."""
+    known = store.name(store.root.public_key(), name)
+    return known is not None and not known.record.is_withdrawn
+
+
+def published_record(store: Store, name: str) -> NameRecord:
+    """Returns the current record of a name that this root published.
+
+    Raises:
+        NotFoundError: there is none, or it is withdrawn.
+    """
     known = store.name(store.root.public_key(), name)
     if known is None or known.record.is_withdrawn:
-        raise NotFoundError(f"no name '{escape_for_terminal(name)}' was published here", hint="megalfs ls")
-    return sign_name(store, known.record, is_withdrawn=True)
+        raise NotFoundError(
+            f"the name '{escape_for_terminal(name)}' is not published here", hint="megalfs ls"
+        )
+    return known.record
+
+
+def known_records(store: Store, name: str) -> list[SignedName]:
+    """Returns every record of a name that this root has seen, oldest first."""
+    return list(dict.fromkeys([*read_history(store.root, name), *store.names(name)]))

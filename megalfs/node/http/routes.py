@@ -161,14 +161,14 @@ class Routes:
         return web.Response(status=503, text="draining\n" if self._node.is_draining else "starting\n")
 
     def _ready_name(self, name: str) -> web.Response:
-        kept = next((each for each in self._node.keeping().kept if each.name == name), None)
+        found = [each for each in self._node.keeping().kept if each.answers_to(name)]
+        kept = max(found, key=lambda each: bool(each.key), default=None)  # a followed name before a job's pin
         if kept is None or not kept.have:
             text = "not kept here" if kept is None else f"{kept.state}{': ' * bool(kept.why)}{kept.why}"
             return web.Response(status=503, text=f"{text}\n")
         date = datetime.fromtimestamp(kept.have, UTC).isoformat(timespec="seconds")
-        if kept.have != kept.seq:
-            return web.Response(text=f"older {date}{': ' * bool(kept.why)}{kept.why}\n")
-        return web.Response(text=f"unsure {date}: {kept.why}\n" if kept.since else f"newest {date}\n")
+        word = "older" if kept.have != kept.seq else "unsure" if kept.since else "newest"
+        return web.Response(text=f"{word} {date}{': ' * bool(kept.why)}{kept.why}\n")
 
     async def metrics(self, _: web.Request) -> web.Response:
         """Prometheus text."""

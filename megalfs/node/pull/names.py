@@ -313,6 +313,8 @@ def _choose(name: str, found: Sequence[SignedName]) -> SignedName:
             newest[each.key] = each
         elif each.record.seq == known.record.seq and each.record != known.record:
             raise PolicyError(f"{each.key} signed two records of '{escape_for_terminal(name)}' with one seq")
+    # A publisher that withdrew the name leaves it to the other trusted keys.
+    newest = {key: each for key, each in newest.items() if not each.record.is_withdrawn} or newest
     if len({each.record.oid for each in newest.values()}) > 1:
         keys = ", ".join(str(key) for key in sorted(newest))
         raise PolicyError(
