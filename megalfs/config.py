@@ -133,6 +133,14 @@ class Settings(Struct, frozen=True, kw_only=True):
     sync_bytes_max: int = 10_000_000_000
     sync_lfs_bytes_max: int = 1_000_000_000
 
+    # mango://, and names on Bitcoin.
+    ethereum: str | None = None
+    ethereum_fee_max: int = 10**16  # wei
+    ipfs: str | None = None
+    bitcoin: str | None = None
+    bitcoin_cookie: str = ""
+    names_from: NodeAddress | None = None
+
     # Whom we believe, and who may ask us.
     trusted_keys: frozenset[NodeKey] = frozenset()
     cluster_secret: str = ""
@@ -245,6 +253,15 @@ def _duration(value: object) -> float:
 
 def _bytes(value: object) -> int:
     return parse_bytes(str(value) if isinstance(value, int) and not isinstance(value, bool) else _text(value))
+
+
+def _wei(value: object) -> int:
+    """Reads an amount of ether."""
+    text = f"{value:.12f}" if isinstance(value, float) else str(value)
+    found = re.fullmatch(r"([0-9]{1,9})(?:\.([0-9]{1,18}))?(?: ?ETH)?", text)
+    if found is None:
+        raise ConfigError(f"an amount of ether such as 0.01 is expected, not {text[:80]!r}")
+    return int(found[1] + (found[2] or "").ljust(18, "0"))
 
 
 def _one_of(*words: str) -> Callable[[object], str]:
@@ -506,6 +523,35 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _size_text,
         ),
     },
+    "mango://, and names on Bitcoin": {
+        "ethereum": Key(
+            'The JSON-RPC URL of an Ethereum node for mango://, such as "http://127.0.0.1:8545".',
+            _optional(parse_url),
+        ),
+        "ethereum_fee_max": Key(
+            "The highest fee of one transaction, in ether.",
+            _wei,
+            lambda wei: _quoted(f"{wei // 10**18}.{wei % 10**18:018}".rstrip("0").rstrip(".")),
+        ),
+        "ipfs": Key(
+            """The RPC URL of an IPFS node for mango://, such as "http://127.0.0.1:5001". "": a push stores its
+            objects in megalfs.""",
+            _optional(parse_url),
+        ),
+        "bitcoin": Key(
+            """The JSON-RPC URL of a Bitcoin node, such as "http://127.0.0.1:8332". Names in p2p:// URLs are looked
+            up on its chain, and its wallet pays for `megalfs name register`.""",
+            _optional(parse_url),
+        ),
+        "bitcoin_cookie": Key(
+            'A file with USER:PASSWORD for that node, such as "~/.bitcoin/.cookie".', _path
+        ),
+        "names_from": Key(
+            """KEY@HOST:PORT of a megalfs node that you trust to look up names on Bitcoin. It is asked if the setting
+            bitcoin is empty.""",
+            _optional(_node_address),
+        ),
+    },
     "whom we believe, and who may ask us": {
         "trusted_keys": _entries(
             "did:key:... or 12D3KooW...: the names they publish are followed, their manifests believed (see proof).",
@@ -691,6 +737,12 @@ def proxies(environ: Mapping[str, str]) -> dict[str, str]:
         for scheme in ("http", "https", "all", "no")
     }
     return {scheme: value for scheme, value in found.items() if value}
+
+
+def api_proxies(environ: Mapping[str, str]) -> dict[str, str]:
+    """As `proxies`, but never for loopback: a proxy must not see the login of a server on this machine."""
+    found = proxies(environ)
+    return found | {"no": f"{found.get('no', '')},localhost,127.0.0.0/8,::1"}
 
 
 def config_files(environ: Mapping[str, str]) -> tuple[Path, ...]:

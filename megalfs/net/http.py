@@ -14,7 +14,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import TypeVar
@@ -235,7 +235,12 @@ class Connection:
             self.http = _PlainConnection(host, port, timeout=timeout_s, proxy=through)
 
     def request(
-        self, method: str, url: str, *, headers: Mapping[str, str], body: bytes | None = None
+        self,
+        method: str,
+        url: str,
+        *,
+        headers: Mapping[str, str],
+        body: bytes | Iterable[bytes] | None = None,
     ) -> http.client.HTTPResponse:
         """Sends one request and returns the answer with its body unread; raises TemporaryError."""
         parts = urlsplit(url)
@@ -265,7 +270,7 @@ class Connection:
         return NotAuthorisedError(f"{proxy} wants a login", hint="http://USER:PASSWORD@HOST:PORT names one")
 
     def _send(
-        self, method: str, target: str, body: bytes | None, headers: Mapping[str, str]
+        self, method: str, target: str, body: bytes | Iterable[bytes] | None, headers: Mapping[str, str]
     ) -> http.client.HTTPResponse:
         self.http.request(method, target, body=body, headers=headers)
         return self.http.getresponse()
@@ -324,6 +329,18 @@ class HttpClient(Struct, frozen=True):
     def post(self, url: str, body: bytes, *, headers: Mapping[str, str] | None = None) -> Reply:
         """Posts a body; the answer is bounded like `get`'s."""
         return self._exchange("POST", url, bytes_max=JSON_BYTES_MAX, headers=headers or {}, body=body)
+
+    def send(
+        self,
+        method: str,
+        url: str,
+        body: bytes | None,
+        *,
+        headers: Mapping[str, str],
+        bytes_max: int = JSON_BYTES_MAX,
+    ) -> Reply:
+        """Sends a request with any method. Only a GET follows redirects."""
+        return self._exchange(method, url, bytes_max=bytes_max, headers=headers, body=body)
 
     def post_json(self, url: str, value: object, *, headers: Mapping[str, str] | None = None) -> Reply:
         """Posts JSON; the answer is bounded like `get`'s."""

@@ -75,6 +75,13 @@ GITEA = conda("gitea", "gitea=1.25")
 # The oldest git that conda-forge has, and a new one; the tests run beside the one of this machine too.
 GITS = {"oldest": conda("git", "git=2.38.1"), "newest": conda("git", "git>=2.55")}
 NOSTR_RELAY = pip("nostr-relay", "nostr-relay")
+ANVIL = npm(
+    "anvil", f"@foundry-rs/anvil-linux-{'arm64' if os.uname().machine == 'aarch64' else 'amd64'}@1.7.1"
+)
+KUBO = conda("ipfs", "kubo=0.40.1")
+ETHEREUM_TOOLS = pip("vyper", "vyper==0.4.3", "rlp==5.0.0", "eth-account", "eth-abi")
+BCOIN = npm("bcoin", "--ignore-scripts", "--omit=optional", "bcoin@1.0.2")  # runs without its native code
+SYNAPSE = pip("synapse_homeserver", "matrix-synapse==1.163.2")
 HUB_CLIENTS = {
     "2.x": pip("hf", "huggingface_hub>=2", "hf_xet>=1.2"),
     "0.36": pip("huggingface-cli", "huggingface_hub==0.36.2", "hf_xet>=1.2"),

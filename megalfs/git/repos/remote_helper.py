@@ -44,15 +44,16 @@ def main(argv: list[str]) -> int:
             raise UsageError("git runs this program; it needs a remote and a URL")
         return _converse(argv[2])
     except MegalfsError as error:
-        _say(str(error))
+        say(str(error))
         if error.hint:
-            _say(f"hint: {error.hint}")
+            say(f"hint: {error.hint}")
         return EXIT_FAILED
     except (ConnectionError, KeyboardInterrupt):  # git, or the node of this root, went away
         return EXIT_FAILED
 
 
-def _say(line: str) -> None:
+def say(line: str) -> None:
+    """Shows the user one line, on stderr."""
     shown = "".join(char if char.isprintable() else "?" for char in line)
     os.write(2, f"megalfs: {shown}\n".encode())
 
@@ -171,7 +172,7 @@ def _check_answer(connection: socket.socket) -> list[Path]:
     connection.settimeout(None)
     notes, bundles = (answer.get(name) for name in ("notes", "bundles"))
     for note in notes if isinstance(notes, list) else ():
-        _say(str(note))
+        say(str(note))
     if not answer.get("ok"):
         hint, reason = answer.get("hint"), answer.get("error", "the node of this root hung up")
         raise TemporaryError(str(reason), hint=str(hint) if hint else None)
