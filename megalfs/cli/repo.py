@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from urllib.parse import quote
 
-from megalfs.cli import relay
+from megalfs.cli import pack_list, relay
 from megalfs.cli.arguments import add_command, add_group, add_many, node_key, reader, readers, seconds
 from megalfs.errors import (
     IntegrityError,
@@ -147,6 +147,7 @@ def add_commands(commands: Commands) -> None:
     fork.add_argument("--repo-id", help=argparse.SUPPRESS)
     _add_sharing(fork)
     relay.add_commands(actions)
+    pack_list.add_commands(actions)
     invite = add_command(
         actions, "invite", _invite, "let whoever you send this URL clone a private repository"
     )
