@@ -16,6 +16,8 @@ from itertools import pairwise
 NAME_BYTES_MAX = 255  # ext4, XFS, APFS, Lustre
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 
+# Most paths look like this, and no rule refuses one that does.
+_ORDINARY = re.compile(r"(?:[\w-][\w .,=+@()-]{0,254}/)*[\w-][\w .,=+@()-]{0,254}\Z", re.ASCII)
 _DRIVE = re.compile(r"[A-Za-z]:")
 # control, bidi and zero-width, surrogates, lines
 _HIDDEN_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
@@ -55,6 +57,8 @@ def path_fault(path: str) -> str | None:
     """Why a relative path is refused."""
     if len(path) > PATH_BYTES_MAX or len(path.encode("utf-8", "replace")) > PATH_BYTES_MAX:
         return f"it is longer than {PATH_BYTES_MAX} bytes"
+    if _ORDINARY.match(path):
+        return None
     if path.startswith("/"):
         return "it is absolute"
     return next((fault for name in path.split("/") if (fault := name_fault(name)) is not None), None)
@@ -62,6 +66,8 @@ def path_fault(path: str) -> str | None:
 
 def work_tree_fault(path: str) -> str | None:
     """Why a path is refused under a git work tree: git, git-lfs or we would obey the file."""
+    if _ORDINARY.match(path):
+        return None
     for name in path.split("/"):
         plain = _as_git_folds(name)
         if plain in _GIT_READS or _SHORT_NAMES.match(plain) or _GIT_DIRECTORY.match(plain):
@@ -114,6 +120,8 @@ def _escape(char: str) -> str:
 
 
 def _fold(path: str) -> str:
+    if path.isascii():
+        return path.lower()
     seen = "".join(char for char in path if char not in _WRITTEN)  # HFS+ skips them
     folded = unicodedata.normalize("NFC", seen).casefold()
     return unicodedata.normalize("NFC", folded)

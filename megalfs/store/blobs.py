@@ -3,10 +3,14 @@
 Nothing is copied here. A blob lies in one or more files of the user's; each is believed only while its
 stamp is the one it had when its bytes were hashed. A file that was written to is suspect: it is not served until
 `recheck` hashed it again. The index and the sidecars are changed together.
+
+A blob of up to 1 MiB is a line of the record log. Larger blobs, trees, and files that were published by themselves have
+sidecars: links name their manifests, and every version of megalfs reads those.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import threading
 from collections import OrderedDict
@@ -15,6 +19,9 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
+from msgspec import Struct
+
+from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signatures, sign_manifest
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.files import map_os_errors, one_spelling, pread_into
@@ -26,7 +33,7 @@ from megalfs.store.state import State, best_state, place_state
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     import numpy as np
     from numpy.typing import NDArray
@@ -40,6 +47,8 @@ if TYPE_CHECKING:
     from megalfs.store.root import Root
 
 SMALL_BYTES = 256 << 10
+LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
+CACHED_MANIFESTS_MAX = 256
 CACHED_NAMES_MAX = 8192  # some 2 KB each; checking a signature takes 0.1 ms
 CACHED_CHUNKS_MAX = 256 << 10  # manifests kept decoded: 256 Ki chunks are some 20 MB
 
@@ -66,6 +75,16 @@ def store_for_pull(find_root: Callable[[], Path], told: Callable[[str], None]) -
         yield stack.enter_context(Store(root))
 
 
+class HashedFile(Struct, frozen=True, gc=False):
+    """A file whose bytes were proven when it had this stamp. Its path is absolute."""
+
+    path: str
+    manifest: Manifest | EncodedManifest
+    stamp: Stamp
+    is_computed: bool = True
+    signatures: str = ""
+
+
 class Store:
     """The blobs of one root. Methods may be called from any thread; several processes may use one root."""
 
@@ -73,9 +92,10 @@ class Store:
         """Opens the store of a root; a missing or damaged index is rebuilt on first use."""
         self.root = root
         self.sidecars = Sidecars(root)
-        self.index = Index(root, self._rebuild)
+        self.index = Index(root, self._rebuild, self._on_changed)
         self._lock = threading.RLock()
         self._manifests: OrderedDict[ManifestId, Manifest] = OrderedDict()
+        self._needs_sidecar: set[Oid] = set()  # in the running transaction, even if the record log has them
         # files that were touched, as they were when we looked into them
         self._sampled: dict[Path, Stamp] = {}
         self.known_tensors: dict[Oid, NDArray[np.int64]] = {}
@@ -122,13 +142,12 @@ class Store:
 
     def holds(self, oid: Oid, *, at: Path | None = None) -> bool:
         """Whether a file with these bytes is there now; with `at`, whether that one is. Costs a stat."""
-        blob = self.index.blob(oid)
-        places = blob.places if blob is not None else ()
-        return any(
-            place_state(place, place.stamp.size) is State.WHOLE
-            for place in places
-            if at is None or place.path == at
-        )
+        if at is None:
+            places = self.index.places(oid)
+        else:
+            found = self.index.place_at(at)
+            places = [found[1]] if found is not None and found[0] == oid else []
+        return any(place_state(place, place.stamp.size) is State.WHOLE for place in places)
 
     def states(self) -> dict[Oid, State]:
         """The state of every blob, by a look at each of its files: some 10 microseconds each."""
@@ -219,12 +238,14 @@ class Store:
         stamp: Stamp | None = None,
         signatures: Iterable[ManifestSignature] = (),
         is_computed: bool = False,
+        has_sidecars: bool = False,
     ) -> Blob:
         """Records that a file holds a blob, after its bytes were proven.
 
         Args:
             stamp: what the file was when they were; taken now when None.
             is_computed: this machine hashed every chunk itself, with SHA-256 as well.
+            has_sidecars: write sidecars for a small blob too.
         """
         path = path.absolute()
         if stamp is None:
@@ -232,10 +253,46 @@ class Store:
                 stamp = Stamp.of(path.lstat())
         if stamp.size != manifest.size:
             raise ChangedError(f"{str(path)!r} has {stamp.size} bytes, its manifest {manifest.size}")
+        if manifest.size <= LOGGED_BYTES_MAX and not has_sidecars and path.parent != self.root.blobs:
+            text = ""
+            if signatures := tuple(signatures):
+                text = format_signatures(
+                    _one_per_key(*self.signatures(manifest.id, manifest.oid), *signatures)
+                )
+            self.adopt_small([HashedFile(str(path), manifest, stamp, is_computed, text)])
+            blob = self.index.blob(manifest.oid)
+            assert blob is not None
+            return blob
         self.sidecars.write_manifest(manifest.id, manifest.oid, manifest.encode())
         self.sidecars.add_signatures(manifest.id, manifest.oid, signatures)
         known = KnownManifest(manifest.id, manifest.oid, manifest.chunk_count, is_computed)
         return self.record(Place(path, stamp), manifest.oid, known)
+
+    def adopt_small(self, files: Sequence[HashedFile], *, is_signed: bool = False) -> None:
+        """As `adopt`, for many files of up to 1 MiB in one transaction.
+
+        Args:
+            is_signed: this host signs their manifests. A signature is computed when it is asked for.
+        """
+        if not files:
+            return
+        from megalfs.core.one_chunk import OneChunkManifest
+
+        rows = []
+        for file in files:
+            manifest = file.manifest
+            encoded = b"" if isinstance(manifest, OneChunkManifest) else manifest.encode()
+            row = (
+                manifest.id.raw,
+                manifest.chunk_count,
+                int(file.is_computed),
+                int(is_signed),
+                file.signatures,
+                encoded,
+            )
+            rows.append((os.fsencode(file.path), file.stamp, manifest.oid, row))
+        with self._changing():
+            self.index.put_small(rows)
 
     def adopt_bare(self, path: Path, oid: Oid, *, stamp: Stamp | None = None) -> Blob:
         """As `adopt`, for a blob whose SHA-256 was proven as a whole and that has no manifest."""
@@ -254,6 +311,7 @@ class Store:
             self.index.put_place(oid, place)
             if known is not None:
                 self.index.put_manifest(known)
+                self._needs_sidecar.add(oid)
         blob = self.index.blob(oid)
         assert blob is not None
         return blob
@@ -265,6 +323,7 @@ class Store:
         if previous != oid:
             with self._changing(oid, *([previous] if previous is not None else [])):
                 self.index.put_directory(oid, directory)
+                self._needs_sidecar.add(oid)
 
     def drop_directory(self, oid: Oid, directory: Path) -> None:
         """Forgets that the files of a tree lie there."""
@@ -289,10 +348,8 @@ class Store:
     def _changing(self, *oids: Oid) -> Iterator[None]:
         """One change of the index; the sidecars of these blobs are rewritten before it is committed."""
         self.root.check_writable()
-        with self.index.change():
+        with self.index.change(*oids):
             yield
-            for oid in oids:
-                self._write_sidecar(oid)
 
     @contextmanager
     def _noting(self, oid: Oid) -> Iterator[None]:
@@ -300,7 +357,11 @@ class Store:
         with nullcontext() if self.root.is_read_only else self._changing(oid):
             yield
 
-    def _write_sidecar(self, oid: Oid) -> None:
+    def _on_changed(self, oid: Oid, is_logged: bool) -> None:
+        """Writes the place record of a blob. One that exists is kept up to date, since it overrides the record log."""
+        if is_logged and oid not in self._needs_sidecar and not self.sidecars.has_blob(oid):
+            return
+        self._needs_sidecar.discard(oid)
         blob = self.index.blob(oid)
         if blob is None:
             self.sidecars.drop_blob(oid)
@@ -397,8 +458,9 @@ class Store:
 
     def forget(self, oid: Oid) -> int:
         """Stops knowing a blob and removes its sidecars; the user's files stay. Returns the bytes freed."""
-        with self._changing(oid):
+        with self._changing():
             self.index.drop_blob(oid)
+            self.sidecars.drop_blob(oid)
         freed = 0
         if not self._is_used_by_other_host(oid):
             freed = self.sidecars.forget_manifests(oid)
@@ -430,32 +492,57 @@ class Store:
             NotFoundError: there is none, or it was damaged on disk (and is forgotten).
         """
         with self._lock:
-            found = self._manifests.pop(manifest_id, None) or self._read_manifest(manifest_id, oid)
-            self._manifests[manifest_id] = found
-            while len(self._manifests) > 1 and self._cached_chunks() > CACHED_CHUNKS_MAX:
+            if manifest_id in self._manifests:
+                self._manifests.move_to_end(manifest_id)
+                return self._manifests[manifest_id]
+        # Without the lock: this needs the index, and a thread inside a transaction may be loading a manifest too.
+        found = self._read_manifest(manifest_id, oid)
+        with self._lock:
+            found = self._manifests.setdefault(manifest_id, found)
+            while len(self._manifests) > 1 and self._is_cache_full():
                 self._manifests.popitem(last=False)
             return found
 
-    def _cached_chunks(self) -> int:
-        return sum(manifest.chunk_count for manifest in self._manifests.values())
+    def _is_cache_full(self) -> bool:
+        cached = self._manifests.values()
+        return (
+            len(cached) > CACHED_MANIFESTS_MAX or sum(each.chunk_count for each in cached) > CACHED_CHUNKS_MAX
+        )
 
     def _read_manifest(self, manifest_id: ManifestId, oid: Oid) -> Manifest:
         from megalfs.core.manifest import Manifest
 
         try:
-            return Manifest.decode(self.sidecars.read_manifest(manifest_id, oid), oid=oid)
+            return Manifest.decode(self.encoded_manifest(manifest_id, oid), oid=oid)
         except NotFoundError:
-            with self._noting(oid):
-                self.index.drop_manifest(manifest_id)
+            if self.index.small_manifest(manifest_id) is None:  # else it comes back with its file
+                with self._noting(oid):
+                    self.index.drop_manifest(manifest_id)
             raise
 
     def encoded_manifest(self, manifest_id: ManifestId, oid: Oid) -> bytes:
         """The bytes of a manifest, to be sent on."""
+        small = self.index.small_manifest(manifest_id)
+        if small is not None:
+            for encoded in [small[2]] if small[2] else self._derived_manifests(oid):
+                if hashlib.sha256(encoded).digest() == manifest_id.raw:
+                    return encoded
         return self.sidecars.read_manifest(manifest_id, oid)
+
+    def _derived_manifests(self, oid: Oid) -> Iterator[bytes]:
+        """The manifests that follow from the present bytes of each file of a blob."""
+        from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
+
+        for place in self.index.places(oid):
+            with suppress(OSError, ChangedError), os.fdopen(open_regular(place.path), "rb") as file:
+                yield one_chunk_manifest(file.read(ONE_CHUNK_BYTES_MAX)).encoded
 
     def signatures(self, manifest_id: ManifestId, oid: Oid) -> tuple[ManifestSignature, ...]:
         """The signatures of a manifest, not checked."""
-        return self.sidecars.signatures(manifest_id, oid)
+        is_signed, others, _ = self.index.small_manifest(manifest_id) or (False, "", b"")
+        key = self.root.load_key() if is_signed else None
+        own = [] if key is None else [sign_manifest(key, manifest_id)]
+        return _one_per_key(*own, *self.sidecars.signatures(manifest_id, oid), *parse_signatures(others))
 
     def add_manifest(self, manifest: Manifest, signatures: Iterable[ManifestSignature] = ()) -> bool:
         """Keeps a manifest from elsewhere; False when it was refuted here before."""
@@ -536,13 +623,19 @@ class Store:
 
     def repair(self) -> int:
         """Throws the index away and builds it from the sidecars; returns how many blobs it has."""
+        with suppress(MegalfsError), self._changing():
+            pass  # the commit logs the blobs that an older version forgot
         self.index.rebuild()
-        return len(self.index.blobs())
+        return self.count()
 
     def _rebuild(self, index: Index) -> None:
         from megalfs.store.sidecars import fill_index
 
         fill_index(index, self.sidecars)
+
+
+def _one_per_key(*signatures: ManifestSignature) -> tuple[ManifestSignature, ...]:
+    return tuple({signature.key: signature for signature in signatures}.values())[:SIGNATURES_MAX]
 
 
 @lru_cache(CACHED_NAMES_MAX)

@@ -12,6 +12,7 @@ import json
 import os
 import stat
 import sys
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
@@ -202,20 +203,30 @@ def rename_new(source: str | Path, target: str | Path, *, dir_fd: int | None = N
 
 def _renameat2(source: str | Path, target: str | Path, dir_fd: int | None) -> bool:
     """True when done; False when the kernel or the file system has no RENAME_NOREPLACE."""
-    if not sys.platform.startswith("linux"):
-        return False
-    import ctypes
-
-    libc = ctypes.CDLL(None, use_errno=True)
-    if not hasattr(libc, "renameat2"):  # musl before 1.2.6
-        return False
     names, at = (os.fsencode(source), os.fsencode(target)), _AT_FDCWD if dir_fd is None else dir_fd
-    if libc.renameat2(at, names[0], at, names[1], _RENAME_NOREPLACE) == 0:
+    code = call_libc("renameat2", at, names[0], at, names[1], _RENAME_NOREPLACE)
+    if code == 0:
         return True
-    code = ctypes.get_errno()
     if code in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
         return False
     raise OSError(code, os.strerror(code), str(target))
+
+
+def call_libc(name: str, *arguments: object) -> int:
+    """Makes a system call of Linux that Python lacks. Returns 0 or errno; ENOSYS if the C library lacks it too."""
+    import ctypes
+
+    function = getattr(_libc(), name, None)
+    if function is None:
+        return errno.ENOSYS
+    return ctypes.get_errno() if function(*arguments) else 0
+
+
+@cache
+def _libc() -> object:
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True) if sys.platform.startswith("linux") else None
 
 
 def sync(fd: int, *, is_directory: bool = False) -> None:

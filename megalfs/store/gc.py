@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,10 +23,12 @@ from megalfs.store.write_group import remove_left_behind
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
+    from megalfs.store.index import Blob
     from megalfs.store.root import Root
 
 PARTIAL_AGE_S = 7 * 86400.0  # an abandoned partial is worth resuming for a week
 TEMPORARY_AGE_S = 60.0  # `write_atomic` needs milliseconds
+FORGOTTEN_AT_ONCE = 1024  # in one transaction
 _TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}\.tmp\Z")
 _GONE = frozenset({State.CHANGED, State.MISSING})
 
@@ -66,7 +68,15 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
         store.root.read_pulls()
     for path in temporaries(store.root):
         report.remove(path)
-    _forget_gone_files(store, report)
+    blobs = store.blobs()
+    for start in range(0, len(blobs), FORGOTTEN_AT_ONCE):
+        some = blobs[start : start + FORGOTTEN_AT_ONCE]
+        gone = [[each.path for each in blob.places if place_state(each, blob.size) in _GONE] for blob in some]
+        with store.index.change() if any(gone) and not is_dry else nullcontext():
+            for blob, paths in zip(some, gone, strict=True):
+                _forget_gone_files(store, blob, paths, report)
+    if not is_dry:
+        store.index.compact()
     begun: set[Oid] = set()
     for directory in _partial_directories(store.root):
         begun |= _remove_partials(store, directory, report)
@@ -74,22 +84,20 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
     return report
 
 
-def _forget_gone_files(store: Store, report: GcReport) -> None:
-    for blob in store.blobs():
-        gone = [place.path for place in blob.places if place_state(place, blob.size) in _GONE]
-        report.places += gone
+def _forget_gone_files(store: Store, blob: Blob, gone: list[Path], report: GcReport) -> None:
+    report.places += gone
+    if not report.is_dry:
+        for path in gone:
+            store.drop_place(blob.oid, path)
+    lost = [directory for directory in blob.directories if not os.path.lexists(directory)]
+    if not report.is_dry:
+        for directory in lost:
+            store.drop_directory(blob.oid, directory)
+    is_gone = len(gone) == len(blob.places) or (bool(lost) and len(lost) == len(blob.directories))
+    if is_gone and not blob.is_pinned:
+        report.forgotten.append(blob.oid)
         if not report.is_dry:
-            for path in gone:
-                store.drop_place(blob.oid, path)
-        lost = [directory for directory in blob.directories if not os.path.lexists(directory)]
-        if not report.is_dry:
-            for directory in lost:
-                store.drop_directory(blob.oid, directory)
-        is_gone = len(gone) == len(blob.places) or (bool(lost) and len(lost) == len(blob.directories))
-        if is_gone and not blob.is_pinned:
-            report.forgotten.append(blob.oid)
-            if not report.is_dry:
-                report.freed_bytes += store.forget(blob.oid)
+            report.freed_bytes += store.forget(blob.oid)
 
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:

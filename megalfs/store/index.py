@@ -1,7 +1,7 @@
 """The index: which blobs this host holds, where they lie, which manifests and names it knows.
 
-SQLite, thrown away at will: every row is also in a sidecar (places/<oid>.json, manifests/, names/), written
-in the same transaction, so a damaged, missing or older database is rebuilt from them. No row per chunk.
+The index is SQLite and can be deleted. Every row is also in a sidecar (places/<oid>.json, manifests/, names/) or in the
+record log, written before the commit. A damaged, missing or older database is rebuilt from them. Chunks have no rows.
 
 Several processes write one index. Rollback journal and short IMMEDIATE transactions, not WAL: SQLite before
 3.51.3 can corrupt a WAL database when two connections write, we write once per blob,
@@ -31,12 +31,15 @@ from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.database import ask_for_locks
 from megalfs.store.files import map_os_errors, nonce
+from megalfs.store.record_log import RecordLog
+from megalfs.store.small_tables import add_small_tables, take_records
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from typing import TypeVar
 
+    from megalfs.store.record_log import ManifestRow
     from megalfs.store.root import Root
 
     T = TypeVar("T")
@@ -83,6 +86,7 @@ _REFUSED = frozenset(
     {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_PROTOCOL}
 )
 TRIES_MAX = 4
+CACHE_KIB = 16 << 10  # a transaction whose pages do not fit writes them several times
 _CORRUPT = frozenset(
     {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_ERROR}
 )
@@ -130,12 +134,18 @@ class Blob(Struct, frozen=True):
 class Index:
     """The database of one root, shared by the threads of this process."""
 
-    def __init__(self, root: Root, rebuild: Callable[[Index], None]) -> None:
+    def __init__(
+        self, root: Root, rebuild: Callable[[Index], None], changed: Callable[[Oid, bool], None]
+    ) -> None:
         """Opens the index.
 
         Args:
             rebuild: fills an empty index from the sidecars; called when the database is missing or damaged.
+            changed: called before a commit with each changed blob, and whether the record log has its record.
         """
+        self.log = RecordLog(root.places)
+        self._on_changed = changed
+        self._changed: set[bytes] = set()
         self._root = root
         self._rebuild = rebuild
         self._lock = threading.RLock()
@@ -147,7 +157,7 @@ class Index:
         self.directory: Path | None = root.local
         """Where it lives, once it was used; None: in memory."""
         self._others = root.other_local_directories()
-        self._seen: tuple[int, ...] = ()
+        self._seen: tuple[Stamp | None, ...] = ()
 
     def close(self) -> None:
         """Closes the database."""
@@ -175,7 +185,7 @@ class Index:
             rows = self._ask("SELECT oid, size, pinned, added FROM blobs ORDER BY added, oid", ())
             query = f"SELECT {_PLACE_COLUMNS}, oid FROM places ORDER BY suspect, path"  # noqa: S608 - constant
             places = _grouped((row[7], row) for row in self._ask(query, ()))
-            query = "SELECT oid, id FROM manifests WHERE NOT is_refuted ORDER BY is_computed DESC, id"
+            query = "SELECT oid, id FROM all_manifests WHERE NOT is_refuted ORDER BY is_computed DESC, id"
             manifests = _grouped(self._ask(query, ()))
             directories = _grouped(self._ask("SELECT oid, path FROM directories ORDER BY path", ()))
         return [
@@ -261,22 +271,41 @@ class Index:
 
     def manifests(self, oid: Oid) -> list[KnownManifest]:
         """The manifests of a blob, those computed here first."""
-        query = "SELECT id, oid, chunks, is_computed, is_refuted FROM manifests WHERE oid = ?"
+        query = "SELECT id, oid, chunks, is_computed, is_refuted FROM all_manifests WHERE oid = ?"
         rows = self._ask(query + " ORDER BY is_computed DESC, id", (oid.raw,))
         return [_known(row) for row in rows]
 
     def held_manifests(self, *, bytes_min: int = 0) -> list[tuple[ManifestId, Oid]]:
-        """Those that nobody refuted, of every blob of so many bytes that some file is taken to hold."""
+        """The stored, unrefuted manifests of all held blobs of at least `bytes_min` bytes."""
         held = "SELECT oid FROM places WHERE NOT suspect AND size >= ?"
-        query = f"SELECT id, oid FROM manifests WHERE NOT is_refuted AND oid IN ({held})"  # noqa: S608
+        query = f"SELECT id, oid FROM all_manifests WHERE NOT (is_refuted OR is_derived) AND oid IN ({held})"  # noqa: S608
         rows = self._ask(query, (bytes_min,))
         return [(ManifestId(row[0]), Oid(row[1])) for row in rows]
 
     def manifest(self, manifest_id: ManifestId) -> KnownManifest | None:
         """One manifest by its id."""
-        query = "SELECT id, oid, chunks, is_computed, is_refuted FROM manifests WHERE id = ?"
+        query = "SELECT id, oid, chunks, is_computed, is_refuted FROM all_manifests WHERE id = ?"
         rows = self._ask(query, (manifest_id.raw,))
         return _known(rows[0]) if rows else None
+
+    def small_manifest(self, manifest_id: ManifestId) -> tuple[int, str, bytes] | None:
+        """The last three fields of `ManifestRow`, for an unrefuted manifest of the record log."""
+        query = "SELECT is_signed, signatures, encoded FROM small_manifests WHERE id = ?"
+        query += " AND NOT EXISTS (SELECT 1 FROM manifests WHERE id = ? AND is_refuted)"
+        rows = self._ask(query, (manifest_id.raw, manifest_id.raw))
+        return rows[0] if rows else None
+
+    def small_below(self, directory: Path, *, is_signed: bool) -> dict[bytes, tuple[Stamp, Oid | None]]:
+        """The stamps of the good files below a directory, by path.
+
+        A file comes with its oid if the record log has its manifest; with `is_signed`, only if this host signs that.
+        """
+        start = os.path.join(os.fsencode(directory), b"")  # noqa: PTH118 - adds the slash
+        query = """SELECT path, dev, ino, size, mtime_ns, ctime_ns,
+            (SELECT oid FROM small_manifests WHERE oid = places.oid AND is_signed >= ?)
+            FROM places WHERE path > ? AND path < ? AND NOT suspect"""
+        rows = self._ask(query, (is_signed, start, start[:-1] + b"0"))
+        return {row[0]: (Stamp(*row[1:6]), row[6] and Oid(row[6])) for row in rows}
 
     def name(self, key: bytes, name: str) -> tuple[int, bytes] | None:
         """Seq and bytes of a signed name record."""
@@ -294,15 +323,19 @@ class Index:
     # Writing: inside `with index.change():`.
 
     @contextmanager
-    def change(self) -> Iterator[None]:
-        """One IMMEDIATE transaction; nested calls join it. All or nothing."""
+    def change(self, *oids: Oid) -> Iterator[None]:
+        """One IMMEDIATE transaction; nested calls join it. The records of `oids` are written before its commit."""
         with self._lock:
             if self._depth == 0:
                 self._execute("BEGIN IMMEDIATE", ())
                 self._writes += 1
+                self._changed = set()
             self._depth += 1
             try:
+                self._changed.update(oid.raw for oid in oids)
                 yield
+                if self._depth == 1 and not self._filling and not self._root.is_read_only:
+                    self._write_records()
             except BaseException:
                 self._depth -= 1
                 if self._depth == 0:
@@ -311,6 +344,19 @@ class Index:
             if self._depth == 1:
                 self._commit()
             self._depth -= 1
+
+    def _write_records(self) -> None:
+        records = self._guarded(lambda connection: take_records(connection, self._changed))
+        if records and self.log.append(records):
+            self.compact()
+        for oid in self._changed:
+            self._on_changed(Oid(oid), records.get(oid) is not None)
+
+    def compact(self) -> None:
+        """Compacts the record log, unless the index is in memory: then no lock may exclude other writers."""
+        with self.change():
+            if self.directory is not None:
+                self.log.compact()
 
     def _commit(self) -> None:
         try:
@@ -343,6 +389,36 @@ class Index:
         row = (*place.stamp.fields(), place.is_suspect + place.is_refuted)
         query = "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
         self._execute(query, (os.fsencode(place.path), oid.raw, *row))
+
+    def put_small(self, files: Sequence[tuple[bytes, Stamp, Oid, ManifestRow]]) -> None:
+        """Records files of small blobs by path, with manifests for the record log."""
+        now_s = time.time_ns() // 10**9
+
+        def put(connection: sqlite3.Connection) -> None:
+            for path, _, oid, _ in files:
+                before = connection.execute("SELECT oid FROM places WHERE path = ?", (path,)).fetchone()
+                self._changed.update((oid.raw, *(before or ())))
+            connection.executemany(
+                "INSERT OR IGNORE INTO blobs VALUES (?, ?, 0, ?)",
+                ((oid.raw, stamp.size, now_s) for _, stamp, oid, _ in files),
+            )
+            connection.executemany(
+                "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, 0)",
+                ((path, oid.raw, *stamp.fields()) for path, stamp, oid, _ in files),
+            )
+            connection.executemany(
+                "INSERT INTO small_manifests VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET"
+                " is_computed = max(is_computed, excluded.is_computed), is_signed = max(is_signed, excluded.is_signed),"
+                " signatures = coalesce(nullif(excluded.signatures, ''), signatures),"
+                " encoded = CASE length(encoded) WHEN 0 THEN encoded ELSE excluded.encoded END",
+                ((oid.raw, *manifest) for _, _, oid, manifest in files),
+            )
+
+        self._guarded(put)
+
+    def sign_small(self, manifest_id: ManifestId) -> None:
+        """Notes that this host signs a manifest of the record log."""
+        self._execute("UPDATE small_manifests SET is_signed = 1 WHERE id = ?", (manifest_id.raw,))
 
     def put_directory(self, oid: Oid, path: Path) -> None:
         """Records where the files of a tree lie; a directory holds one tree at a time."""
@@ -461,8 +537,8 @@ class Index:
         """Built again whenever the sidecars changed: nobody else can tell us. The last resort, and for a root that
         cannot be written, where SQLite could not roll back what a crash left in the file."""
         seen = tuple(
-            path.stat().st_mtime_ns if path.exists() else 0
-            for path in (self._root.places, self._root.manifests, self._root.names)
+            Stamp.of(path.stat()) if path.exists() else None
+            for path in (self._root.places, self._root.manifests, self._root.names, self.log.path)
         )
         if self._connection is None or seen != self._seen:
             self.close()
@@ -472,6 +548,7 @@ class Index:
             self._filling = True
             try:
                 self._rebuild(self)
+                add_small_tables(connection, self.log)
             finally:
                 self._filling = False
         return self._connection
@@ -490,6 +567,11 @@ class Index:
             connection.close()
             self._build(replaces=self._generation())
             connection = _connect(self._path)
+        try:
+            add_small_tables(connection, self.log)
+        except BaseException:
+            connection.close()
+            raise
         self._connection = connection
         self._ino = self._path.stat().st_ino
 
@@ -556,6 +638,7 @@ class Index:
         previous, self._connection, self._filling = self._connection, connection, True
         try:
             self._rebuild(self)
+            add_small_tables(connection, self.log)
         finally:
             self._connection, self._filling = previous, False
             connection.close()
@@ -574,6 +657,7 @@ def _connect(path: Path) -> sqlite3.Connection:
         path.chmod(0o600)
     connection.execute("PRAGMA journal_mode = TRUNCATE")
     connection.execute("PRAGMA synchronous = NORMAL")
+    connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
     return connection
 
 

@@ -79,9 +79,8 @@ def publish(
         UsageError: not a regular file.
         ChangedError: the file was changed while it was read.
     """
-    [published] = publish_many(
-        store, [path], is_signed=is_signed, profile=profile, progress=progress, coming=coming
-    )
+    group = [_find(store, path, profile, progress, has_sidecars=True)]
+    [published] = _record(store, group, Signer(store) if is_signed else None, coming, has_sidecars=True)
     return published
 
 
@@ -119,7 +118,7 @@ def take_up(
     if known is not None and known.oid == oid and known.manifests:
         return True
     try:
-        manifest, stamp = _hash_path(path, None, progress)
+        manifest, stamp = hash_path(path, None, progress)
     except CancelledByUserError:
         raise
     except (MegalfsError, OSError):  # it is gone, is written to, or may not be read
@@ -169,14 +168,19 @@ class _Found(Struct, frozen=True):
 
 
 def _find(
-    store: Store, path: Path, profile: Profile | None, progress: Callable[[int], None] | None
+    store: Store,
+    path: Path,
+    profile: Profile | None,
+    progress: Callable[[int], None] | None,
+    *,
+    has_sidecars: bool = False,
 ) -> _Found:
     check_regular(path)
     real = path.resolve()
-    known = _known(store, real, profile)
+    known = _known(store, real, profile, has_sidecars=has_sidecars)
     if known is not None:
         return _Found(replace(known, path=path), real, None, None)
-    manifest, stamp = _hash_path(real, profile, progress)
+    manifest, stamp = hash_path(real, profile, progress)
     hashed = Published(manifest.oid, manifest.size, manifest.chunk_count, manifest.id, path)
     return _Found(hashed, real, manifest, stamp)
 
@@ -186,28 +190,33 @@ def _record(
     group: Sequence[_Found],
     signer: Signer | None,
     coming: Callable[[Sequence[Oid]], None] | None,
+    *,
+    has_sidecars: bool = False,
 ) -> Sequence[Published]:
     if coming is not None and group:
         coming([found.published.oid for found in group])
     fresh = [found for found in group if found.manifest is not None]
-    with store.index.change() if fresh else nullcontext():
+    with store.index.change() if fresh or len(group) > 1 else nullcontext():
         for found in fresh:
             assert found.manifest is not None
-            store.adopt(found.real, found.manifest, stamp=found.stamp, is_computed=True)
-    published = [found.published for found in group]
-    for each in published:
-        if signer is not None and each.manifest_id is not None:
-            signer.sign(each.manifest_id, each.oid)
+            store.adopt(
+                found.real, found.manifest, stamp=found.stamp, is_computed=True, has_sidecars=has_sidecars
+            )
+        published = [found.published for found in group]
+        for each in published:
+            if signer is not None and each.manifest_id is not None:
+                signer.sign(each.manifest_id, each.oid)
     return published
 
 
-def _known(store: Store, path: Path, profile: Profile | None) -> Published | None:
+def _known(store: Store, path: Path, profile: Profile | None, *, has_sidecars: bool) -> Published | None:
     blob = store.at(path)
     if blob is None or not blob.is_held:
         return None
     for manifest_id in blob.manifests if profile is not None else blob.manifests[:1]:
         known = store.index.manifest(manifest_id)
-        if known is None or not store.sidecars.has_manifest(known.id, blob.oid):
+        is_logged = not has_sidecars and store.index.small_manifest(manifest_id) is not None
+        if known is None or not (is_logged or store.sidecars.has_manifest(known.id, blob.oid)):
             continue
         if profile is not None and store.load_manifest(known.id, blob.oid).profile != profile.id:
             continue
@@ -226,23 +235,32 @@ class Signer:
 
     def sign(self, manifest_id: ManifestId, oid: Oid) -> None:
         """Adds the signature, unless it is there."""
-        if any(signature.key == self._public for signature in self._store.signatures(manifest_id, oid)):
+        index, sidecars = self._store.index, self._store.sidecars
+        small = index.small_manifest(manifest_id)
+        if small is not None and not small[0]:
+            with index.change(oid):
+                index.sign_small(manifest_id)
+        if small is not None and not sidecars.has_manifest(manifest_id, oid):
+            return
+        if any(signature.key == self._public for signature in sidecars.signatures(manifest_id, oid)):
             return
         from megalfs.core.signing import sign_manifest
 
         self._key = self._key or self._store.root.load_or_create_key()
-        self._store.sidecars.add_signatures(manifest_id, oid, [sign_manifest(self._key, manifest_id)])
+        sidecars.add_signatures(manifest_id, oid, [sign_manifest(self._key, manifest_id)])
 
 
-def _hash_path(
-    path: Path, profile: Profile | None, progress: Callable[[int], None] | None
+def hash_path(
+    path: Path | str, profile: Profile | None, progress: Callable[[int], None] | None
 ) -> tuple[EncodedManifest, Stamp]:
+    """The manifest of a file, and the stamp that the file had all the time while it was read."""
     with map_os_errors(f"cannot publish {str(path)!r}"):
         fd = open_regular(path)
         try:
             settle(os.fstat(fd))
             before = Stamp.of_fd(fd)
-            manifest = hash_file(fd, before.size, profile=profile, progress=progress)
+            manifest = _hash_one_chunk(fd, before.size, progress) if profile is None else None
+            manifest = manifest or hash_file(fd, before.size, profile=profile, progress=progress)
             if Stamp.of_fd(fd) != before:
                 raise ChangedError("it was written to while it was read")
         except ChangedError as error:
@@ -252,6 +270,17 @@ def _hash_path(
         finally:
             os.close(fd)
     return manifest, before
+
+
+def _hash_one_chunk(fd: int, size: int, progress: Callable[[int], None] | None) -> EncodedManifest | None:
+    """As `hash_file` at a tenth of its cost; None for a larger file, or after a short read."""
+    from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
+
+    if size > ONE_CHUNK_BYTES_MAX or len(content := os.pread(fd, size, 0)) < size:
+        return None
+    if progress is not None:
+        progress(size)
+    return one_chunk_manifest(content)
 
 
 def hash_file(

@@ -9,6 +9,7 @@ Sharded models of a directory whose index names files that are not there: said b
 
 from __future__ import annotations
 
+import os
 import stat
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -18,13 +19,16 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from megalfs.core.pathrules import escape_for_terminal, path_fault, paths_faults
+from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.formats.weight_index import INDEX_BYTES_MAX, INDEX_SUFFIX, missing_shards
+from megalfs.store.blobs import LOGGED_BYTES_MAX, HashedFile
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import kind_of, map_os_errors
-from megalfs.store.ingest import Published, publish_bytes, publish_many
+from megalfs.store.ingest import GROUP_BYTES, Published, hash_path, publish_bytes, publish_many
 from megalfs.store.root import is_root
+from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,25 +37,31 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
 
 DEPTH_MAX = 64
+SMALL_FILES_MAX = 8192  # in one transaction, which rewrites pages all over the index
 FAULTS_SHOWN_MAX = 20
 _LEFT_OUT = frozenset({".git"})
 _HUB_NOTES = "/.cache/huggingface"
 
 
-class FileFound(Struct, frozen=True):
+class FileFound(Struct, frozen=True, gc=False):
     """One file below a directory; `name` is its path there, joined by `/`."""
 
     name: str
-    path: Path
-    size: int
+    stamp: Stamp
     is_executable: bool
+    is_link: bool
+
+    @property
+    def size(self) -> int:
+        """In bytes."""
+        return self.stamp.size
 
 
 class PublishedTree(Struct, frozen=True):
     """A directory that the store holds now."""
 
     tree: Published
-    files: tuple[Published, ...]
+    files: tuple[TreeEntry, ...]
 
 
 def walk(directory: Path) -> list[FileFound]:
@@ -82,33 +92,33 @@ def _below(
 ) -> Iterator[FileFound]:
     if depth > DEPTH_MAX:
         raise PolicyError(f"{str(directory)!r} is nested deeper than {DEPTH_MAX}")
-    for path in sorted(directory.iterdir()):
-        name = prefix + path.name
-        if path.name in _LEFT_OUT or is_own_file(path.name) or f"/{name}".endswith(_HUB_NOTES):
+    for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
+        name = prefix + entry.name
+        if entry.name in _LEFT_OUT or is_own_file(entry.name) or f"/{name}".endswith(_HUB_NOTES):
             continue
         fault = path_fault(name)
         if fault is not None:
             bad_names.append(f"'{escape_for_terminal(name)}': {fault}")
-        elif stat.S_ISDIR(path.lstat().st_mode):
-            if not is_root(path):
+        elif entry.is_dir(follow_symlinks=False):
+            if not is_root(path := Path(entry)):
                 yield from _below(path, f"{name}/", depth + 1, bad_names, bad_files)
         else:
-            found, fault = _file(path, name)
+            found, fault = _file(entry, name)
             if found is not None:
                 yield found
             else:
                 bad_files.append(f"'{name}' {fault}")
 
 
-def _file(path: Path, name: str) -> tuple[FileFound | None, str]:
+def _file(entry: os.DirEntry[str], name: str) -> tuple[FileFound | None, str]:
     """The regular file that a name leads to, or what stands there."""
     try:
-        found = path.stat()
+        found = entry.stat()
     except OSError as error:
         return None, f"cannot be read: {(error.strerror or str(error)).lower()}"
     if stat.S_ISREG(found.st_mode):
-        return FileFound(name, path, found.st_size, bool(found.st_mode & stat.S_IXUSR)), ""
-    return None, f"is a {'symlink to a ' * path.is_symlink()}{kind_of(found.st_mode)}"
+        return FileFound(name, Stamp.of(found), bool(found.st_mode & stat.S_IXUSR), entry.is_symlink()), ""
+    return None, f"is a {'symlink to a ' * entry.is_symlink()}{kind_of(found.st_mode)}"
 
 
 def publish_tree(
@@ -133,28 +143,83 @@ def publish_tree(
         UsageError: there are none.
         As `walk` and `publish`.
     """
-    from megalfs.core.tree import Tree, TreeEntry
-
     below = walk(directory)
     if not below:
         raise UsageError(f"no files below {str(directory)!r}")
 
-    def paths() -> Iterator[Path]:
+    small = _SmallFiles(store, directory, progress, coming, is_signed=is_signed)
+    rest: list[FileFound] = []
+
+    def other_paths() -> Iterator[Path]:
         for found in below:
             if on_file is not None:
                 on_file(found)
-            yield found.path
+            if profile is not None or not small.add(found):
+                rest.append(found)
+                yield directory / found.name
+        small.record()
 
-    files = tuple(
-        publish_many(store, paths(), is_signed=is_signed, profile=profile, progress=progress, coming=coming)
+    files = list(
+        publish_many(
+            store, other_paths(), is_signed=is_signed, profile=profile, progress=progress, coming=coming
+        )
     )
     entries = [
         TreeEntry(found.name, found.is_executable, published.oid, published.size)
-        for found, published in zip(below, files, strict=True)
+        for found, published in zip(rest, files, strict=True)
     ]
-    tree = publish_bytes(store, Tree.of(entries).encode(), is_signed=is_signed, coming=coming)
-    store.record_directory(tree.oid, directory)
-    return PublishedTree(tree, files)
+    tree = Tree.of(small.entries + entries)
+    blob = publish_bytes(store, tree.encode(), is_signed=is_signed, coming=coming)
+    store.record_directory(blob.oid, directory)
+    return PublishedTree(blob, tree.entries)
+
+
+class _SmallFiles:
+    """Publishes the small files of a directory in groups. One query finds all unchanged ones."""
+
+    def __init__(
+        self,
+        store: Store,
+        directory: Path,
+        progress: Callable[[int], None] | None,
+        coming: Callable[[Sequence[Oid]], None] | None,
+        *,
+        is_signed: bool,
+    ) -> None:
+        self.entries: list[TreeEntry] = []
+        self._store = store
+        self._progress = progress
+        self._coming = coming
+        self._is_signed = is_signed
+        self._prefix = str(directory.resolve()).rstrip("/")
+        self._known = store.index.small_below(directory.resolve(), is_signed=is_signed)
+        self._oids: list[Oid] = []
+        self._hashed: list[HashedFile] = []
+        self._bytes_hashed = 0
+
+    def add(self, found: FileFound) -> bool:
+        """False for a file that needs `publish_many`: a large one, a symlink, or one recorded in another way."""
+        path, size = f"{self._prefix}/{found.name}", found.size
+        stamp, oid = self._known.pop(os.fsencode(path), (None, None))
+        if found.is_link or size > LOGGED_BYTES_MAX or (stamp == found.stamp and oid is None):
+            return False
+        if oid is None or stamp != found.stamp:
+            manifest, stamp = hash_path(path, None, self._progress)
+            oid, size = manifest.oid, manifest.size
+            self._hashed.append(HashedFile(path, manifest, stamp))
+            self._bytes_hashed += size
+        self.entries.append(TreeEntry(found.name, found.is_executable, oid, size))
+        self._oids.append(oid)
+        if len(self._oids) == SMALL_FILES_MAX or self._bytes_hashed >= GROUP_BYTES:
+            self.record()
+        return True
+
+    def record(self) -> None:
+        """Records the files that were added since the last call."""
+        if self._coming is not None and self._oids:
+            self._coming(self._oids)
+        self._store.adopt_small(self._hashed, is_signed=self._is_signed)
+        self._oids, self._hashed, self._bytes_hashed = [], [], 0
 
 
 SHOWN_MAX = 3
@@ -164,9 +229,9 @@ def shard_notes(directory: Path, names: Collection[str]) -> list[str]:
     """One line for each index below `directory` that names files which are not among `names`, its files."""
     notes, known = [], frozenset(names)
     for name in names:
-        path = directory / name
         if not name.endswith(INDEX_SUFFIX):
             continue
+        path = directory / name
         with suppress(OSError):
             if path.stat().st_size > INDEX_BYTES_MAX:
                 continue

@@ -97,17 +97,22 @@ def size_of(path: Path) -> int:
         PolicyError, UsageError: a directory that cannot be published, as `walk`; what lies in a root, but for models
             that are kept there.
     """
+    _check_path(path)
+    if path.is_dir():
+        from megalfs.store.publish_tree import walk
+
+        return sum(found.size for found in walk(path))
+    return path.stat().st_size
+
+
+def _check_path(path: Path) -> None:
+    """Refuses a path that does not exist or belongs to a root."""
     real = Path(os.path.realpath(path))
     root = next((each for each in (real, *real.parents) if is_root(each)), None)
     if root is not None and "models" not in real.relative_to(root).parts:
         raise PolicyError(f"{str(path)!r} is megalfs's own, as is the key that lies there")
-    if path.is_dir():
-        from megalfs.store.publish_tree import walk  # numpy comes with it: not for a single file
-
-        return sum(found.size for found in walk(path))
     if not path.exists():
         raise NotFoundError(f"no such file: {str(path)!r}")
-    return path.stat().st_size
 
 
 def publish_path(
@@ -129,7 +134,9 @@ def publish_path(
     """
     from megalfs.store.audience import Audience
 
-    size_of(path)  # raises when there is nothing
+    _check_path(path)
+    if readers is not None:
+        size_of(path)  # a directory that is refused keeps its readers
     with closing(Audience.of(store, path, readers)) as audience:
         if path.is_dir():
             entry = _publish_directory(store, path, profile, progress, at, audience.coming)
@@ -188,10 +195,10 @@ def _publish_directory(
         is_signed=True,
         profile=profile,
         progress=progress,
-        on_file=None if at is None else lambda file: at(file.path.name),
+        on_file=None if at is None else lambda file: at(file.name.rpartition("/")[2]),
         coming=coming,
     )
-    names = [file.path.relative_to(directory).as_posix() for file in found.files]
+    names = [file.path for file in found.files]
     size = sum(file.size for file in found.files)
     notes = (*shard_notes(directory, names), *_hidden_notes(directory, names))
     return Entry(directory, found.tree, "tree", len(names), size, notes)

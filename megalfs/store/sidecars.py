@@ -2,6 +2,7 @@
 
 A manifest file is named by its SHA-256, so reading one proves it. A damaged one is removed: the blob is
 published or asked for again. A place record repeats what the index says of one blob on this host.
+Small blobs need none of these files: `record_log.py` has their records.
 
 Building an index from the sidecars: what `repair` does, and what happens to a damaged or older database.
 """
@@ -9,6 +10,7 @@ Building an index from the sidecars: what `repair` does, and what happens to a d
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import time
 from contextlib import suppress
@@ -35,6 +37,7 @@ class Sidecars:
 
     def __init__(self, root: Root) -> None:
         self._root = root
+        self._places = str(root.places)
 
     # Manifests, shared by all hosts of a root.
 
@@ -153,6 +156,10 @@ class Sidecars:
         }  # fmt: skip
         with map_os_errors("cannot write the record of a blob"):
             write_json(self._place_path(blob.oid), document)
+
+    def has_blob(self, oid: Oid) -> bool:
+        """Whether a blob has a place record."""
+        return os.access(f"{self._places}/{oid}.json", os.F_OK)
 
     def drop_blob(self, oid: Oid) -> None:
         """Removes the record of a blob."""

@@ -70,7 +70,7 @@ def settle(found: os.stat_result) -> None:
         time.sleep((SETTLE_NS - age_ns) / 1e9)
 
 
-def open_regular(path: Path) -> int:
+def open_regular(path: Path | str) -> int:
     """Opens a regular file for reading, following no symlink and never waiting for a FIFO's writer.
 
     Raises:

@@ -31,13 +31,14 @@ from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
 from megalfs.node.pull.offers import node_url
 from megalfs.node.threads import in_daemon_thread
-from megalfs.store.write_group import NamedFile, NewFile, record_group, remove_left_behind, write_group
+from megalfs.store.write_group import NewFile, record_group, remove_left_behind, write_group
 
 if TYPE_CHECKING:
     from megalfs.core.whom import Whom
     from megalfs.node.node import Node
     from megalfs.node.pull.job import Job
     from megalfs.node.pull.request import PullRequest
+    from megalfs.store.blobs import HashedFile
     from megalfs.store.target import Directory
 
 log = logging.getLogger(__name__)
@@ -152,7 +153,7 @@ class BulkPull:
             )
         for asker in askers:
             asker.start()
-        named: list[NamedFile] = []
+        named: list[HashedFile] = []
         try:
             while group := self._next_group(askers):
                 named += self._write(group)
@@ -278,7 +279,7 @@ class BulkPull:
             self._changed.notify_all()
         return [] if self._stop.is_set() else group
 
-    def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[NamedFile]:
+    def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[HashedFile]:
         files, targets = [], {}
         for oid, content, peer in group:
             for index, target in enumerate(self.wanted[oid]):
@@ -302,7 +303,7 @@ class BulkPull:
                 self._stop.set()
         return named
 
-    def _record(self, named: list[NamedFile]) -> None:
+    def _record(self, named: list[HashedFile]) -> None:
         """Has the store know the files, which are there in any case; takes them off the list."""
         try:
             syncs = self.node.settings.durable and self._names_first

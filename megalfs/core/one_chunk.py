@@ -1,0 +1,56 @@
+"""The manifest of a blob of one chunk. It follows from the blob's bytes in microseconds, so it is never stored."""
+
+from __future__ import annotations
+
+from functools import cache
+from hashlib import sha256
+
+import megalfs_ext
+from megalfs.formats.ids import DIGEST_BYTES, ManifestId, Oid
+from megalfs.formats.layout import Plain
+from megalfs.formats.manifest_fields import EncodedManifest, encode_manifest
+from megalfs.formats.profile import DEFAULT_PROFILE
+
+ONE_CHUNK_BYTES_MAX = DEFAULT_PROFILE.min
+
+
+class OneChunkManifest(EncodedManifest, frozen=True):
+    """A manifest that `one_chunk_manifest` can make again."""
+
+
+def one_chunk_manifest(content: bytes, oid: Oid | None = None) -> OneChunkManifest:
+    """The manifest that the default profile gives at most 64 KiB. Pass `oid` if it is proven already."""
+    size = len(content)
+    assert size <= ONE_CHUNK_BYTES_MAX
+    oid = oid or Oid(sha256(content).digest())
+    if size:
+        blake3 = megalfs_ext.blake3_many(content, size.to_bytes(8, "little"))
+        fields = oid.raw.hex().encode(), size, size.to_bytes(4, "little"), blake3, oid.raw
+        encoded = _template(len(str(size))) % fields
+    else:
+        encoded = _encode(oid, 0, b"", b"")
+    return OneChunkManifest(ManifestId(sha256(encoded).digest()), oid, size, min(size, 1), encoded)
+
+
+@cache
+def _template(digits: int) -> bytes:
+    """An encoded manifest with placeholders. Its padding depends only on the number of digits in the size."""
+    oid, size = Oid(b"\xaa" * DIGEST_BYTES), 10 ** (digits - 1)
+    length, digest = b"\xbb" * 4, b"\xcc" * DIGEST_BYTES
+    template = _encode(oid, size, length, digest).replace(b"%", b"%%")
+    for field in (str(oid).encode(), length, digest):
+        template = template.replace(field, b"%b")
+    return template.replace(b'"size":%d' % size, b'"size":%d')
+
+
+def _encode(oid: Oid, size: int, length: bytes, digest: bytes) -> bytes:
+    return encode_manifest(
+        oid=oid,
+        size=size,
+        profile=DEFAULT_PROFILE.id,
+        layout=Plain("small"),
+        lengths=length,
+        blake3=digest,
+        sha256=digest,
+        states=b"",
+    )

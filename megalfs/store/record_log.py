@@ -1,0 +1,105 @@
+"""The record log: one append-only file with the records of all small blobs of a host.
+
+    <CRC-32 of the rest, 8 hex digits> <oid> <record as JSON, or null for a forgotten blob>
+
+A line has the whole record of its blob, so the last valid line of an oid counts. A torn or damaged line affects no
+other line. Compaction writes the valid lines to a new file, syncs it, and renames it over the log.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, BinaryIO, TypeAlias
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+
+from megalfs.store.files import leave_to_owner, map_os_errors, write_atomic
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+LOG_NAME = "small-1.log"  # the number is the version of the format
+COMPACT_BYTES_MIN = 1 << 20
+_OID, _RECORD = slice(9, 73), slice(74, None)
+_FORGOTTEN = b"null\n"
+
+# Path, the five fields of the stamp, and 0 for a good file, 1 for a suspect one, 2 for a refuted one.
+PlaceRow: TypeAlias = tuple[bytes, int, int, int, int, int, int]
+# Id, chunks, whether it was computed here, whether this host signs it, the signatures of other keys, and the encoded
+# manifest. That is empty where it follows from the blob's bytes.
+ManifestRow: TypeAlias = tuple[bytes, int, int, int, str, bytes]
+
+
+class BlobRecord(Struct, array_like=True, gc=False):
+    """The rows that the index has for one small blob."""
+
+    size: int
+    pinned: int
+    added_s: int
+    places: list[PlaceRow]
+    manifests: list[ManifestRow]
+
+
+class RecordLog:
+    """The log of one host. Writers hold the write lock of the index, which orders their lines."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / LOG_NAME
+
+    def append(self, records: Mapping[bytes, BlobRecord | None]) -> bool:
+        """Adds records by oid. Returns whether compaction is due: each time the size passes a power of two."""
+        encode = msgspec.json.Encoder().encode
+        bodies = (b"%b %b\n" % (oid.hex().encode(), encode(record)) for oid, record in records.items())
+        # The first newline ends a line that a killed writer left unfinished.
+        lines = b"\n" + b"".join(b"%08x %b" % (crc32(body), body) for body in bodies)
+        with map_os_errors(f"cannot write {str(self.path)!r}"), self._locked() as file:
+            file.write(lines)
+            file.flush()
+            size = file.tell()
+        return size >= COMPACT_BYTES_MIN and size.bit_length() > (size - len(lines)).bit_length()
+
+    def read(self) -> Iterator[tuple[bytes, BlobRecord]]:
+        """The current record of each blob with its oid, the latest first."""
+        decode = msgspec.json.Decoder(BlobRecord).decode
+        with map_os_errors(f"cannot read {str(self.path)!r}"):
+            lines = self._current_lines()
+        for line in reversed(lines):
+            with suppress(ValueError, msgspec.DecodeError):
+                yield bytes.fromhex(line[_OID].decode()), decode(line[_RECORD])
+
+    def compact(self) -> None:
+        """Drops outdated lines if they are half of the log. On a full disk the log stays as it is."""
+        if not self.path.exists():
+            return
+        with suppress(OSError), self._locked() as file:
+            lines = self._current_lines()
+            if 2 * sum(map(len, lines)) < os.fstat(file.fileno()).st_size:
+                write_atomic(self.path, b"".join(lines), durable=True)
+
+    def _current_lines(self) -> list[bytes]:
+        lines: dict[bytes, bytes] = {}
+        with suppress(FileNotFoundError), self.path.open("rb") as file:
+            for line in file:
+                if line.startswith(b"%08x " % crc32(line[_OID.start :])):
+                    lines.pop(line[_OID], None)
+                    if line[_RECORD] != _FORGOTTEN:
+                        lines[line[_OID]] = line
+        return list(lines.values())
+
+    @contextmanager
+    def _locked(self) -> Iterator[BinaryIO]:
+        """Opens the log for appending. The lock excludes processes with another index, such as during a repair."""
+        while True:
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+            with os.fdopen(os.open(self.path, flags, 0o600), "ab") as file:
+                leave_to_owner(file.fileno(), self.path.parent)
+                with suppress(OSError):  # the file system has no locks
+                    fcntl.flock(file, fcntl.LOCK_EX)
+                if os.path.samestat(os.fstat(file.fileno()), self.path.stat()):  # else it was just compacted
+                    yield file
+                    return

@@ -1,0 +1,88 @@
+"""The tables of the index for small blobs, and how their rows go to the record log and back.
+
+They extend schema 2 without changing it. A version that does not know them uses the same index: it finds the small
+blobs and their files, and serves them without manifests. The trigger notes the blobs that either version forgets.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from megalfs.store.record_log import BlobRecord
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from sqlite3 import Connection
+
+    from megalfs.store.record_log import RecordLog
+
+_TABLES = (
+    """CREATE TABLE small_manifests (
+      oid BLOB NOT NULL, id BLOB NOT NULL UNIQUE, chunks INTEGER NOT NULL, is_computed INTEGER NOT NULL,
+      is_signed INTEGER NOT NULL, signatures TEXT NOT NULL, encoded BLOB NOT NULL
+    )""",
+    "CREATE INDEX small_manifests_of_oid ON small_manifests (oid)",
+    "CREATE INDEX directories_of_oid ON directories (oid)",
+    "CREATE TABLE forgotten (oid BLOB NOT NULL)",
+    """CREATE TRIGGER forget_small AFTER DELETE ON blobs BEGIN
+      INSERT INTO forgotten SELECT oid FROM small_manifests WHERE oid = old.oid;
+      DELETE FROM small_manifests WHERE oid = old.oid;
+    END""",
+    """CREATE VIEW all_manifests AS
+      SELECT id, oid, chunks, is_computed, is_refuted, 0 AS is_derived FROM manifests
+      UNION ALL SELECT id, oid, chunks, is_computed, 0, length(encoded) = 0 FROM small_manifests AS small
+      WHERE NOT EXISTS (SELECT 1 FROM manifests WHERE manifests.id = small.id)""",
+)
+_MANIFESTS = """
+SELECT oid, size, pinned, added, id, chunks, is_computed, is_signed, signatures, encoded
+FROM small_manifests JOIN blobs USING (oid) WHERE oid IN ({})"""
+_PLACES = "SELECT oid, path, dev, ino, size, mtime_ns, ctime_ns, suspect FROM places WHERE oid IN ({})"
+_VALUES_MAX = 500  # in one statement; old versions of SQLite allow 999
+
+
+def add_small_tables(connection: Connection, log: RecordLog) -> None:
+    """Adds the tables to an index that lacks them and fills them from the log, in one transaction.
+
+    Blobs and paths that the index has already came from place records, which are never older than the log.
+    """
+    if _has_tables(connection):
+        return
+    with connection:
+        connection.execute("BEGIN IMMEDIATE")
+        if _has_tables(connection):  # another process was first
+            return
+        for statement in _TABLES:
+            connection.execute(statement)
+        now_s = time.time_ns() // 10**9
+        for oid, record in log.read():
+            blob = oid, record.size, record.pinned, min(record.added_s, now_s)
+            if connection.execute("INSERT OR IGNORE INTO blobs VALUES (?, ?, ?, ?)", blob).rowcount:
+                places = [(path, oid, *rest) for path, *rest in record.places]
+                connection.executemany("INSERT OR IGNORE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)", places)
+            manifests = [(oid, *row) for row in record.manifests]
+            connection.executemany(
+                "INSERT OR IGNORE INTO small_manifests VALUES (?, ?, ?, ?, ?, ?, ?)", manifests
+            )
+
+
+def _has_tables(connection: Connection) -> bool:
+    return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'small_manifests'").fetchall())
+
+
+def take_records(connection: Connection, changed: Collection[bytes]) -> dict[bytes, BlobRecord | None]:
+    """The records of the small blobs among `changed`, and None for each one forgotten since the last call."""
+    forgotten = {oid: None for (oid,) in connection.execute("SELECT oid FROM forgotten")}
+    if forgotten:
+        connection.execute("DELETE FROM forgotten")
+    records: dict[bytes, BlobRecord] = {}
+    oids = sorted(changed)
+    for start in range(0, len(oids), _VALUES_MAX):
+        some = oids[start : start + _VALUES_MAX]
+        marks = ",".join("?" * len(some))
+        for row in connection.execute(_MANIFESTS.format(marks), some):
+            records.setdefault(row[0], BlobRecord(row[1], row[2], row[3], [], [])).manifests.append(row[4:])
+        for row in connection.execute(_PLACES.format(marks), some):
+            if row[0] in records:
+                records[row[0]].places.append(row[1:])
+    return {**forgotten, **records}
