@@ -215,6 +215,8 @@ class Lan:
 
 # What a LAN needs to answer a first query: RFC 6762 has responders wait up to 120 ms, and loss asks twice.
 FIRST_ANSWER_S = 2.0
+# A responder delays its answer by a second if it has just sent the same record (RFC 6762, section 6).
+DELAYED_S = 1.2
 OTHERS_S = 0.15  # after the first
 
 
@@ -234,7 +236,7 @@ class Neighbours:
         self._known: dict[str, Sequence[HostPort]] = {}
         self._listeners: list[Callable[[Sequence[HostPort]], None]] = []
         self._came = asyncio.Event()  # set when somebody comes, and made anew
-        self._listening_since = -FIRST_ANSWER_S
+        self._listening_since = -FIRST_ANSWER_S - DELAYED_S
         self._starting: asyncio.Task[None] | None = None
 
     def announce(self, host: str, port: int) -> None:
@@ -258,12 +260,12 @@ class Neighbours:
         with contextlib.suppress(ValueError):
             self._listeners.remove(listener)
 
-    async def heard(self) -> AsyncIterator[Sequence[HostPort]]:
+    async def heard(self, *, grace_s: float = DELAYED_S) -> AsyncIterator[Sequence[HostPort]]:
         """Everybody known, then who comes in the time of a first answer: whoever has what we look for may be last."""
         known: set[HostPort] = set()
         while True:
             while not (new := [place for place in self.places() if place not in known]):
-                left_s = self._listening_since + FIRST_ANSWER_S - time.monotonic()
+                left_s = self._listening_since + FIRST_ANSWER_S + grace_s - time.monotonic()
                 if left_s <= 0 or not await wait_at_most(left_s, self._came):
                     return
             known.update(new)
@@ -271,7 +273,10 @@ class Neighbours:
 
     async def wait(self) -> list[HostPort]:
         """Those who answer a first query, at once where we have listened for long."""
-        if await anext(self.heard(), None) and time.monotonic() < self._listening_since + FIRST_ANSWER_S:
+        if (
+            await anext(self.heard(grace_s=0.0), None)
+            and time.monotonic() < self._listening_since + FIRST_ANSWER_S
+        ):
             await asyncio.sleep(OTHERS_S)
         return self.places()
 
