@@ -71,7 +71,6 @@ PR_SET_CHILD_SUBREAPER = 36
 CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWNET = 0x20000, 0x4000000, 0x40000000
 
 _starting = threading.Lock()
-_forking: list[subprocess.Popen[bytes]] = []  # kept, or Python warns that nobody waits for it
 
 
 @cache
@@ -91,18 +90,17 @@ def directory() -> Path:
         (place / name).chmod(0o755)
     command = [sys.executable, __file__, str(sock.fileno()), str(until_we_end), str(place)]
     environ = os.environ | {"OPENBLAS_NUM_THREADS": "1"}  # as `megalfs` sets it; more would be threads
-    _forking.append(
-        subprocess.Popen(
-            command,
-            pass_fds=[sock.fileno(), until_we_end],
-            cwd=REPOSITORY,
-            env=environ,
-            start_new_session=True,
-        )
+    server = subprocess.Popen(
+        command,
+        pass_fds=[sock.fileno(), until_we_end],
+        cwd=REPOSITORY,
+        env=environ,
+        start_new_session=True,
     )
     sock.close()
     os.close(until_we_end)
-    os.set_inheritable(ours, False)
+    atexit.register(server.wait, 30)
+    atexit.register(os.close, ours)
     return place
 
 
@@ -143,9 +141,8 @@ def _adopt(job: Mapping[str, object], fds: Sequence[int]) -> int:
     prctl = ctypes.CDLL(None).prctl
     with _starting, socket.socket(socket.AF_UNIX) as sock:
         sock.connect(str(directory() / "socket"))
-        prctl(
-            PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0
-        )  # first: from now on a process whose parent ends is our child
+        # From here on, an orphaned descendant becomes our child.
+        prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         try:
             socket.send_fds(sock, [b"+"], fds)
             sock.sendall(len(message).to_bytes(4, "little") + message)
@@ -183,14 +180,14 @@ class Server:
                 elif key.fd == self._sock.fileno():
                     if argv := self._accept():
                         return argv
-                else:  # whoever waited is gone: killed
+                elif key.data in self._waiting:  # the client was killed; `_reap` may have run in this batch
                     os.kill(key.data, signal.SIGKILL)
                     self._selector.unregister(key.fileobj)
 
     def _end(self) -> None:
         for pid in self._waiting:
             os.kill(pid, signal.SIGKILL)
-        shutil.rmtree(self._place)
+        shutil.rmtree(self._place, ignore_errors=True)
         os._exit(0)
 
     def _reap(self) -> None:
@@ -208,8 +205,14 @@ class Server:
 
     def _accept(self) -> list[str] | None:
         conn = self._sock.accept()[0]
-        kind, fds, _, _ = socket.recv_fds(conn, 1, 3)
-        argv = self._fork_for_test(conn, fds) if kind == b"+" else self._fork_for_client(conn, fds)
+        server, fds, argv = os.getpid(), [], None
+        try:
+            kind, fds, _, _ = socket.recv_fds(conn, 1, 3)
+            argv = self._fork_for_test(conn, fds) if kind == b"+" else self._fork_for_client(conn, fds)
+        except OSError:  # the client was killed while it asked
+            if os.getpid() != server:
+                raise
+            conn.close()
         if argv is None:
             for fd in fds:
                 os.close(fd)
@@ -243,7 +246,8 @@ class Server:
             return None
         if child := os.fork():
             self._waiting[child] = conn
-            conn.sendall(child.to_bytes(4, "little"))
+            with contextlib.suppress(OSError):  # `serve` notices a dead client, and kills its command
+                conn.sendall(child.to_bytes(4, "little"))
             self._selector.register(conn, selectors.EVENT_READ, child)
             return None
         argv = [os.fsdecode(each) for each in _strings(proc / "cmdline")[2:]]
@@ -261,6 +265,7 @@ class Server:
         os.setresgid(gid, gid, gid)
         os.setresuid(uid, uid, uid)
         self._become(fds, cwd, environ)
+        os.getppid = lambda: int(status["PPid"])  # remote helpers look at the git command that started them
         return [Path(argv[0]).name, *argv[1:]]
 
     def _become(self, fds: Sequence[int], cwd: str, environ: Mapping[str, str]) -> None:
