@@ -135,6 +135,7 @@ def test_who_reads_for_all_has_wrong_bytes(stage: Stage) -> None:
             return all(peers_of(each) >= 2 for each in honest)
 
         wait_until(have_come, "the others come before the liar is done")
+        true.sent = 0  # as in `begin`: each node reads for itself until all have met
         false.limiter.rate, true.limiter.rate = MIB, 4 * MIB
         check_done(honest, content)
         assert any("by the word of did:key:" in each.err for each in honest)
