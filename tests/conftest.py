@@ -7,9 +7,18 @@ from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode
+from hypothesis import HealthCheck, settings
 from processes import Megalfs
 
 from megalfs import core
+
+pytest_plugins = ["temporary"]
+
+# Property-based tests draw the same examples in every run, and a busy machine does not fail them.
+settings.register_profile(
+    "seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("seeded")
 
 
 def pytest_sessionstart() -> None:

@@ -213,7 +213,11 @@ class Machine:
         return self.host.command(["unshare", "--uts", "sh", "-c", naming])
 
     def _environment(self) -> dict[str, str]:
-        kept = {name: os.environ[name] for name in ("LANG", "TZ", "LD_LIBRARY_PATH") if name in os.environ}
+        kept = {
+            name: os.environ[name]
+            for name in ("LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH")
+            if name in os.environ
+        }
         return {**kept, "PATH": commands_path(), "HOME": str(self.home), **self.environ}
 
 
