@@ -12,6 +12,7 @@ from megalfs.node.reload import reload
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
+    from megalfs.config import Settings
     from megalfs.node.node import Node
 
 FILES_MAX = 65536
@@ -30,11 +31,17 @@ def obey_hangups(context: Context, stop: asyncio.Event, node: Node) -> None:
     # Under nohup the node outlives its terminal.
     had_terminal = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
 
+    def settings() -> Settings:
+        read = context.settings()
+        for options in node.seed_options:
+            read = options.over(read)
+        return read
+
     def obey() -> None:
         if had_terminal and not _has_terminal():
             stop.set()
         else:
-            reload(node, context.settings)
+            reload(node, settings)
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, obey)
 

@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, TextIO
 
@@ -196,6 +196,12 @@ def fit(text: str, columns: int) -> str:
 def count_text(count: int, noun: str, nouns: str = "") -> str:
     """`1 file`, `2 files`; `nouns` where an s is not enough."""
     return f"{count} {noun}" if count == 1 else f"{count} {nouns or noun + 's'}"
+
+
+def list_text(names: Sequence[str], shown_max: int = 5) -> str:
+    """`a, b, c and 4 more`."""
+    more = f" and {len(names) - shown_max} more" if len(names) > shown_max else ""
+    return ", ".join(names[:shown_max]) + more
 
 
 def size_text(size: float) -> str:

@@ -73,6 +73,7 @@ from megalfs.store.repos import REPOS_NAME, Repos
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from megalfs.node.control import SeedOptions
     from megalfs.store.hf_found import FoundModels
 
 log = logging.getLogger(__name__)
@@ -123,6 +124,7 @@ class Node:
         self.keeping: Callable[[], Keeping] = Keeping  # where a service keeps names
         self.troubles: dict[str, Trouble] = {}  # of this machine, for whoever looks after the cluster
         self.found: FoundModels | None = None  # models that were here before
+        self.seed_options: list[SeedOptions] = []  # of later `seed` commands; they outlast a reload
         self._hashing: set[Oid] = set()
         self._loop = asyncio.get_running_loop()
         self.limits = TierLimits(settings)

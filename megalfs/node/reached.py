@@ -117,6 +117,11 @@ class Reached:
         """Gives those who know how we are reached some seconds to say so."""
         await wait_at_most(SETTLE_S_MAX, self._settled)
 
+    async def settle_with(self, place: HostPort) -> None:
+        """Waits until one of the candidates has answered or failed, unless we have enough relays."""
+        while len(self._relays) < RELAYS_WANTED and place not in {*self._relays, *self._not_before}:  # noqa: ASYNC110 - no event tells
+            await asyncio.sleep(0.05)
+
     def start(self, *, after_s: float = 0.0) -> None:
         """Begins to ask."""
         self._own_host = reachable_host("::")

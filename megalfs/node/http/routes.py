@@ -29,6 +29,7 @@ from megalfs.net.bulk import BULK_PATH
 from megalfs.net.webseed import READERS_HEADER
 from megalfs.node.events import tell
 from megalfs.node.http import status as node_status
+from megalfs.node.http.control_routes import control_routes
 from megalfs.node.http.requests import Handler, checked, send_blocks
 from megalfs.node.http.sending import holding_of, range_of, send_range
 from megalfs.node.questions import READERS_MAX
@@ -125,6 +126,7 @@ def make_app(node: Node) -> web.Application:
             web.get("/v1/names/{key}/{name:.+}", routes.name),
             web.get("/v1/peers/{oid}", routes.peers),
             web.post(BULK_PATH, routes.files),
+            *control_routes(node),
         ]
     )
     for service in node.services:

@@ -1,0 +1,37 @@
+"""Checks that other machines can reach this node through its trackers, before a link or a code is printed."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from megalfs.core.whom import place_of
+from megalfs.errors import MegalfsError
+from megalfs.node.calls import OwnNodeError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from megalfs.node.node import Node
+
+CHECK_S_MAX = 15.0  # a relay first tries for some seconds to dial the node
+
+
+async def tracker_warnings(node: Node, trackers: Sequence[str]) -> list[str]:
+    """One line for each tracker that does not answer, or that neither reaches this node nor relays for it."""
+    return [line for line in await asyncio.gather(*(_check(node, each) for each in trackers)) if line]
+
+
+async def _check(node: Node, tracker: str) -> str | None:
+    place = place_of(tracker)
+    try:
+        async with asyncio.timeout(CHECK_S_MAX):
+            await node.hub.connect(place.host, place.port)
+            await node.reached.settle_with(place)
+    except OwnNodeError:
+        return None
+    except (MegalfsError, TimeoutError) as error:
+        return f"the tracker {tracker} does not answer: {str(error) or 'timed out'}"
+    if node.reached.addresses or node.settings.advertise is not None:
+        return None
+    return f"the tracker {tracker} cannot reach this machine and does not relay; it needs relay = true"

@@ -1,0 +1,77 @@
+"""Facts about paths that the index does not hold: the user unpublished a path, or a pull created it.
+
+Each mark is one small file in the root, so marks survive `repair` and need no lock.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.errors import UsageError
+from megalfs.formats.ids import Oid
+from megalfs.store.files import map_os_errors, one_spelling, read_json, write_atomic, write_json
+
+if TYPE_CHECKING:
+    from megalfs.store.root import Root
+
+_UNPUBLISHED = "unpublished"
+_PULLED = "pulled"
+
+
+def spellings(path: Path) -> set[Path]:
+    """The absolute path and, for a symlink, its target too."""
+    return {one_spelling(path), Path(os.path.realpath(path))}
+
+
+def mark_unpublished(root: Root, path: Path) -> None:
+    """Keeps a path out of every directory that is published from now on."""
+    with map_os_errors(f"cannot unpublish {str(path)!r}"):
+        (root.host / _UNPUBLISHED).mkdir(mode=0o700, exist_ok=True)
+        for each in spellings(path):
+            write_atomic(_mark(root, _UNPUBLISHED, each), os.fsencode(each), durable=True)
+
+
+def clear_unpublished(root: Root, path: Path) -> None:
+    """Undoes `mark_unpublished`. Marks below the path stay."""
+    for each in spellings(path):
+        if (mark := _mark(root, _UNPUBLISHED, each)).exists():
+            mark.unlink(missing_ok=True)
+
+
+def unpublished_paths(root: Root) -> frozenset[str]:
+    """All marked paths. An unreadable mark is an error, because ignoring it would publish the file."""
+    paths = set()
+    with map_os_errors("cannot read the list of unpublished files"):
+        for mark in (root.host / _UNPUBLISHED).glob("[!.]*"):
+            with suppress(FileNotFoundError):
+                paths.add(os.fsdecode(mark.read_bytes()))
+    return frozenset(paths)
+
+
+def mark_pulled(root: Root, path: Path, oid: Oid) -> None:
+    """Records that a pull puts a blob or a tree at a path. A lost mark only makes `rm` more careful."""
+    with suppress(OSError):
+        (root.host / _PULLED).mkdir(mode=0o700, exist_ok=True)
+        write_json(_mark(root, _PULLED, path), {"path": str(path), "oid": str(oid)})
+
+
+def pulled_at(root: Root, path: Path) -> Oid | None:
+    """The blob or tree that was last pulled to a path."""
+    with suppress(UsageError):
+        return Oid.parse(str((read_json(_mark(root, _PULLED, path)) or {}).get("oid")))
+    return None
+
+
+def sweep_pulled(root: Root) -> None:
+    """Removes the marks of pulled paths that no longer exist."""
+    for mark in (root.host / _PULLED).glob("[!.]*"):
+        if not os.path.lexists(str((read_json(mark) or {}).get("path", ""))):
+            mark.unlink(missing_ok=True)
+
+
+def _mark(root: Root, kind: str, path: Path) -> Path:
+    return root.host / kind / hashlib.sha256(os.fsencode(path)).hexdigest()

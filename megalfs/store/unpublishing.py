@@ -1,0 +1,140 @@
+"""Stops serving files without deleting them, and tells originals from pulled copies."""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from megalfs.errors import NotFoundError
+from megalfs.formats.ids import Oid
+from megalfs.store.holdings import REMOVED_AT_ONCE, tree_of
+from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from megalfs.store.blobs import Store
+
+
+class Unpublished(Struct, frozen=True):
+    """The result of `unpublish`.
+
+    Attributes:
+        files: the files that are no longer served.
+        copies: other files on this machine that have the same bytes and are still served.
+        parents: published directories whose links still list some of `files`.
+    """
+
+    path: Path
+    files: tuple[Path, ...]
+    copies: tuple[Path, ...]
+    parents: tuple[Path, ...]
+
+
+def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
+    """Forgets every file at an absolute path or below it, and keeps the path out of later versions of its parents.
+
+    Raises:
+        NotFoundError: nothing is published at the path, below it or around it.
+    """
+    names = spellings(path)
+    files: dict[Path, Oid] = {}
+    for name in names:
+        files.update(store.index.below(name))
+        if (found := store.index.place_at(name)) is not None:
+            files[name] = found[0]
+    trees, parents = {}, []
+    for directory, oid in _directories(store).items():
+        real = Path(os.path.realpath(directory))
+        if any(each.is_relative_to(name) for name in names for each in (directory, real)):
+            trees[directory] = oid
+        elif any(name.is_relative_to(real) for name in names):
+            parents.append(directory)
+        else:
+            continue
+        listed = [each for each in _files_of(store, oid, real) if each not in files]
+        files |= _link_targets(store, (each for each in listed if any(map(each.is_relative_to, names))))
+    is_known = files or trees or (parents and os.path.lexists(path))
+    if not is_known and str(path) not in unpublished_paths(store.root):
+        raise NotFoundError(f"nothing at {str(path)!r} was published or pulled", hint="megalfs ls")
+    copies = {
+        place.path
+        for oid in set(files.values())
+        for place in store.index.places(oid)
+        if place.path not in files and place.stamp.size and store.holds(oid, at=place.path)
+    }
+    if not is_dry:
+        mark_unpublished(store.root, path)
+        earlier = _earlier_versions(store, list(trees), files) if trees else []
+        forget_files(store, files)
+        for directory, oid in trees.items():
+            store.drop_directory(oid, directory)
+        for oid in {*trees.values(), *earlier} - set(store.trees()):
+            store.forget(oid)
+    return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), tuple(parents) if files else ())
+
+
+def forget_files(store: Store, files: Mapping[Path, Oid]) -> None:
+    """Removes files from the index, and their blobs too unless another file holds them."""
+    items = list(files.items())
+    for start in range(0, len(items), REMOVED_AT_ONCE):
+        with store.index.change():
+            for path, oid in items[start : start + REMOVED_AT_ONCE]:
+                store.drop_place(oid, path)
+                if not store.index.places(oid):
+                    store.forget(oid)
+
+
+def _directories(store: Store) -> dict[Path, Oid]:
+    blobs = filter(None, map(store.find, store.trees()))
+    return {directory: blob.oid for blob in blobs for directory in blob.directories}
+
+
+def _files_of(store: Store, oid: Oid | None, directory: Path) -> dict[Path, Oid]:
+    """The files that a tree puts into a directory; empty for any other blob."""
+    blob = None if oid is None else store.find(oid)
+    tree = None if blob is None else tree_of(store, blob)
+    return {} if tree is None else {directory / entry.path: entry.oid for entry in tree.entries}
+
+
+def _link_targets(store: Store, paths: Iterable[Path]) -> dict[Path, Oid]:
+    """The index knows a symlinked file by its target, which may be outside of the directory."""
+    found = (store.index.place_at(Path(os.path.realpath(path))) for path in paths)
+    return {place.path: oid for oid, place in filter(None, found)}
+
+
+def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path, Oid]) -> list[Oid]:
+    """Replaced trees that list some of these files. They would go on serving names and hashes."""
+    replaced = {oid for _, oid in store.index.below(store.root.blobs)} - set(store.trees())
+    return [
+        oid
+        for oid in replaced
+        if any(_files_of(store, oid, directory).items() & files.items() for directory in directories)
+    ]
+
+
+def first_original(store: Store, paths: Iterable[Path]) -> Path | None:
+    """The first of these files that was published here and did not come by a pull."""
+    key = store.root.load_key()
+
+    @cache
+    def pulled_into(directory: Path) -> dict[Path, Oid]:
+        return _files_of(store, pulled_at(store.root, directory), directory)
+
+    for path in paths:
+        found = store.index.place_at(path)
+        if key is None or found is None or not path.exists():
+            continue
+        oid = found[0]
+        if (
+            any(pulled_into(each).get(path) == oid for each in path.parents)
+            or pulled_at(store.root, path) == oid
+        ):
+            continue
+        if any(by.key == key.public for each in store.manifests(oid) for by in store.signatures(each, oid)):
+            return path
+    return None
