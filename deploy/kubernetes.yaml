@@ -1,7 +1,19 @@
 # kubectl apply -f kubernetes.yaml: a tracker, a node on every machine with GPUs, and a pod that reads a model.
+# First push the image of Containerfile to your registry, and put its name in place of each `image: megalfs`.
 apiVersion: v1
 kind: Namespace
-metadata: {name: megalfs}
+metadata:
+  name: megalfs
+  labels: {pod-security.kubernetes.io/enforce: privileged} # stricter levels refuse hostPath and hostNetwork
+---
+# GKE admits system-node-critical pods outside kube-system only with such a quota ("insufficient quota to match these scopes").
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: megalfs-critical-pods, namespace: megalfs}
+spec:
+  hard: {pods: "10000"}
+  scopeSelector:
+    matchExpressions: [{scopeName: PriorityClass, operator: In, values: [system-node-critical]}]
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -40,7 +52,7 @@ spec:
           env: [{name: MEGALFS_ROOT, value: /tmp/megalfs}]
           ports: [{name: http, containerPort: 7427}]
           readinessProbe: {httpGet: {path: /readyz, port: http}}
-          resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 512Mi}}
+          resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 1Gi}}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -51,7 +63,7 @@ spec:
   template:
     metadata: {labels: {app: megalfs}}
     spec:
-      nodeSelector: {nvidia.com/gpu.present: "true"}
+      nodeSelector: {nvidia.com/gpu.present: "true"} # set by NVIDIA's GPU Operator; use your own label without it
       tolerations: [{operator: Exists}]
       priorityClassName: system-node-critical
       hostNetwork: true
@@ -67,7 +79,7 @@ spec:
       containers:
         - name: node
           image: megalfs
-          args: [node, start, --advertise, "$(HOST_IP):7427"]
+          args: [node, start, --advertise, "$(HOST_IP):7427"] # with IPv6: "[$(HOST_IP)]:7427"
           env:
             - {name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             - {name: MEGALFS_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -87,6 +99,8 @@ kind: Pod
 metadata: {name: example, namespace: megalfs}
 spec:
   restartPolicy: Never
+  nodeSelector: {nvidia.com/gpu.present: "true"}
+  tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   initContainers:
     - name: weights # waits until the node of this machine has a whole version
       image: busybox:1.36

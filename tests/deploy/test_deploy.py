@@ -98,6 +98,27 @@ def test_kubernetes_reads_its_file(tmp_path: Path) -> None:
     assert load(flags={}, environ={}, files=[tmp_path / "config.toml"]).keep == ("llama-4-scout",)
 
 
+def test_kubernetes_admits_the_pods() -> None:
+    """Critical pods need a quota on GKE (admiraltyio/admiralty#124), and host paths a privileged namespace."""
+    kinds = {each["kind"]: each for each in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())}
+    node = kinds["DaemonSet"]["spec"]["template"]["spec"]
+    (scope,) = kinds["ResourceQuota"]["spec"]["scopeSelector"]["matchExpressions"]
+    assert node["priorityClassName"] in scope["values"]
+    assert kinds["Namespace"]["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "privileged"
+    assert kinds["Pod"]["spec"]["nodeSelector"] == node["nodeSelector"]
+
+
+def test_the_image_is_built_from_a_clone_alone() -> None:
+    text = (DEPLOY / "Containerfile").read_text()
+    sources = [
+        name for line in re.findall(r"^COPY ([^-].*) \S+$", text, re.MULTILINE) for name in line.split()
+    ]
+    assert "pyproject.toml" in sources
+    assert all((REPOSITORY / name).exists() for name in sources)
+    build, final = re.findall(r"^FROM \S+:([\d.]+)", text, re.MULTILINE)
+    assert build == final
+
+
 def test_the_image_runs_what_there_is() -> None:
     text = (DEPLOY / "Containerfile").read_text()
     program, command = (
@@ -112,36 +133,30 @@ def test_the_image_runs_what_there_is() -> None:
 
 
 def test_a_slurm_job_begins_with_its_models(megalfs: Megalfs) -> None:
-    """With Slurm's two commands as scripts that note what they are told: a prolog never fails a machine."""
-    bin_ = megalfs.directory / "bin"
-    bin_.mkdir()
-    (bin_ / "scontrol").write_text(
-        '#!/bin/sh\n[ "$1" = show ] && echo "   Comment=models=$MODELS" || echo "$@" >> told\n'
-    )
-    (bin_ / "scancel").write_text('#!/bin/sh\necho "scancel $@" >> told\n')
-    (bin_ / "megalfs").write_text(f'#!/bin/sh\nexec {sys.executable} -m megalfs "$@"\n')
-    for path in bin_.iterdir():
-        path.chmod(0o755)
+    """Prolog and epilog need no Slurm command, and never fail. tests/real runs them in a real Slurm."""
     (megalfs.directory / "model").write_bytes(b"m" * 1000)
     megalfs.ok("publish", "model", "--name", "m")
     megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
-    environ = megalfs.environ | {"PATH": f"{bin_}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
-    environ["MEGALFS_ROOT"] = str(megalfs.root)
+    note = megalfs.directory / "jobs" / "7"
+    environ = megalfs.environ | {
+        "SLURM_JOB_ID": "7",
+        "MEGALFS_ROOT": str(megalfs.root),
+        "MEGALFS_JOBS": str(note.parent),
+    }
 
-    def run_script(name: str, models: str) -> str:
-        (megalfs.directory / "told").write_text("")
-        done = subprocess.run(
-            [DEPLOY / name], cwd=megalfs.directory, env=environ | {"MODELS": models}, timeout=60
-        )
-        assert done.returncode == 0
-        return (megalfs.directory / "told").read_text()
+    def run_script(name: str, comment: str = "") -> str | None:
+        env = environ | {"SLURM_JOB_COMMENT": comment}
+        subprocess.run([DEPLOY / name], cwd=megalfs.directory, env=env, timeout=60, check=True)
+        return note.read_text() if note.exists() else None
 
-    assert run_script("prolog.sh", "m") == ""
-    kept = megalfs.root / "models" / ".versions" / "m"
-    assert len(list(kept.iterdir())) == 1
-    run_script("epilog.sh", "m")
-    wait_until(lambda: not kept.exists(), "it goes with the job")
-    told = run_script("prolog.sh", "no-such")
-    assert "no-such" in told
-    assert told.endswith("scancel 7\n")
-    assert run_script("prolog.sh", "--help,$(reboot)").endswith("scancel 7\n")
+    assert run_script("prolog.sh", "submodels=3") is None
+    assert run_script("prolog.sh", "two lines\r\nmodels=m\r\n") == ""
+    pinned = Path(megalfs.ok("keep", "--as", "slurm-7", "--wait", "1m").out.strip())
+    assert pinned.parent == megalfs.root / "models" / ".versions" / "m"
+    assert megalfs.ok("keep", "--as", "slurm-8").out == ""
+    assert run_script("epilog.sh") is None
+    wait_until(lambda: not pinned.parent.exists(), "it goes with the job")
+    run_script("prolog.sh", "models=no-such")
+    assert "no-such" in megalfs.run("keep", "--as", "slurm-7", "--wait", "1m").err
+    for comment in ("models=--help", "models=$(id)", "models=*"):
+        assert "invalid model name" in run_script("prolog.sh", comment)

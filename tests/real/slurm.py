@@ -21,7 +21,11 @@ ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 JobAcctGatherType=jobacct_gather/none
 MpiDefault=none
-NodeName={name} NodeAddr={address} CPUs=1 State=UNKNOWN
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+SlurmdParameters=config_overrides
+SchedulerParameters=batch_sched_delay=0
+NodeName={name} NodeAddr={address} CPUs=8 State=UNKNOWN
 PartitionName=main Nodes={name} Default=YES State=UP
 """
 
