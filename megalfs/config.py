@@ -1,7 +1,7 @@
 """Settings: one frozen value, put together once at the entry point.
 
 A flag beats `MEGALFS_<KEY>`, which beats the user's file ($XDG_CONFIG_HOME/megalfs/config.toml), which beats
-the system's (/etc/megalfs/config.toml), which beats the default. A key nobody knows is refused with the
+the system's (/etc/megalfs/config.toml), which beats the default. A mistyped key is refused with the
 file's name. A repository's own files are never read: a clone must not choose our keys, peers or origins.
 
 A setting is a field of `Settings` and an entry of `KEYS`, which says what it means. `megalfs config show` and
@@ -11,6 +11,7 @@ configs/node.toml are both written from these two.
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -631,7 +632,8 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         "keep": _entries(
             """Names that `node start` has here, whole and in their newest version, which a key of trusted_keys signed.
             They take the place of the version before at once when they are whole. "hf://org/model" is a model of the
-            Hugging Face Hub. `megalfs keep` adds others.""",
+            Hugging Face Hub. `megalfs keep` adds others. "llama@canary" follows that channel while it is published and
+            `llama` otherwise, at the path `llama`.""",
             _kept_name,
         ),
         "keep_dir": Key(
@@ -656,8 +658,8 @@ _SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "keep_hook": Key(
             """A shell command to run when a name leads to a new version, with MEGALFS_NAME, MEGALFS_PATH and
-            MEGALFS_OLD. It runs at least once, and 10 minutes at most. All machines run it at nearly the same time:
-            one that restarts a server stops the service.""",
+            MEGALFS_OLD. It is repeated for up to 10 minutes until it ends with 0. A failure stops `megalfs rollout`.
+            All machines run it at nearly the same time: a hook that restarts a server interrupts the service.""",
             _text,
         ),
     },
@@ -684,8 +686,8 @@ KEYS = {name: key for section in _SECTIONS.values() for name, key in section.ite
 
 HEADER = """\
 A flag beats MEGALFS_<KEY> in the environment, which beats ~/.config/megalfs/config.toml (where XDG_CONFIG_HOME is set:
-$XDG_CONFIG_HOME/megalfs/config.toml), which beats /etc/megalfs/config.toml. An unknown key is an error. "" and [] mean:
-not set.
+$XDG_CONFIG_HOME/megalfs/config.toml), which beats /etc/megalfs/config.toml. A mistyped key is an error; any
+other unknown key is ignored with a warning, since a newer version may know it. "" and [] mean: not set.
 
 Rates are bytes per second: "200M" is 200 million, "1GiB" is 2^30. Durations: "250ms", "30s", "5m", "2h", "7d". In the
 environment, the entries of a list stand apart by commas or spaces: MEGALFS_PEERS="alice:7427 bob:7427".
@@ -768,7 +770,7 @@ def load(
         files: the strongest first; the user's and the system's when None.
 
     Raises:
-        ConfigError: an unknown key or a bad value; the line names the file or the variable.
+        ConfigError: a mistyped key or a bad value; the line names the file or the variable.
     """
     return load_with_sources(flags=flags, environ=environ, files=files)[0]
 
@@ -778,12 +780,13 @@ def load_with_sources(
     flags: Mapping[str, object],
     environ: Mapping[str, str],
     files: Sequence[Path] | None = None,
+    warn: Callable[[str], None] = warnings.warn,
 ) -> tuple[Settings, dict[str, str]]:
     """As `load`, and where each value came from: `default`, a file, a variable, or `flag`."""
     values: dict[str, object] = {}
     sources = dict.fromkeys(KEYS, "default")
     for path in reversed(files if files is not None else config_files(environ)):
-        found = _read_file(path)
+        found = _read_file(path, warn)
         values |= found
         sources |= dict.fromkeys(found, str(path))
     for name, key in KEYS.items():
@@ -797,7 +800,7 @@ def load_with_sources(
     return Settings(**(values | given)), sources  # type: ignore[arg-type]  # each was made by its key's reader
 
 
-def _read_file(path: Path) -> dict[str, object]:
+def _read_file(path: Path, warn: Callable[[str], None]) -> dict[str, object]:
     try:
         if path.stat().st_size > CONFIG_BYTES_MAX:
             raise ConfigError(f"{path}: larger than {CONFIG_BYTES_MAX} bytes")
@@ -812,16 +815,21 @@ def _read_file(path: Path) -> dict[str, object]:
         document = tomllib.loads(content)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: {error}") from error
-    for name in document:
-        if name not in KEYS:
-            import difflib
-
-            close = difflib.get_close_matches(name, KEYS, 1)
-            meant = f"did you mean {close[0]}? " if close else ""
-            raise ConfigError(
-                f"{path}: unknown key {name!r}", hint=f"{meant}`megalfs config show` lists every key"
-            )
+    for name in [name for name in document if name not in KEYS]:
+        warn(_unknown_key_warning(path, name, document.pop(name)))
     return {name: _read_value(f"{path}: {name}", value, KEYS[name]) for name, value in document.items()}
+
+
+def _unknown_key_warning(path: Path, name: str, value: object) -> str:
+    """Refuses a table or a typing error. Any other key only gets a warning: machines of two versions share one file."""
+    import difflib
+
+    close = difflib.get_close_matches(name.lower(), KEYS, 1)
+    meant = f"did you mean {close[0]}? " if close else ""
+    hint = f"{meant}`megalfs config show` lists every key"
+    if isinstance(value, dict) or difflib.get_close_matches(name.lower(), KEYS, 1, cutoff=0.8):
+        raise ConfigError(f"{path}: unknown key {name!r}", hint=hint)
+    return f"{path}: unknown key {name!r} is ignored; {hint}"
 
 
 def _read_value(where: str, value: object, key: Key) -> object:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui
@@ -23,6 +23,7 @@ class Context(Struct, frozen=True):
     args: argparse.Namespace
     environ: Mapping[str, str]
     ui: Ui
+    _warned: set[str] = field(default_factory=set)
 
     @property
     def root_path(self) -> Path:
@@ -103,4 +104,9 @@ class Context(Struct, frozen=True):
         flags["bootstrap_nodes"] = tuple(given["bootstrap_node"]) if given.get("bootstrap_node") else None
         flags["discover"] = False if given.get("no_discover") else None
         flags["share"] = False if given.get("no_share") else None
-        return load_with_sources(flags=flags, environ=self.environ)
+        return load_with_sources(flags=flags, environ=self.environ, warn=self._warn_once)
+
+    def _warn_once(self, line: str) -> None:
+        if line not in self._warned:
+            self._warned.add(line)
+            self.ui.warn(line)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -19,6 +20,7 @@ Facts: TypeAlias = Mapping[str, str | float]
 
 _LEVELS = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}  # as syslog numbers them
 _WORD = re.compile(r"[^\s\"=\\]+\Z")
+SENT_S = 60.0
 
 
 class Lines(Struct, frozen=True):
@@ -37,6 +39,36 @@ class Lines(Struct, frozen=True):
         if self.is_journal:
             return f"<{_LEVELS[level]}>{shown}"
         return f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} {level} {shown}"
+
+
+class SentSummary:
+    """Keeps transfers from filling a text log: the first one gets a line, those of the next minute share one."""
+
+    def __init__(self, write: Callable[[Facts], None]) -> None:
+        self._write = write
+        self._lock = threading.Lock()
+        self._timer: threading.Timer | None = None
+        self._count, self._bytes = 0, 0
+
+    def add(self, facts: Facts) -> None:
+        """Takes the facts of one `sent` event."""
+        with self._lock:
+            if self._timer is not None:
+                self._count, self._bytes = self._count + 1, self._bytes + int(facts["bytes"])
+                return
+            self._write(facts)
+            self._timer = threading.Timer(SENT_S, self.flush)
+            self._timer.daemon = True
+            self._timer.start()
+
+    def flush(self) -> None:
+        """Writes the sum of the transfers that have no line yet."""
+        with self._lock:
+            if self._timer is not None:
+                self._timer.cancel()
+            if self._count:
+                self._write({"transfers": self._count, "bytes": self._bytes})
+            self._timer, self._count, self._bytes = None, 0, 0
 
 
 def _value(value: str | float) -> str:

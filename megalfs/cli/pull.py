@@ -64,7 +64,8 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument(
         "--link",
         choices=("auto", "hard", "sym", "copy"),
-        help="how a file that is on this disk already gets to DEST (auto: reflink, else copy)",
+        help="how a file that is on this disk already gets to DEST (auto: reflink, else copy);"
+        " hard makes the original read-only too, since both are one file",
     )
     for name, text in (
         ("include", "only these paths of a git work tree or a model"),

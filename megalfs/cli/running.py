@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from msgspec import Struct
 
+from megalfs.cli.log import SentSummary
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.node.events import EVENTS
 
@@ -84,11 +85,18 @@ class _Messages(logging.Handler):
     def __init__(self, ui: Ui) -> None:
         super().__init__()
         self._ui = ui
+        self._sent = SentSummary(lambda facts: ui.event("sent", "", facts))
+
+    def flush(self) -> None:
+        self._sent.flush()
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.name == EVENTS:
-            told = vars(record)
-            self._ui.event(told["event"], record.getMessage(), told["facts"])
+            told, lines = vars(record), self._ui.lines
+            if told["event"] == "sent" and lines is not None and not (lines.as_json or self._ui.is_verbose):
+                self._sent.add(told["facts"])
+            else:
+                self._ui.event(told["event"], record.getMessage(), told["facts"])
         else:
             show = self._ui.warn if record.levelno >= logging.WARNING else self._ui.detail
             show(record.getMessage())

@@ -114,6 +114,8 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
     listen = chosen or HostPort("0.0.0.0", DEFAULT_PORT)  # noqa: S104 - others are served
     total = sum(map(size_of, paths))
     with context.store(create=True) as store, HashProgress(context.ui, "publish", total=total) as progress:
+        if not is_tracker:
+            store.root.check_writable()
         if not is_tracker and (running := store.root.read_node()) is not None:
             raise BusyError(
                 f"a node runs here already (pid {running.owner.pid})",

@@ -87,6 +87,11 @@ def check_place(place: HostPort, address: str) -> None:
         return
     fault = place_fault(address, place.port)
     is_ours = is_loopback(address) and (_key(place) in _led or _is_ours(place.port))
+    if fault is not None and not is_ours and is_loopback(address):
+        raise PolicyError(
+            f"no node of yours listens at {place}, and links and peers may not lead to other programs on this machine",
+            hint=f"start that node again; if another user runs it, add --peer {place}",
+        )
     if fault is not None and not is_ours:
         raise PolicyError(
             f"{place} is not called, since only others named it: {fault}",

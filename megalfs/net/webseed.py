@@ -75,6 +75,16 @@ class OtherSizeError(IntegrityError):
     """A source says that it has another size: no byte of it was taken, and the pointer may be what is wrong."""
 
 
+class GarbledError(TemporaryError):
+    """TLS found that bytes were changed between the server and this machine."""
+
+
+def _broken_answer(url: str, error: Exception) -> TemporaryError:
+    if "BAD_RECORD_MAC" in str(error):
+        return GarbledError(f"bytes from {url} were changed on the way")
+    return TemporaryError(f"{url} stopped in the middle of an answer")
+
+
 class Origin:
     """One blob at one plain HTTP server, over one kept-alive connection. Not shared between threads."""
 
@@ -353,7 +363,7 @@ def fill_from(response: http.client.HTTPResponse, url: str) -> Fill:
                 if got < len(view):
                     progressed(count)
         except (OSError, http.client.HTTPException) as error:
-            raise TemporaryError(f"{url} stopped in the middle of an answer") from error
+            raise _broken_answer(url, error) from error
 
     return fill
 
@@ -364,7 +374,7 @@ def blocks(response: http.client.HTTPResponse, url: str, size: int) -> Iterator[
         while block := response.read1(size):
             yield block
     except (OSError, http.client.HTTPException) as error:
-        raise TemporaryError(f"{url} stopped in the middle of an answer") from error
+        raise _broken_answer(url, error) from error
     if response.length:  # read1 does not say so itself
         raise TemporaryError(f"{url} ended early")
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from megalfs.errors import BusyError, StoreError
+from megalfs.errors import BusyError, PolicyError, StoreError
 from megalfs.store.database import open_database
 
 BUSY_S_MAX = 10.0
@@ -144,9 +144,9 @@ class RepoDb:
         with self.writing() as db:
             (found,) = db.execute("PRAGMA user_version").fetchone()
             if found > SCHEMA_VERSION:
-                raise StoreError(
+                raise PolicyError(
                     f"{str(self._path)!r} has version {found}, this megalfs reads {SCHEMA_VERSION}",
-                    hint="upgrade megalfs",
+                    hint="a newer megalfs wrote it: install that again, or restore your copy of the file",
                 )
             for number in range(found, SCHEMA_VERSION):
                 # executescript would commit first; every statement here is part of this transaction.

@@ -410,7 +410,7 @@ def _read_marker(path: Path, machine: str | None = None) -> str | None:
     if version != ROOT_VERSION or not isinstance(maker, str):
         raise PolicyError(
             f"the root {str(path)!r} has version {version!r}, this megalfs reads {ROOT_VERSION}",
-            hint="upgrade megalfs",
+            hint="a newer megalfs wrote it: install that version again",
         )
     return machine if machine is not None and document.get("now") == machine else maker
 

@@ -220,3 +220,9 @@ def test_durations(text: str, seconds: float) -> None:
 def test_durations_refused(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_duration(text)
+
+
+def test_a_key_of_a_newer_version_is_only_a_warning(tmp_path: Path) -> None:
+    (tmp_path / "config.toml").write_text('keep_schedule = "nightly"\nrack = "r1"\n')
+    with pytest.warns(UserWarning, match="'keep_schedule' is ignored"):
+        assert load(flags={}, environ={}, files=[tmp_path / "config.toml"]).rack == "r1"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from processes import Megalfs, ask, environment, wait_until
 
-from megalfs.cli.log import Lines, is_journal
+from megalfs.cli.log import Lines, SentSummary, is_journal
 
 
 @pytest.mark.parametrize(
@@ -68,3 +68,12 @@ def test_a_node_that_no_compiler_built_says_that_it_is_slow(tmp_path: Path) -> N
         check=False,
     )
     assert "a thousand times slower" in done.stderr
+
+
+def test_a_burst_of_transfers_takes_two_lines() -> None:
+    written = []
+    summary = SentSummary(written.append)
+    for number in range(100):
+        summary.add({"file": f"{number}", "bytes": 10})
+    summary.flush()
+    assert written == [{"file": "0", "bytes": 10}, {"transfers": 99, "bytes": 990}]

@@ -42,7 +42,7 @@ def test_what_only_reads_works(read_only: Megalfs, tmp_path: Path) -> None:
 
 
 def test_what_writes_says_why_not(read_only: Megalfs, tmp_path: Path) -> None:
-    for argv in (("pin", "one"), ("publish", tmp_path / "changed")):
+    for argv in (("pin", "one"), ("publish", tmp_path / "changed"), ("node", "start")):
         done = read_only.run(*argv)
         assert (argv, done.code) == (argv, 7), done.err
         assert "read-only" in done.err

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from megalfs.core.repos.repo_state import RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
-from megalfs.errors import BusyError, NotFoundError, StoreError
+from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store import repos as repos_module
 from megalfs.store.repo_db import _MIGRATIONS, SCHEMA_VERSION, RepoDb
@@ -73,7 +73,7 @@ def test_a_newer_file_and_no_database_are_refused(tmp_path: Path) -> None:
     database = sqlite3.connect(newer)
     database.execute(f"PRAGMA user_version = {SCHEMA_VERSION + 1}")
     database.close()
-    with pytest.raises(StoreError, match="version"):
+    with pytest.raises(PolicyError, match="version"):
         RepoDb(newer)
     (tmp_path / "noise.sqlite").write_bytes(b"noise" * 1000)
     with pytest.raises(StoreError, match="damaged"):

@@ -34,7 +34,7 @@ from megalfs.errors import (
 from megalfs.formats.ids import Oid
 from megalfs.net.limiter import Limiter
 from megalfs.net.sinks import Fill, GranuleBuffer, Progress, Receiver
-from megalfs.net.webseed import READ_BYTES, Origin, OtherSizeError
+from megalfs.net.webseed import READ_BYTES, GarbledError, Origin, OtherSizeError
 from megalfs.node.pull.attempt import PartialSink
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.partial import Partial
@@ -42,6 +42,7 @@ from megalfs.store.partial import Partial
 log = logging.getLogger(__name__)
 
 ROUNDS_MAX = 5  # that bring nothing
+GARBLED_ROUNDS_MAX = 3  # in a row that bring nothing, with changed bytes on every new connection
 RETRY_S = 0.5
 # A source that sends less than this in such a time is left for the next one; a byte a second never times out.
 PACE_S = 5.0
@@ -109,7 +110,7 @@ class PlainPull(Struct):
         """
         errors: dict[str, MegalfsError] = {}
         hopeful = list(sources)
-        fruitless = 0
+        fruitless = garbled = 0
         while hopeful and (fruitless < ROUNDS_MAX or time.monotonic() < self.patient_until):
             if fruitless:
                 await asyncio.sleep(RETRY_S * min(fruitless, ROUNDS_MAX))
@@ -135,6 +136,13 @@ class PlainPull(Struct):
                 else:
                     return
             fruitless = 0 if self.tally.bytes_fetched > before else fruitless + 1
+            is_garbled = hopeful and all(isinstance(errors[each.url], GarbledError) for each in hopeful)
+            garbled = garbled + 1 if fruitless and is_garbled else 0
+            if garbled >= GARBLED_ROUNDS_MAX:
+                raise IntegrityError(
+                    f"every connection to {hopeful[0].name} delivers changed bytes",
+                    hint="check the network cards, and the devices between the two machines",
+                )
         raise worst(list(errors.values()))
 
     async def _in_thread(self, source: PlainSource) -> None:
