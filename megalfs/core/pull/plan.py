@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence, Set
 
 from msgspec import Struct, field
@@ -34,6 +35,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     Attributes:
         wait_peers_s: how long to wait for a first source.
         wait_lost_s: how long to wait for a source that sent pieces and then vanished.
+        wait_answered_s: ends the wait for a first source early, if all trackers and peers have answered.
         switch_s: how long an attempt may be idle before another manifest is tried.
         age_s: time since the pull started.
         idle_s: time since the last piece arrived, or since the start.
@@ -49,6 +51,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     wait_peers_s: float
     wait_lost_s: float
     switch_s: float
+    wait_answered_s: float = math.inf
     age_s: float = 0.0
     idle_s: float = 0.0
     offered_s: float = 0.0
@@ -59,6 +62,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     growing: Candidate | None = None
     has_origins: bool = False
     has_trackers: bool = False
+    is_asking_trackers: bool = False
     uses_lan: bool = False
     is_asking_buckets: bool = False
     has_failed: bool = False
@@ -230,7 +234,8 @@ def _patience_s(view: PullView, attempt: AttemptView) -> float:
 def _may_find_peer(view: PullView, usable: Set[HostPort]) -> bool:
     """Whether waiting can bring a source: a new peer, or a known one that has not answered yet."""
     knows_nothing = not view.answers and not view.has_failed
-    if knows_nothing or view.has_trackers or (view.uses_lan and view.age_s < LAN_S):
+    is_early = view.age_s < view.wait_answered_s or view.is_asking_trackers
+    if (is_early and (knows_nothing or view.has_trackers)) or (view.uses_lan and view.age_s < LAN_S):
         return True
     return len(_hopeless(view, usable)) < len(view.answers)
 

@@ -149,6 +149,7 @@ class Pull:
         return plan.PullView(
             wait_peers_s=request.wait_peers_s,
             wait_lost_s=request.wait_lost_s,
+            wait_answered_s=request.wait_answered_s,
             switch_s=self._node.settings.manifest_switch_s,
             age_s=now - sources.started_at,
             idle_s=now - self._progress_at if self._attempt is None else self._attempt.idle_s,
@@ -160,6 +161,7 @@ class Pull:
             growing=manifests.growing() if self._is_read or not (ranked or local) else None,
             has_origins=bool(sources.origins),
             has_trackers=bool(request.whom.trackers),
+            is_asking_trackers=bool(sources.silent_trackers),
             uses_lan=request.uses_lan,
             is_asking_buckets=sources.is_asking_buckets,
             has_failed=bool(manifests.refuted or manifests.starved or sources.bucket_error),

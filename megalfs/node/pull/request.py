@@ -95,4 +95,5 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     wait_lost_s: float = WAIT_LOST_S
     is_shared: bool = True
     uses_lan: bool = False
+    wait_answered_s: float = float("inf")  # replaces `wait_peers_s` once all known sources have answered
     syncs: bool = True  # before the target has its name, where the settings say `durable`

@@ -61,6 +61,7 @@ class BlobSources:
         self.callers: set[bytes] = set()
         self.manifests = {manifest.id: manifest for manifest in request.located.manifests}
         self.size = request.size
+        self.silent_trackers = set(request.whom.trackers)
         self.bucket_error: MegalfsError | None = None
 
     def start(self, *, opens_sessions: bool) -> None:
@@ -141,6 +142,7 @@ class BlobSources:
             for tracker in self._request.whom.trackers:
                 try:
                     self.offers.add(await self._node.announcer.ask(tracker, self._request.oid))
+                    self.silent_trackers.discard(tracker)
                 except MegalfsError as error:
                     log.info("tracker %s: %s", tracker, error)
             self._changed()
