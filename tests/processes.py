@@ -5,6 +5,7 @@ A server listens on port 0 and says in its `ready` record which port it got, so 
 
 from __future__ import annotations
 
+import atexit
 import http.client
 import json
 import os
@@ -17,8 +18,11 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import SystemRandom
+from tempfile import gettempdir
 from typing import Any
 
 import warm
@@ -193,9 +197,18 @@ class Megalfs:
 
 
 def free_port() -> int:
-    """A port that nobody listened on a moment ago; a node that is killed can take it again."""
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        return int(sock.getsockname()[1])
+    """A port that stays free, so a killed node can take it again.
+
+    It lies below the range from which the kernel assigns ports. A file in the run's temporary directory reserves it.
+    """
+    for _ in range(100):
+        port = SystemRandom().randrange(12_000, 32_000)
+        reservation = Path(gettempdir(), f"megalfs-port-{port}")
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            reservation.touch(exist_ok=False)
+            atexit.register(reservation.unlink, missing_ok=True)
+            return port
+    raise AssertionError("no free port")
 
 
 def is_ready_at(address: str) -> bool:
