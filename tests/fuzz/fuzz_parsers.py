@@ -29,9 +29,9 @@ from megalfs.core.repos.announcements import FileBody, NodeBody, announce, parse
 from megalfs.core.repos.bundle_protocol import Chunk, Start
 from megalfs.core.repos.bundle_protocol import decode as decode_bundle
 from megalfs.core.repos.bundle_protocol import encode as encode_bundle
-from megalfs.core.repos.gossip import Announce, Want
-from megalfs.core.repos.gossip import decode as decode_gossip
-from megalfs.core.repos.gossip import encode as encode_gossip
+from megalfs.core.repos.gossip_frames import Announce, Want
+from megalfs.core.repos.gossip_frames import decode as decode_gossip
+from megalfs.core.repos.gossip_frames import encode as encode_gossip
 from megalfs.core.repos.notes import Note, NoteAuthor
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId, RepoUrl

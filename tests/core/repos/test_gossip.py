@@ -21,18 +21,13 @@ from megalfs.core.repos.gossip import (
     AGE_S_MAX,
     FAULTS_MAX,
     FUTURE_S_MAX,
-    Announce,
     Bucket,
-    Digest,
     Gossip,
     GossipParams,
-    Have,
     Learned,
     Send,
-    Want,
-    decode,
-    encode,
 )
+from megalfs.core.repos.gossip_frames import Announce, Digest, Have, Want, decode, encode
 from megalfs.core.repos.repo_state import RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey

@@ -19,9 +19,10 @@ from processes import wait_until
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.announcements import FileBody, NodeBody, announce, announce_state, parse_announcement
 from megalfs.core.repos.bundle_protocol import CHUNK_BYTES, Chunk, Done, Request, Start, decode, encode
-from megalfs.core.repos.gossip import ORIGINS_MAX, Announce, Digest
-from megalfs.core.repos.gossip import decode as decode_frame
-from megalfs.core.repos.gossip import encode as encode_frame
+from megalfs.core.repos.gossip import ORIGINS_MAX
+from megalfs.core.repos.gossip_frames import Announce, Digest
+from megalfs.core.repos.gossip_frames import decode as decode_frame
+from megalfs.core.repos.gossip_frames import encode as encode_frame
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError
