@@ -43,6 +43,7 @@ ENTRIES = {
     "git-remote-p2p": "megalfs.git.repos.remote_helper",
     "git-remote-megalfs": "megalfs.git.repos.remote_helper",
     "git-remote-mega": "megalfs.git.repos.remote_helper",
+    "git-remote-mango": "megalfs.git.mango.mango_helper",
 }
 CLIENT = """\
 #!{python} -IS

@@ -26,6 +26,7 @@ from megalfs.cli import (
     issue,
     keep,
     lfs,
+    mango,
     names,
     patch,
     publish,
@@ -189,7 +190,7 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
     families = (
         *(publish, pull, serve, keep, versions, fleet, inspect),
-        *(auth, config, lfs, repo, issue, patch, names),
+        *(auth, config, lfs, repo, issue, patch, names, mango),
     )
     for family in {"publish": [publish], "pull": [pull]}.get(command, families):
         family.add_commands(commands)
