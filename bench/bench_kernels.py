@@ -73,7 +73,7 @@ def cut_rows(buffer: bytes, rounds: int, skipped: list[str]) -> list[Row]:
         skipped.append(f"pyfastcdc: {error}")
         FastCDC = None  # noqa: N806  a class by its own name
     rows = []
-    goals = {"vbmi": {256: 1.5, 1024: 1.75}, "strips": {64: 1.05, 256: 1.05, 1024: 1.05}}
+    goals = {"vbmi": {256: 1.5, 1024: 1.75}, "avx2": {256: 1.3}, "strips": {64: 1.05, 256: 1.05, 1024: 1.05}}
     for profile in PROFILES:
         sizes = tuple(KIB * size for size in profile)
         contenders = []
@@ -175,7 +175,7 @@ def blake3_rows(buffer: bytes, rounds: int, skipped: list[str]) -> list[Row]:
             ),
         ]
     for kernel in compiled("blake3"):
-        goal = 0.97 if kernel == "avx512" else None
+        goal = {"avx512": 0.97, "avx2": 1.0}.get(kernel)
 
         def one_by_one(kernel: str = kernel) -> list[bytes]:
             return [megalfs_ext.blake3_many(chunk, ends[:1], kernel=kernel) for chunk in chunks]

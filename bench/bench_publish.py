@@ -86,7 +86,7 @@ def run(code: str, *arguments: str, bytecode: Path) -> Run:
 
 def oid_of(output: str) -> str:
     """What was hashed: the first word, or what the link names."""
-    return output.split()[0].removeprefix("megalfs:").partition("?")[0]
+    return output.split()[0].removeprefix("megalfs:").partition(",")[0]
 
 
 def best(runs: list[Run]) -> Run:

@@ -69,13 +69,14 @@ void sha256_segments(const sha256_kernel *kernel, const uint8_t *bytes, size_t c
 
 /* A line more than a slice apart: a multiple of 4 KiB would put the same block of all lanes into one set of the L1
  * cache, which holds fewer than sixteen.  */
-enum { SLICE_BYTES = 32 << 10, SLICE_STRIDE = SLICE_BYTES + SHA256_BLOCK };
+enum { SLICE_BYTES = 32 << 10, PAIR_SLICE_BYTES = 128 << 10, SLICE_GAP = SHA256_BLOCK };
 
 typedef struct {
     segment_queue queue;
     int fd, error;
     const uint8_t *offsets;
     uint64_t size; /* of the file */
+    size_t slice_bytes;
 } file;
 
 typedef struct {
@@ -104,7 +105,7 @@ static int read_fully(int fd, uint8_t *buffer, size_t size, uint64_t offset)
 /* The next slice; bytes behind its last whole block occur at the end of the file only.  */
 static bool read_slice(file_lane *self, file *from)
 {
-    size_t size = self->end - self->at < SLICE_BYTES ? (size_t)(self->end - self->at) : SLICE_BYTES;
+    size_t size = self->end - self->at < from->slice_bytes ? (size_t)(self->end - self->at) : from->slice_bytes;
     from->error = read_fully(from->fd, self->buffer, size, self->at);
     if (from->error) {
         return false;
@@ -152,17 +153,18 @@ int sha256_file_segments(const sha256_kernel *kernel, int fd, uint64_t size, con
                          size_t count, const uint8_t *before, const uint8_t *after, uint8_t *failed)
 {
     size_t width = sha256_lanes_for(kernel, count);
-    uint8_t *buffer = malloc(width * SLICE_STRIDE);
+    size_t slice_bytes = width > 2 ? SLICE_BYTES : PAIR_SLICE_BYTES, stride = slice_bytes + SLICE_GAP;
+    uint8_t *buffer = malloc(width * stride);
     if (!buffer) {
         return ENOMEM;
     }
-    file from = {{before, after, count, 0, failed}, fd, 0, offsets, size};
+    file from = {{before, after, count, 0, failed}, fd, 0, offsets, size, slice_bytes};
     file_lane lanes[SHA256_LANES];
     lane *each[SHA256_LANES];
     for (size_t i = 0; i < width; i++) {
         lanes[i] = (file_lane){
             .lane = {.next = file_next, .owner = &from, .index = count, .total = size},
-            .buffer = buffer + i * SLICE_STRIDE,
+            .buffer = buffer + i * stride,
         };
         each[i] = &lanes[i].lane;
     }

@@ -30,7 +30,7 @@ from megalfs.formats.ids import ManifestId
 from megalfs.net.limiter import Limiter
 from megalfs.net.sealed import BLOCK_BYTES_MAX, HEAD_BYTES, SALT_BYTES, TAG_BYTES, Seal, Ticket
 from megalfs.net.sinks import GRANULE_BYTES, Bases, GranuleBuffer, Progress, Receiver, Sink
-from megalfs.net.sockets import abort, receive_exactly, set_receive_timeout
+from megalfs.net.sockets import abort, longer_send_queue, receive_exactly, set_receive_timeout
 
 if TYPE_CHECKING:
     from megalfs.core.chunk_proofs import ChunkProofs
@@ -385,7 +385,8 @@ class SendLane(threading.Thread):
                     Data(upload.manifest_id, upload.first, upload.count, len(proof) + upload.size)
                 )
                 self._lane.send(header + proof)
-                self._send_file(upload, fd)
+                with longer_send_queue(self._lane.sock, upload.size):
+                    self._send_file(upload, fd)
                 upload.source.check()
             is_sent = True
         except StoreError:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import logging
 import mmap
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-import numpy as np
 from msgspec import Struct
 
 import megalfs_ext
@@ -196,16 +196,14 @@ class Receiver:
     def _receive_chunks(self, fill: Fill, sink: Sink, stretch: Stretch) -> bool:
         report = self._progress.verified
         manifest = sink.manifest
-        offsets, parts = manifest.offsets, manifest.parts
+        offsets, parts = manifest.offsets.data, manifest.parts  # a memoryview indexes faster than numpy
         chunk = reported = stretch.chunk
         end = chunk + stretch.chunks
         reported_at = time.monotonic()
         while chunk < end:
-            start = int(offsets[chunk])
-            # As uint64: for a Python int numpy would convert all offsets to float64, 0.6 ms of a 140 GB blob.
-            stop = int(offsets.searchsorted(np.uint64(start + self._granule_bytes), side="right")) - 1
-            stop = min(max(stop, chunk + 1), end)
-            view = self._buffer.part(int(offsets[stop]) - start)
+            start = offsets[chunk]
+            stop = bisect_right(offsets, start + self._granule_bytes, chunk + 2, end + 1) - 1
+            view = self._buffer.part(offsets[stop] - start)
             try:
                 self._fill(fill, sink, view)
             except TemporaryError:
@@ -227,7 +225,7 @@ class Receiver:
             chunk = stop
             self._granule_bytes = min(2 * self._granule_bytes, GRANULE_BYTES)
             now = time.monotonic()
-            pending = int(offsets[chunk] - offsets[reported])
+            pending = offsets[chunk] - offsets[reported]
             if chunk == end or pending >= REPORT_BYTES or now - reported_at >= REPORT_INTERVAL_S:
                 report(manifest.id, *parts.of_chunks(reported, chunk - reported))
                 reported, reported_at = chunk, now

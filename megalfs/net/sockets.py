@@ -11,7 +11,7 @@ import errno
 import socket
 import struct
 from asyncio.trsock import TransportSocket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct
 
@@ -39,6 +39,7 @@ NOTSENT_LOWAT_BYTES = 16 * 1024
 # Never below this many segments: `sendfile` holds back one that is not full for 0.2 s, hoping for more, and would
 # wait for it to leave before it gives more. On loopback a segment has 64 KiB.
 NOTSENT_SEGMENTS_MIN = 4
+LONG_RUN_BYTES = 4 << 20
 
 
 class SocketOptions(Struct, frozen=True):
@@ -122,6 +123,23 @@ def tune(sock: socket.socket | TransportSocket, options: SocketOptions) -> None:
         # A name this kernel lacks must not cost the transfer: the system's own is always right.
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, options.congestion.encode("ascii"))
+
+
+@contextlib.contextmanager
+def longer_send_queue(sock: socket.socket, run_bytes: int) -> Iterator[None]:
+    """Lets an eighth of a long run wait in the socket, so that the sending thread wakes less often.
+
+    Only fast links get long runs: a run is what a peer receives in 50 ms.
+    """
+    if run_bytes < LONG_RUN_BYTES or not hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        yield
+        return
+    usual = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, min(run_bytes // 8, LONG_RUN_BYTES))
+    try:
+        yield
+    finally:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, usual)
 
 
 def dialler(family: int) -> socket.socket:
