@@ -16,7 +16,8 @@ import queue
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from urllib.parse import quote
 
 from msgspec import Struct
@@ -46,6 +47,7 @@ READERS_HEADER = "Megalfs-Readers"  # of a node: the keys that get the blob, whe
 READ_BYTES_FIRST, READ_BYTES = 8 << 10, 512 << 10
 SIGN_S = 0.5
 LANES = 2
+SKIPPED_COPIES_MAX = 3  # of a blob: what is read and thrown away at a server without Range
 GROWING_LANES = 4  # one node reads for all: where the origin limits each connection, more of them help
 RESUME_BYTES_MIN = 4 << 10  # a connection that brought less before it broke is not worth another one at once
 EXPIRED = frozenset({400, 401, 403, 404, 410})  # what a signed URL answers when its time is over
@@ -73,6 +75,10 @@ def origin_url(template: str, *, oid: Oid, name: str | None) -> str:
 
 class OtherSizeError(IntegrityError):
     """A source says that it has another size: no byte of it was taken, and the pointer may be what is wrong."""
+
+
+class NoRangeError(RemoteProtocolError):
+    """The server answers a range request with the whole file."""
 
 
 class GarbledError(TemporaryError):
@@ -145,7 +151,7 @@ class Origin:
             return self._same_file(response, total, told)
         if response.status == 200:
             self.close()
-            raise RemoteProtocolError(f"{self.name} ignores Range")
+            raise NoRangeError(f"{self.name} ignores Range")
         if response.status == 416:
             self.close()
             raise RemoteProtocolError(f"{self.name} has another size than {total} bytes")
@@ -379,6 +385,66 @@ def blocks(response: http.client.HTTPResponse, url: str, size: int) -> Iterator[
         raise TemporaryError(f"{url} ended early")
 
 
+class _ForwardReader:
+    """Reads ranges from a server without Range: it skips ahead in one answer, and starts over to go back."""
+
+    def __init__(self, origin: Origin, total: int) -> None:
+        self.origin = origin
+        self.is_needed = False
+        self._total = total
+        self._read: Fill | None = None
+        self._at = self._skipped = 0
+
+    def fill_at(self, offset: int, pace: Callable[[int], None]) -> Fill:
+        """As `Origin.fill_range`. `pace` is called with the size of each block that is skipped."""
+        if self._read is None or offset < self._at:
+            if self._skipped + offset > SKIPPED_COPIES_MAX * self._total:
+                raise NoRangeError(f"{self.origin.name} ignores Range")
+            self.origin.close()
+            self._read = None
+            response = self.origin.fetch_range(0, self._total, self._total)
+            self._read, self._at = fill_from(response, self.origin.name), 0
+        scratch = memoryview(bytearray(min(READ_BYTES, offset - self._at)))
+        while block := scratch[: offset - self._at]:
+            pace(len(block))
+            self._fill(block, lambda _: None)
+            self._skipped += len(block)
+        return self._fill
+
+    def _fill(self, view: memoryview, progressed: Callable[[int], None]) -> None:
+        read, self._read = self._read, None  # a failure leaves the position unknown
+        assert read is not None
+        read(view, progressed)
+        self._read, self._at = read, self._at + len(view)
+
+
+class _RunQueue:
+    """The runs that the lanes of one web seed fetch. At a server without Range the lanes take turns, in order."""
+
+    def __init__(self, forward: _ForwardReader | None) -> None:
+        self.wanted: queue.SimpleQueue[Run | None] = queue.SimpleQueue()
+        self.unwanted: set[Run] = set()
+        self.forward = forward
+        self._taking, self._turn = threading.Lock(), threading.Lock()
+
+    @contextmanager
+    def take(self) -> Iterator[tuple[Run | None, _ForwardReader | None]]:
+        """Waits for the next run. Yields the forward reader with it if the server needs one."""
+        with ExitStack() as stack:
+            with self._taking:
+                run = self.wanted.get()
+                forward = self.forward if self.forward is not None and self.forward.is_needed else None
+                if forward is not None:
+                    stack.enter_context(self._turn)
+            yield run, forward
+
+    def close(self) -> None:
+        """Closes the forward reader's connection."""
+        if self.forward is not None:
+            with self._turn:
+                self.forward.origin.close()
+
+
 class WebSeedReports(Struct, frozen=True):
     """Where a web seed reports, from its threads: as `Progress`, and a run that begins, and one that failed."""
 
@@ -399,41 +465,37 @@ class WebSeed:
         sink: Sink,
         reports: WebSeedReports,
         limiter: Limiter,
+        is_beside_peers: bool = False,
     ) -> None:
         """
         Args:
             headers: are sent to this server and to nobody else.
+            is_beside_peers: a server without Range is used too. Alone, one plain stream serves it better.
         """
-        self._wanted: queue.SimpleQueue[Run | None] = queue.SimpleQueue()
-        self._unwanted: set[Run] = set()
+        is_growing = isinstance(sink.manifest, Growing)
+        forward = _ForwardReader(Origin(url, proxies=proxies, headers=headers), sink.manifest.size)
+        self._runs = _RunQueue(forward if is_beside_peers and not is_growing else None)
         self._lanes = [
-            _Lane(
-                Origin(url, proxies=proxies, headers=headers),
-                self._wanted,
-                self._unwanted,
-                sink,
-                reports,
-                limiter,
-            )
-            for _ in range(GROWING_LANES if isinstance(sink.manifest, Growing) else LANES)
+            _Lane(Origin(url, proxies=proxies, headers=headers), self._runs, sink, reports, limiter)
+            for _ in range(GROWING_LANES if is_growing else LANES)
         ]
         for lane in self._lanes:
             lane.start()
 
     def fetch(self, run: Run) -> None:
         """Queues a run."""
-        self._unwanted.discard(run)
-        self._wanted.put(run)
+        self._runs.unwanted.discard(run)
+        self._runs.wanted.put(run)
 
     def cancel(self, run: Run) -> None:
         """Of a run that was queued, no more is read."""
-        self._unwanted.add(run)
+        self._runs.unwanted.add(run)
 
     def close(self) -> None:
         """Cuts the connections; what is queued or on its way fails or is never heard of."""
         for lane in self._lanes:
             lane.shut()
-            self._wanted.put(None)
+            self._runs.wanted.put(None)
 
 
 class _Lane(threading.Thread):
@@ -442,16 +504,14 @@ class _Lane(threading.Thread):
     def __init__(
         self,
         origin: Origin,
-        wanted: queue.SimpleQueue[Run | None],
-        unwanted: Collection[Run],
+        runs: _RunQueue,
         sink: Sink,
         reports: WebSeedReports,
         limiter: Limiter,
     ) -> None:
         super().__init__(name="megalfs-origin", daemon=True)
         self._origin = origin
-        self._wanted = wanted
-        self._unwanted = unwanted
+        self._runs = runs
         self._sink = sink
         self._reports = reports
         self._limiter = limiter
@@ -461,34 +521,54 @@ class _Lane(threading.Thread):
         buffer = GranuleBuffer()
         receiver = Receiver(buffer, self._reports.progress)
         try:
-            while not self._stop.is_set() and (run := self._wanted.get()) is not None:
-                if run in self._unwanted:
-                    continue
-                try:
-                    self._fetch(receiver, run)
-                except MegalfsError as error:
-                    self._origin.close()
-                    if run not in self._unwanted:
-                        self._reports.failed(*run, error)
+            while not self._stop.is_set():
+                with self._runs.take() as (run, forward):
+                    if run is None:
+                        return
+                    try:
+                        if run not in self._runs.unwanted:
+                            self._fetch(receiver, run, forward)
+                    except MegalfsError as error:
+                        self._origin.close()
+                        if (
+                            isinstance(error, NoRangeError)
+                            and forward is None
+                            and self._runs.forward is not None
+                        ):
+                            self._runs.forward.is_needed = True
+                            self._runs.wanted.put(run)
+                        elif run not in self._runs.unwanted:
+                            self._reports.failed(*run, error)
         finally:
             self._origin.close()
+            self._runs.close()
             buffer.close()
 
     def shut(self) -> None:
         """Ends the lane from another thread; the caller also queues a None, for a lane that waits."""
         self._stop.set()
         self._origin.cut()
+        if self._runs.forward is not None:
+            self._runs.forward.origin.cut()
 
-    def _fetch(self, receiver: Receiver, run: Run) -> None:
+    def _fetch(self, receiver: Receiver, run: Run, forward: _ForwardReader | None) -> None:
         manifest = self._sink.manifest
         offset, size = manifest.parts.extent(*run)
         self._reports.arriving(*run)
-        read = self._origin.fill_range(offset, size, manifest.size)
+
+        def pace(count: int) -> None:
+            if self._stop.is_set() or run in self._runs.unwanted:
+                raise TemporaryError("the run was cancelled")
+            self._limiter.wait(count, self._stop)
+
+        read = (
+            self._origin.fill_range(offset, size, manifest.size)
+            if forward is None
+            else forward.fill_at(offset, pace)
+        )
 
         def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
-            if self._stop.is_set() or run in self._unwanted:
-                raise TemporaryError("nobody waits for it any more")
-            self._limiter.wait(len(view), self._stop)
+            pace(len(view))
             read(view, progressed)
 
         if not receiver.receive(fill, self._sink, *run, has_proofs=False):

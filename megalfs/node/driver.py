@@ -330,7 +330,13 @@ class SwarmDriver:
             failed=partial(self._post, self._origin_failed, peer),
         )
         self._web_seeds[peer] = WebSeed(
-            url, proxies=proxies, headers=headers, sink=self._sink, reports=reports, limiter=limiter
+            url,
+            proxies=proxies,
+            headers=headers,
+            sink=self._sink,
+            reports=reports,
+            limiter=limiter,
+            is_beside_peers=bool(self._sessions),
         )
         self.swarm.connected(peer, kind=PeerKind.ORIGIN, tier=Tier.ORIGIN, now=self._loop.time())
         self._step()

@@ -71,6 +71,17 @@ def test_a_manifest_from_a_peer(scene: Scene) -> None:
         assert origin.sent <= len(scene.content) - by_peer[scene.seeder.address] + 3 * MIB
 
 
+def test_a_server_without_range_is_used_beside_a_slow_peer(scene: Scene) -> None:
+    slow, leecher = scene.stage.node("slow"), scene.stage.node("beside slow")
+    (slow.directory / "model").write_bytes(scene.content)
+    link = slow.serve("seed", "model", "--limit-up", "200K").link
+    with plain_origin({"/model": scene.content}) as origin:
+        origin.oddity = "no range"
+        summary = pulled(leecher, link, "--origin", origin.url("/model"))
+    assert (leecher.directory / "got.bin").read_bytes() == scene.content
+    assert summary["bytes_origin"] > SIZE / 10
+
+
 def test_a_manifest_known_here_and_only_an_origin(scene: Scene) -> None:
     """A file that was lost since: its manifest is still in the root, so damage costs chunks, not the file."""
     leecher = scene.stage.node("manifest here")
