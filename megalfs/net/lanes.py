@@ -13,8 +13,8 @@ import queue
 import secrets
 import socket
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
@@ -122,7 +122,10 @@ class Lane:
 
 
 class SealedLane(Lane):
-    """A lane whose bytes nobody on the path can read or change."""
+    """An encrypted and authenticated lane.
+
+    A block that fails authentication was changed in transit. That is a temporary error, not the peer's fault.
+    """
 
     def __init__(self, sock: socket.socket, root: bytes, ticket: Ticket, *, sends: bool) -> None:
         super().__init__(sock)
@@ -163,14 +166,18 @@ class SealedLane(Lane):
 
     def _read_head(self) -> int:
         receive_exactly(self.sock, self._block[:HEAD_BYTES])
-        with _on_its_way():
+        try:
             return Seal.size_of(bytes(self._block[:HEAD_BYTES]))
+        except RemoteProtocolError as error:
+            raise TemporaryError(str(error)) from error
 
     def _read_block(self, octets: memoryview, progressed: Callable[[int], None] | None) -> None:
         sealed = self._block[HEAD_BYTES : HEAD_BYTES + len(octets) + TAG_BYTES]
         receive_exactly(self.sock, sealed, progressed)
-        with _on_its_way():
+        try:
             self._seal.open(bytes(self._block[:HEAD_BYTES]), sealed, octets)
+        except RemoteProtocolError as error:
+            raise TemporaryError(str(error)) from error
         if not octets:
             raise TemporaryError("the peer ended a lane")
 
@@ -182,15 +189,6 @@ class SealedLane(Lane):
         if count:
             self.sock.sendall(self._seal.seal(self._plain[:count], self._block))
         return count
-
-
-@contextmanager
-def _on_its_way() -> Iterator[None]:
-    """What does not fit its seal was changed by somebody on the path: the peer did not break the protocol."""
-    try:
-        yield
-    except RemoteProtocolError as error:
-        raise TemporaryError(str(error)) from error
 
 
 SEND_BLOCK_BYTES = 4 << 20

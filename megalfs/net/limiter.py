@@ -80,7 +80,8 @@ class _Both:
         return min((limit.rate for limit in self._limits if limit.rate is not None), default=None)
 
     def wait(self, count: int, stop: threading.Event) -> None:
-        delay_s = max(limit.debt_s(count) for limit in self._limits)
+        wider, narrower = self._limits
+        delay_s = max(wider.debt_s(count), narrower.debt_s(count))
         if delay_s > 0:
             stop.wait(delay_s)
 
