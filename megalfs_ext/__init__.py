@@ -1,11 +1,12 @@
-"""Kernels of megalfs: bytes in, numbers out, the GIL released.
+"""The kernels of megalfs. They take bytes, return numbers, and release the GIL.
 
-FastCDC v2020 cut points, BLAKE3 and SHA-256 over many chunks, SHA-256 chaining states that let a file's digest be
-proven segment by segment, and weights in fewer bytes. Every stage has several kernels that agree bit for bit with
-the reference; the default is measured on this machine, and naming one that cannot run is an error.
+They find FastCDC v2020 cut points, hash many chunks with BLAKE3 or SHA-256, and compress weights. They also record
+SHA-256 chaining states, with which a file's digest can be proven segment by segment. Each stage has several
+kernels, and all match the reference bit for bit. A measurement on this machine chooses the default. Naming a kernel
+that cannot run is an error.
 
-Buffers are anything contiguous and bytes-like. numpy is imported only where an array is returned, so that
-hashing can start before numpy is there.
+A buffer is any contiguous bytes-like object. Only functions that return an array import numpy, so hashing can start
+without it.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ if TYPE_CHECKING:
 try:
     import megalfs_ext._kernels as _kernels
 except ModuleNotFoundError:
-    # Not hidden: kernels() then lists "reference" alone, and naming any other kernel raises.
+    # Callers can see this: kernels() lists only "reference", and naming another kernel raises an error.
     _kernels = None  # type: ignore[assignment]  # the stub describes the compiled module only
 
-GROUP_BYTES: Final = 64 << 10  # a subtree of BLAKE3 that is verified alone
+GROUP_BYTES: Final = 64 << 10  # a BLAKE3 subtree that can be verified on its own
 SEGMENT_BYTES: Final = 1 << 20  # distance between recorded SHA-256 states
 # SHA-256's initial value as eight big-endian words (FIPS 180-4, 5.3.3).
 INITIAL_STATE: Final = bytes.fromhex("6a09e667bb67ae853c6ef372a54ff53a510e527f9b05688c1f83d9ab5be0cd19")
@@ -46,15 +47,15 @@ class Kernels(tuple[str, ...]):
     """Names of the kernels of one stage that can run on this machine."""
 
     default: str
-    """The one that runs when none is named: the fastest in a self-measurement made once."""
+    """The kernel that runs when none is named: the fastest one in a measurement at first use."""
     wrong: tuple[str, ...]
-    """Those that did not answer as the portable one does in that measurement; they are not run."""
+    """Kernels whose results differed from the portable kernel's in that measurement. They are never used."""
 
 
 def kernels(stage: str = "cdc") -> Kernels:
-    """What can run here for "cdc", "sha256", "blake3" or "weights"; the first call measures for about a millisecond.
+    """The kernels of "cdc", "sha256", "blake3" or "weights" that can run here.
 
-    Only "reference" is listed when the compiled module is missing.
+    The first call measures them for about a millisecond. Without the compiled module, only "reference" is listed.
 
     Raises:
         ValueError: unknown stage.
@@ -97,10 +98,10 @@ def cut_points(
     Every kernel and every number of threads gives the same cuts, those of fastcdc-rs v2020 and pyfastcdc.
 
     Args:
-        min: smallest chunk but the last, 64 to 2**20 bytes.
+        min: minimum size of all chunks but the last, 64 to 2**20 bytes.
         avg: average chunk, 256 to 2**22 bytes.
         max: largest chunk, 2**10 to 2**24 bytes.
-        normalization: 0 to 3, how strongly sizes gather around the average.
+        normalization: 0 to 3, how strongly sizes cluster around the average.
         threads: 1 to 64; parts of the buffer are scanned at once and joined where their cuts meet.
 
     Raises:
@@ -125,10 +126,10 @@ def scan(
     is_final: bool,
     kernel: str | None = None,
 ) -> bytes:
-    """Ends of the chunks that no further byte can change, as little-endian u64: the base of streaming.
+    """Cuts a stream: returns the chunk ends that later bytes cannot change, as little-endian u64.
 
-    A chunk is decided when at least `max` bytes remain after its start, or all when `is_final`. The caller
-    keeps the bytes behind the last end and puts them before what comes next.
+    A chunk is decided when at least `max` bytes follow its start. With `is_final`, all chunks are decided. The
+    caller keeps the bytes after the last end, and puts them in front of the next buffer.
 
     Raises:
         ValueError: as `cut_points`.
@@ -145,7 +146,7 @@ def blake3_many(buffer: BufferLike, ends: BufferLike, *, kernel: str | None = No
         ends: end offset of each chunk in `buffer`: a uint64 array or little-endian bytes, never descending.
 
     Raises:
-        ValueError: an end below the one before or beyond the buffer, or a kernel that cannot run.
+        ValueError: ends that descend or exceed the buffer, or a kernel that cannot run.
     """
     if _is_reference("blake3", kernel):
         return reference.blake3_many(buffer, ends)
@@ -153,16 +154,16 @@ def blake3_many(buffer: BufferLike, ends: BufferLike, *, kernel: str | None = No
 
 
 def blake3_groups(buffer: BufferLike, offset: int = 0, *, kernel: str | None = None) -> bytes:
-    """Chaining values of the groups of a chunk, its subtrees of 64 KiB, 32 bytes each (BLAKE3 paper, section 2.1).
+    """The 32-byte chaining value of each group of a chunk. A group is a subtree of 64 KiB (BLAKE3 paper, 2.1).
 
-    Each group is verified alone by its value, and the chunk's id says by `blake3_join` that the values are right.
+    A group can be verified against its value alone. `blake3_join` checks the values against the chunk's id.
 
     Args:
-        buffer: the bytes of some groups that follow each other; the last group of a chunk may be short.
+        buffer: consecutive groups; the last group of a chunk may be short.
         offset: where they start in the chunk, a multiple of `GROUP_BYTES` below 2**63.
 
     Raises:
-        ValueError: another offset, or a kernel that cannot run.
+        ValueError: an invalid offset, or a kernel that cannot run.
     """
     if offset % GROUP_BYTES or not 0 <= offset < 1 << 63:
         raise ValueError(f"offset must be a multiple of {GROUP_BYTES} bytes below 2**63, not {offset}")
@@ -180,7 +181,7 @@ def blake3_join(groups: BufferLike, *, kernel: str | None = None) -> bytes:
         groups: 2 to 4096 values of 32 bytes. The value of a chunk's only group is not its BLAKE3.
 
     Raises:
-        ValueError: another size, or a kernel that cannot run.
+        ValueError: an invalid size, or a kernel that cannot run.
     """
     if _is_reference("blake3", kernel):
         from megalfs_ext import reference_blake3
@@ -206,15 +207,15 @@ def sha256_many(buffer: BufferLike, ends: BufferLike, *, kernel: str | None = No
 def verify_chunks(
     buffer: BufferLike, lengths: BufferLike, ids: BufferLike, *, kernel: str | None = None
 ) -> list[int]:
-    """Indices of the chunks whose BLAKE3-256 is not their id; empty when all are right.
+    """Indices of the chunks whose BLAKE3-256 differs from their id. Empty when all match.
 
     Args:
-        buffer: the chunks, one after the other and nothing else.
+        buffer: the chunks, consecutive and without extra bytes.
         lengths: size of each in bytes, uint32 or uint64 (an array or little-endian bytes).
         ids: 32 bytes for each chunk.
 
     Raises:
-        ValueError: lengths that do not fill the buffer exactly, or not one for each id.
+        ValueError: the lengths do not fill the buffer exactly, or their number differs from that of the ids.
     """
     if _is_reference("blake3", kernel):
         return reference.verify_chunks(buffer, lengths, ids)
@@ -222,14 +223,14 @@ def verify_chunks(
 
 
 def verify_segments(buffer: BufferLike, states: BufferLike, *, kernel: str | None = None) -> list[int]:
-    """Indices k of the segments that do not take SHA-256 state k to state k + 1; empty when all links hold.
+    """Indices k of the segments that do not lead from SHA-256 state k to state k + 1. Empty when all match.
 
     Args:
         buffer: n whole segments of `SEGMENT_BYTES`.
         states: n + 1 states of 32 bytes, eight big-endian words each.
 
     Raises:
-        ValueError: a buffer of other than whole segments, or another number of states.
+        ValueError: the buffer has a partial segment, or the number of states is wrong.
     """
     raw, size = view_of(states).cast("B"), view_of(buffer).nbytes
     wanted = 32 * (size // SEGMENT_BYTES + 1)
@@ -241,13 +242,13 @@ def verify_segments(buffer: BufferLike, states: BufferLike, *, kernel: str | Non
 def verify_links(
     buffer: BufferLike, before: BufferLike, after: BufferLike, *, kernel: str | None = None
 ) -> list[int]:
-    """As `verify_segments`, for segments that need not follow each other in their file.
+    """Like `verify_segments`, but the segments need not be consecutive in their file.
 
-    Segments are independent, so any set of them is proven alone: two at a time in one loop, or sixteen.
+    Segments are independent, so any subset can be checked. One loop hashes two or sixteen of them at a time.
 
     Args:
-        before: the state in front of each segment.
-        after: the state behind each.
+        before: the state before each segment.
+        after: the state after each segment.
     """
     if _is_reference("sha256", kernel):
         return reference.verify_links(buffer, before, after)
@@ -263,20 +264,20 @@ def verify_file_links(
     *,
     kernel: str | None = None,
 ) -> list[int]:
-    """As `verify_links`, for segments of an open file, read in slices that stay in the cache.
+    """Like `verify_links`, but reads the segments from an open file, in slices that fit the CPU cache.
 
-    The segment that ends the file may be short, and what stands behind it is the SHA-256 of the file.
+    The last segment of the file may be short. Its entry in `after` is the SHA-256 of the file.
 
     Args:
-        size: bytes of the whole file, which end its last segment.
+        size: size of the whole file in bytes; the last segment ends there.
         offsets: where each segment starts: uint64 (an array or little-endian bytes), multiples of
             `SEGMENT_BYTES` below `size`; 0 in an empty file.
-        before: the state in front of each segment, `INITIAL_STATE` at 0.
-        after: the state behind each.
+        before: the state before each segment, `INITIAL_STATE` at 0.
+        after: the state after each segment.
 
     Raises:
         OSError: a segment cannot be read; ENODATA if the file is shorter than `size`.
-        ValueError: an offset where no segment starts, or not one state for each.
+        ValueError: an offset is not the start of a segment, or the number of states is wrong.
     """
     if _is_reference("sha256", kernel):
         return reference.verify_file_links(fd, size, offsets, before, after)
@@ -286,14 +287,14 @@ def verify_file_links(
 def finish_segment(
     state: BufferLike, tail: BufferLike, total_size: int, *, kernel: str | None = None
 ) -> bytes:
-    """The SHA-256 digest of a file of `total_size` bytes that ends with `tail` after `state`: the last link.
+    """The SHA-256 digest of a file of `total_size` bytes, from its last segment and the state before it.
 
     Args:
         state: the state at `total_size - len(tail)`, a multiple of `SEGMENT_BYTES`; `INITIAL_STATE` at 0.
         tail: 0 to `SEGMENT_BYTES` bytes.
 
     Raises:
-        ValueError: sizes that do not fit together.
+        ValueError: the sizes are inconsistent.
     """
     size = view_of(tail).nbytes
     is_whole = size <= total_size < _SHA256_BYTES_END and (total_size - size) % SEGMENT_BYTES == 0
@@ -316,7 +317,7 @@ def sha256(buffer: BufferLike, *, kernel: str | None = None) -> bytes:
 
 
 def encoded_size_max(size: int) -> int:
-    """Room for whatever `encode_weights` makes of `size` bytes."""
+    """The largest output that `encode_weights` can produce for `size` bytes."""
     return size + -(-size // reference_weights.BLOCK_BYTES)
 
 
@@ -329,20 +330,19 @@ def encode_weights(
     base: BufferLike | None = None,
     kernel: str | None = None,
 ) -> int:
-    """Encodes bytes of a model in fewer bytes, for a link; returns how many it wrote to `out`.
+    """Compresses model weights for transfer. Returns the number of bytes written to `out`.
 
-    bf16 takes two thirds. Other data takes a byte more for each 64 KiB, and a look at some of its numbers.
+    bf16 shrinks to two thirds. Other data is only sampled, and grows by one byte per 64 KiB.
 
     Args:
-        out: writable, `encoded_size_max` of the buffer's size at least, and elsewhere.
-        element: what the numbers are, as safetensors names it: BF16, F16, F32, F8_E4M3 or F8_E5M2. None looks at the
-            bytes.
-        lead: bytes in front of the first whole number, fewer than a number has.
-        base: as many bytes of an older version, which the other end has too. Weights that were trained a little
-            further take a tenth or so then.
+        out: a writable buffer of at least `encoded_size_max` bytes that does not overlap the input.
+        element: the safetensors type: BF16, F16, F32, F8_E4M3 or F8_E5M2. None detects it from the data.
+        lead: bytes before the first whole number; less than the size of a number.
+        base: the same range of an older version, which the decoder also has. With it, slightly fine-tuned weights
+            shrink to about a tenth.
 
     Raises:
-        ValueError: another element or lead, too little room, a base of another size, or a kernel that cannot run.
+        ValueError: an invalid element or lead, a wrong size of `out` or `base`, or a kernel that cannot run.
     """
     if lead and not 0 <= lead < reference_weights.ELEMENTS.get(element or "", (0, ()))[0]:
         raise ValueError(f"no number of {element} begins {lead} bytes later")
@@ -361,10 +361,11 @@ def encode_weights(
 def decode_weights(
     encoded: BufferLike, out: BufferLike, *, base: BufferLike | None = None, kernel: str | None = None
 ) -> None:
-    """Fills `out` with the bytes that `encode_weights` was given; it needs the same base.
+    """Decompresses the output of `encode_weights` into `out`. Both calls must get the same base.
 
     Raises:
-        ValueError: not the encoding of exactly so many bytes (then `out` holds anything), or a kernel that cannot run.
+        ValueError: the input does not decode to exactly the size of `out`, or the kernel cannot run. The content
+            of `out` is then undefined.
     """
     if _is_reference("weights", kernel):
         reference_weights.decode(encoded, out, base)
@@ -373,14 +374,14 @@ def decode_weights(
 
 
 class ChainHasher:
-    """One pass over a file: its own SHA-256 with recorded states, and the SHA-256 of chunks of it.
+    """Computes a file's SHA-256, its intermediate states, and the SHA-256 of its chunks, in one pass.
 
-    The file's chain and the chunks' digests share one loop, so that both cost little more than one. One `update`
-    at a time: an object is for one thread, though the GIL is free during the call.
+    The file and the chunks share one loop, so both together cost little more than one. `update` releases the GIL,
+    but only one thread at a time may use an object.
 
     Attributes:
-        chunk_share: of a file's bytes, 0 to 1, how many are best digested as chunks here, beside the chain; the
-            rest is better given to `sha256_many` in another thread.
+        chunk_share: the share of a file's bytes, 0 to 1, whose chunks are best hashed here. Pass the other chunks
+            to `sha256_many` in another thread.
     """
 
     __slots__ = ("_carry", "_kernel", "_state", "_states", "_total", "chunk_share")
@@ -399,13 +400,13 @@ class ChainHasher:
         self._states = bytearray()
 
     def update(self, buffer: BufferLike, ends: BufferLike) -> bytes:
-        """Take the next bytes of the file; return the SHA-256 of each chunk at their beginning, 32 bytes.
+        """Hashes the next bytes of the file. Returns the 32-byte SHA-256 of each chunk that `ends` names.
 
         Args:
-            ends: as in `blake3_many`, of the chunks whose digests are wanted.
+            ends: as in `blake3_many`. The chunks start at the beginning of the buffer and need not fill it.
 
         Raises:
-            ValueError: as `blake3_many`; nothing was taken then.
+            ValueError: as `blake3_many`. The hasher's state is then unchanged.
         """
         if _is_reference("sha256", self._kernel):
             step = reference.chain_update(self._state, self._carry, self._total, buffer, ends)
@@ -417,14 +418,14 @@ class ChainHasher:
         return digests
 
     def states(self) -> bytes:
-        """The states at every k * `SEGMENT_BYTES` inside the bytes so far, ends excluded, 32 bytes each.
+        """The 32-byte state at every multiple of `SEGMENT_BYTES` so far, except at the start and at the end.
 
-        A state at exactly the end is not among them until more bytes come: at the end of the file this is the
-        manifest's column, ceil(size / SEGMENT_BYTES) - 1 states.
+        A state exactly at the end appears only when more bytes follow. At the end of the file, the result is the
+        manifest's column of ceil(size / SEGMENT_BYTES) - 1 states.
         """
         count = -(-self._total // SEGMENT_BYTES) - 1
         return bytes(self._states[: 32 * max(count, 0)])
 
     def digest(self) -> bytes:
-        """SHA-256 of everything so far; updating may go on."""
+        """The SHA-256 of all bytes so far. `update` may still be called afterwards."""
         return _finish(self._state, self._carry, self._total, self._kernel)

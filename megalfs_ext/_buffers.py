@@ -1,7 +1,7 @@
-"""What the kernels take as bytes: anything contiguous with a buffer, numpy arrays included.
+"""The type of the kernels' buffers: any contiguous object with the buffer protocol, including numpy arrays.
 
-numpy's stubs declare the buffer protocol from Python 3.12 on only, hence a name for both. numpy itself is not
-imported here, so that hashing can start before it is.
+numpy's stubs declare the buffer protocol only from Python 3.12 on, so the alias names both types. This module does
+not import numpy, so hashing can start without it.
 """
 
 from __future__ import annotations
@@ -17,5 +17,5 @@ BufferLike: TypeAlias = "ReadableBuffer | npt.NDArray[np.generic]"
 
 
 def view_of(buffer: BufferLike) -> memoryview:
-    """The buffer's memory in its own item type."""
+    """A memoryview of the buffer, with the buffer's item type."""
     return memoryview(buffer)  # type: ignore[arg-type]  # an ndarray has a buffer, see above

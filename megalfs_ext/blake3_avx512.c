@@ -39,8 +39,9 @@ bool blake3_avx512_can_run(void)
 
 #include "transpose_avx512.h"
 
-/* Sixteen streams a leaf apart are more than the hardware follows: from memory 4.3 GB/s, so 5.6 (Zen 4). The
- * address is where the batch after the next most likely is; a prefetch of anything else is only lost.  */
+/* The hardware prefetcher cannot follow sixteen streams that are one leaf apart. Prefetching raises the speed
+ * from memory from 4.3 to 5.6 GB/s (Zen 4). This is the likely distance to the batch after the next. A wrong
+ * guess only wastes the prefetch.  */
 enum { PREFETCH_BYTES = 2 * 16 * BLAKE3_LEAF };
 
 TARGET static inline void prefetch_block(const uint8_t *const in[16], size_t at)
@@ -106,7 +107,7 @@ TARGET static void batch_sixteen(const blake3_batch *batch)
 
 TARGET void blake3_batch_avx512(const blake3_batch *batch)
 {
-    /* Half vectors take half the time.  */
+    /* 256-bit vectors take half the time.  */
     if (batch->count <= 8) {
         batch_eight(batch, 0);
     } else {
@@ -114,7 +115,7 @@ TARGET void blake3_batch_avx512(const blake3_batch *batch)
     }
 }
 
-/* One block in rows of four words, for leaves that are short: latency bound, about 230 cycles.  */
+/* Compresses one block of a short leaf, in rows of four words. Latency limits it to about 230 cycles.  */
 TARGET void blake3_compress_avx512(uint32_t cv[8], const uint8_t block[BLAKE3_BLOCK], uint32_t size,
                                    uint64_t counter, uint32_t flags)
 {

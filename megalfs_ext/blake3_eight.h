@@ -28,7 +28,7 @@ TARGET static inline void load_eight(__m256i m[16], const uint8_t *const in[8], 
     }
 }
 
-/* Lanes first to first + 7 of the batch; those beyond its count repeat the first and are not stored.  */
+/* Hashes lanes `first` to `first` + 7. Unused lanes repeat the first one, and their results are dropped.  */
 TARGET static inline void batch_eight(const blake3_batch *batch, size_t first)
 {
     const uint8_t *in[8];

@@ -1,9 +1,8 @@
 /* BLAKE3's rounds for vectors of any width, one input per 32-bit lane.
  *
- * An includer defines ADD, XOR, ROR16, ROR12, ROR8 and ROR7, so that each instruction set spells only its own
- * instructions and the order of the words is written once (BLAKE3 paper, section 2.2, tables 1 and 2). The
- * four columns, then the four diagonals, are stepped together: each is a chain of its own, and one alone
- * would leave the adders idle.  */
+ * The including file defines ADD, XOR, ROR16, ROR12, ROR8 and ROR7 for its vector width. This file has the order
+ * of the words (BLAKE3 paper, section 2.2, tables 1 and 2). The four columns advance together, and then the four
+ * diagonals. Each is an independent dependency chain, and a single chain would leave the adders idle.  */
 
 #define ADD_WORDS(v, m, s, at) \
     v[0] = ADD(v[0], m[s[at]]); \

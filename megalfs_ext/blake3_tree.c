@@ -1,15 +1,15 @@
-/* BLAKE3 of many slices at once: the trees above the blake3 kernels.
+/* BLAKE3 of many slices at once: builds the trees on top of the blake3 kernels.
  *
- * All slices of a forest share the lanes: leaves of one slice fill a batch that leaves of the one before
- * began, and parents are made level by level over all trees together, so that lanes idle once a forest
- * instead of once a slice and level. Pairing neighbours level by level, an odd last node passing upward,
- * gives BLAKE3's tree: left subtrees are the largest powers of two (BLAKE3 paper, section 2.1).  */
+ * A forest is a set of slices that share the lanes. A batch may hold leaves of several slices, and parents are
+ * computed level by level across all trees. So lanes are idle once per forest, not once per slice and level. Each
+ * level pairs adjacent nodes, and an odd last node moves up unchanged. That gives BLAKE3's tree, in which left
+ * subtrees are the largest powers of two (BLAKE3 paper, section 2.1).  */
 #include "kernels.h"
 
 #include <stdlib.h>
 
-/* 4 MiB of slices: 128 KiB of nodes, which stay in L2, and at most half a batch in 256 idle. A power of two,
- * so that a larger slice splits into whole subtrees.  */
+/* A forest covers 4 MiB of input. Its 128 KiB of nodes stay in the L2 cache, and at most half a batch in 256 is
+ * idle. The number is a power of two, so that a larger slice splits into complete subtrees.  */
 enum { FOREST_NODES = 4096 };
 
 typedef struct {
@@ -54,7 +54,7 @@ static void batch_add(forest *self, const uint8_t *in, uint64_t counter, uint8_t
     }
 }
 
-/* A leaf that is short, or alone and so the root.  */
+/* Hashes a short leaf, or an input's only leaf, which is its root.  */
 static void single_leaf(const blake3_kernel *kernel, slice leaf, uint64_t counter, bool is_root, uint8_t *out)
 {
     uint32_t cv[8];
@@ -94,7 +94,7 @@ static void reduce(forest *self)
             }
         }
         batch_flush(self);
-        /* Only now: a waiting batch may still have to read the place where the odd node goes.  */
+        /* Odd nodes move only after the flush: a pending batch may still read their destination.  */
         for (size_t t = 0; t < self->trees; t++) {
             tree *it = &self->tree[t];
             size_t stop = it->is_root ? 2 : 1;
@@ -133,7 +133,7 @@ static uint8_t (*tree_add(forest *self, size_t count, bool is_root, uint8_t *out
     return &self->nodes[self->used - count];
 }
 
-/* A tree over at most FOREST_NODES leaves, more than one of them when it is a root.  */
+/* Adds a tree of at most FOREST_NODES leaves. A root tree must have at least two.  */
 static void tree_of_leaves(forest *self, slice bytes, uint64_t counter, bool is_root, uint8_t *out)
 {
     size_t count = leaves_of(bytes.size);
@@ -148,8 +148,8 @@ static void tree_of_leaves(forest *self, slice bytes, uint64_t counter, bool is_
     }
 }
 
-/* More leaves than a forest holds: whole subtrees, then their roots in the same way, one level of them after
- * the other, in memory of 32 bytes per 4 MiB.  */
+/* Hashes a slice that has more leaves than a forest holds. It hashes complete subtrees first, and then combines
+ * their roots in the same way, level by level. That takes 32 bytes of memory per 4 MiB.  */
 static int large_slice(forest *self, slice bytes, uint8_t *out)
 {
     enum { SUBTREE = FOREST_NODES * BLAKE3_LEAF };
@@ -179,7 +179,7 @@ static int large_slice(forest *self, slice bytes, uint8_t *out)
     return 0;
 }
 
-/* As many nodes as these slices can use at once: a call for one chunk should not pay for fresh pages.  */
+/* The number of nodes that these slices can use at once. A call for one chunk should not cause page faults.  */
 static size_t capacity_for(const slice *slices, size_t count)
 {
     size_t nodes = 0;

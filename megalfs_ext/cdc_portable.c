@@ -1,7 +1,7 @@
 /* FastCDC v2020 in plain C, two bytes per step (Xia et al., TPDS 2020, section 4; fastcdc-rs v2020).
  *
- * Shifting by two and testing the first byte of each pair in a doubled domain (table and masks shifted by
- * one) gives the tests of the one-byte loop, because no mask reaches the bits that the shift loses.  */
+ * Each step shifts the hash by two bits. For the first byte of a pair, the table entry and the mask are shifted
+ * by one bit. The tests equal those of the one-byte loop, because no mask covers the bits that the shift loses.  */
 #include "kernels.h"
 
 static inline size_t scan(const uint8_t *bytes, size_t from, size_t to, uint64_t *hash_io, uint64_t mask)

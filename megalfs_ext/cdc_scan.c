@@ -1,15 +1,16 @@
-/* From one chunk to all of them: the loop above the cdc kernels, alone or on several threads.
+/* The loop over all chunks of a region, on top of the cdc kernels, in one thread or several.
  *
- * A chunk depends on nothing before its start, so two scans that share one cut share all later ones. That
- * makes threads exact: each starts at an arbitrary offset as if a chunk began there, and the joined list
- * follows the earlier thread until its cuts meet the later one's (0-2 extra chunks).  */
+ * A chunk does not depend on the bytes before it. So two scans that share one cut also share all later cuts, and
+ * threads give exact results. Each thread starts at an arbitrary offset, as if a chunk began there. The join
+ * continues the earlier thread's scan until it meets a cut of the later one (0 to 2 extra chunks).  */
 #include "kernels.h"
 
 #include <pthread.h>
 #include <stdlib.h>
 
 #if defined(MEGALFS_OLD_GLIBC) && defined(__GLIBC__) && defined(__x86_64__)
-/* glibc 2.34 moved these two and gave them a new version, which older systems (RHEL 8) lack. The old one is the same. */
+/* glibc 2.34 moved these two functions and gave them a new symbol version, which older systems (RHEL 8) lack. The
+ * old version behaves the same.  */
 __asm__(".symver pthread_create,pthread_create@GLIBC_2.2.5");
 __asm__(".symver pthread_join,pthread_join@GLIBC_2.2.5");
 #endif
@@ -24,7 +25,7 @@ static const uint64_t MASKS[26] = {
     [25] = 0xdb3777577000,
 };
 
-/* The limits of fastcdc-rs: outside them no published cut points exist.  */
+/* The limits of fastcdc-rs. No published cut points exist for other values.  */
 enum {
     MIN_BYTES_MIN = 64,
     MIN_BYTES_MAX = 1 << 20,
@@ -35,7 +36,8 @@ enum {
     NORMALIZATION_MAX = 3,
 };
 
-/* log2 rounded to the nearest, as fastcdc-rs does: up when avg^2 >= 2^(2k+1), which avg^2 never equals.  */
+/* log2, rounded to the nearest integer as in fastcdc-rs. It rounds up when avg^2 > 2^(2k+1). The two are never
+ * equal.  */
 static unsigned log2_rounded(uint64_t avg)
 {
     unsigned floor = 63 - (unsigned)__builtin_clzll(avg);
@@ -114,8 +116,8 @@ static void *scan_part(void *argument)
     return NULL;
 }
 
-/* Appends from `at` until a cut of `next` is met, then the rest of `next`. Returns the last cut, 0 on error.
- */
+/* Appends cuts from `at` until one matches a cut of `next`, then appends the rest of `next`. Returns the last
+ * cut, or 0 on error.  */
 static size_t join_part(size_t at, const part *next, cdc_ends *ends)
 {
     size_t met = 0;
@@ -153,7 +155,7 @@ int cdc_scan_threads(const cdc_kernel *kernel, const cdc_params *params, slice r
     if (threads > CDC_THREADS_MAX) {
         threads = CDC_THREADS_MAX;
     }
-    /* A part shorter than one chunk could only be thrown away.  */
+    /* The scan of a part shorter than one chunk would be wasted.  */
     while (threads > 1 && region.size / threads < params->max) {
         threads--;
     }
@@ -161,7 +163,7 @@ int cdc_scan_threads(const cdc_kernel *kernel, const cdc_params *params, slice r
         size_t step = region.size / threads;
         size_t to = i + 1 < threads ? (i + 1) * step : region.size;
         parts[i] = (part){kernel, params, region, i * step, to, {0}, 0};
-        /* No thread to be had is no error: the part is then scanned here.  */
+        /* If a thread cannot be created, the calling thread scans its part.  */
         is_started[i] = i > 0 && pthread_create(&ids[i], NULL, scan_part, &parts[i]) == 0;
     }
     for (unsigned i = 0; i < threads; i++) {

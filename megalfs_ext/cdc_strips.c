@@ -1,12 +1,11 @@
-/* FastCDC v2020 on any CPU: neighbouring strips scanned side by side.
+/* FastCDC v2020 for any CPU: scans two adjacent strips in one loop.
  *
- * One Gear chain is bound by the latency of its own shift and add, about one cycle a byte, and leaves most of
- * the core idle. The hash depends on the last 48 bytes only, so a second strip can start anywhere after
- * re-reading 48 bytes. Looking for the earliest cut stays exact: a hit in either strip only ends the scan of
- * the two, and a plain scan over them finds the first.  */
+ * The latency of shift and add limits one Gear chain to about a byte per cycle, and leaves most of the core idle.
+ * The hash depends only on the last 48 bytes, so a second strip can start anywhere by reading those again. A hit
+ * in either strip ends the loop, and a plain scan of both strips then finds the earliest cut.  */
 #include "kernels.h"
 
-/* 512 bytes: 9 % is read twice to start a strip, and at most two strips are scanned again a chunk.  */
+/* With strips of 512 bytes, starting a strip reads 9 % twice. Each chunk scans at most two strips again.  */
 enum { STRIP = 512, STEP = 8 };
 
 static size_t find_plain(const uint8_t *bytes, size_t at, size_t to, uint64_t hash, uint64_t mask)
@@ -28,7 +27,7 @@ size_t cdc_find_strips(const uint8_t *bytes, size_t origin, size_t from, size_t 
         uint64_t b = cdc_hash(bytes, origin, at + STRIP);
         const uint8_t *stop = bytes + at + STRIP;
         for (const uint8_t *p = bytes + at; p < stop; p += STEP) {
-            /* One byte a step: two strips hide the latency that the two-byte step saves.  */
+            /* One byte per step is enough: two strips already hide the latency.  */
 #pragma GCC unroll 8
             for (int i = 0; i < STEP; i++) {
                 a = (a << 1) + CDC_GEAR[p[i]];
@@ -45,7 +44,7 @@ size_t cdc_find_strips(const uint8_t *bytes, size_t origin, size_t from, size_t 
     }
     return find_plain(bytes, at, to, a, mask);
 found:
-    /* Somewhere in these two strips: the plain scan says where first.  */
+    /* These two strips contain a cut. The plain scan finds the first one.  */
     return find_plain(bytes, at, to, cdc_hash(bytes, origin, at), mask);
 }
 

@@ -1,11 +1,12 @@
-/* FastCDC v2020 with AVX-512 VBMI: 64 bytes a step, the Gear table held in registers, cuts unchanged.
+/* FastCDC v2020 with AVX-512 VBMI: 64 bytes per step, with the Gear table in registers.
  *
- * The low 32 bits of the hash depend only on the low 32 bits of the table and the last 32 bytes, because
- * carries go upward. So a test of the mask's low bits in 32-bit lanes misses no cut; what it finds too much
- * is settled by the whole hash of 48 bytes. The table's low halves are four planes of 256 bytes, looked up by
- * two vpermi2b each, without gathers (which lose: 1.5 GB/s). Inside a lane of four bytes Horner's rule,
- * across lanes doubling: 4, 8, 16, 32 bytes, feeding forward only. It takes half a cycle a byte,
- * and what false hits cost.  */
+ * Carries only go upward, so the low 32 bits of the hash depend only on the table's low 32 bits and the last 32
+ * bytes. Testing the mask's low bits in 32-bit lanes therefore misses no cut. The full hash of 48 bytes then
+ * rejects false hits.
+ *
+ * The table's low halves form four planes of 256 bytes. Each plane takes two vpermi2b; gathers reach only 1.5
+ * GB/s. Horner's rule sums the four bytes of a lane. Across lanes, the sums double in length (4, 8, 16, 32 bytes)
+ * without feedback. The loop takes half a cycle per byte, plus the cost of false hits.  */
 #include "kernels.h"
 
 #if MEGALFS_X86
@@ -15,8 +16,8 @@
 
 enum { VECTOR = 64, PREFETCH = 2 << 10 };
 
-/* With n mask bits in the low half, one byte in 2^n is a false hit of 60-120 cycles: 8 bits are where the
- * strips become faster.  */
+/* With n mask bits in the low half, one byte in 2^n is a false hit, which costs 60 to 120 cycles. Below 8 bits
+ * the strips kernel is faster.  */
 enum { LOW_BITS_MIN = 8 };
 
 bool cdc_vbmi_can_run(void)
@@ -29,12 +30,12 @@ typedef struct {
     __m512i below[4][2], above[4][2]; /* plane, 64 entries each: byte values below 128, and from 128 */
 } planes;
 
-/* Hashes at the four bytes of each 32-bit lane, of that lane alone; `whole` is the last.  */
+/* The hashes after each of the four bytes of a 32-bit lane, without earlier lanes. `whole` is the fourth.  */
 typedef struct {
     __m512i first, second, third, whole;
 } lanes;
 
-/* Made anew for every chunk, some 300 cycles, rather than kept as a second table that could differ.  */
+/* Builds the planes for every chunk, in about 300 cycles. A second constant table could diverge from CDC_GEAR.  */
 TARGET static inline planes planes_load(void)
 {
     uint8_t bytes[4][256];
@@ -67,7 +68,7 @@ TARGET static inline __m512i look_up(const planes *table, int plane, __m512i byt
 
 TARGET static inline __m512i twice_plus(__m512i x, __m512i y)
 {
-    /* Adds, not shifts: those share a port with the shuffles on Zen 4.  */
+    /* Adds instead of shifting: on Zen 4, shifts share a port with the shuffles.  */
     return _mm512_add_epi32(_mm512_add_epi32(x, x), y);
 }
 
@@ -93,7 +94,7 @@ TARGET static inline lanes lanes_load(const planes *table, const uint8_t *bytes,
     return result;
 }
 
-/* The whole hash at one position; four chains, joined, because one of 48 steps would wait for itself.  */
+/* The full hash at one position. It joins four short chains, since one chain of 48 steps is latency bound.  */
 static inline uint64_t hash_at(const uint8_t *bytes, size_t origin, size_t at)
 {
     enum { PART = CDC_WINDOW / 4 };
@@ -111,12 +112,12 @@ static inline uint64_t hash_at(const uint8_t *bytes, size_t origin, size_t at)
     return (a << 3 * PART) + (b << 2 * PART) + (c << PART) + d;
 }
 
-/* First cut in [from, to) of a chunk whose hash starts at `origin`, or `to`.  */
+/* The first cut in [from, to), or `to` if there is none. The hash starts at `origin`.  */
 TARGET static size_t find(const planes *table, const uint8_t *bytes, size_t origin, size_t from, size_t to,
                           uint64_t mask)
 {
     const __m512i low_mask = _mm512_set1_epi32((int)(uint32_t)mask);
-    /* Two lanes up and 8 bits left, and four lanes up and 16 bits left, as one zeroing permutation each.  */
+    /* Two zeroing permutations: one moves two lanes up and 8 bits left, the other four lanes up and 16 bits left.  */
     uint8_t by_9[64];
     uint16_t by_18[32];
     for (int i = 0; i < 64; i++) {
@@ -129,15 +130,16 @@ TARGET static size_t find(const planes *table, const uint8_t *bytes, size_t orig
     const __mmask64 not_first = 0xeeeeeeeeeeeeeeee;
     const __mmask32 not_low = 0xaaaaaaaa;
 
-    /* A full window before `from`, whose own hits are ignored; nothing before the origin, where h = 0.  */
+    /* Start a full window before `from`, and ignore hits there. Never start before the origin, where the hash is
+     * 0.  */
     size_t at = from - origin > VECTOR ? from - VECTOR : origin;
     __m512i old_4 = _mm512_setzero_si512(), old_8 = old_4, old_16 = old_4, old_32 = old_4;
     lanes next = at < to ? lanes_load(table, bytes, at, to) : (lanes){old_4, old_4, old_4, old_4};
     for (; at < to; at += VECTOR) {
         lanes now = next;
-        /* From memory Sapphire Rapids gets half the speed of the cache without this, and nearly all of it with.  */
+        /* On Sapphire Rapids, this raises the speed from memory from half the cached speed to nearly all of it.  */
         _mm_prefetch((const char *)bytes + at + PREFETCH, _MM_HINT_T0);
-        /* The look-ups of the next vector fill the wait of this one's chain: 0.53 to 0.48 cycles a byte.  */
+        /* Looking up the next vector hides the latency of this one: 0.48 cycles per byte instead of 0.53.  */
         if (to - at > VECTOR) {
             next = lanes_load(table, bytes, at + VECTOR, to);
         }

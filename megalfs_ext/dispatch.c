@@ -1,9 +1,9 @@
-/* Which kernel runs: one table per stage, and a default that was measured rather than guessed.
+/* Kernel selection: one table per stage, and a measurement that chooses the default.
  *
- * The CPU's flags say what can run, not what is fast: borg's AVX2 and AVX-512 Gear kernels lose to scalar
- * code on every CPU reported, and vpermi2b costs three times as much on Intel as on AMD. So
- * the first need of a stage times each of its kernels, half a millisecond in all, and keeps the fastest of those
- * that answer as the portable one does: a compiler's bug or a CPU's fault must not become a wrong digest.  */
+ * CPU flags tell which kernels can run, but not which is fastest. borg's AVX2 and AVX-512 Gear kernels are slower
+ * than scalar code on every reported CPU, and vpermi2b costs three times as much on Intel as on AMD. So the first
+ * use of a stage times each of its kernels, in half a millisecond in total. The fastest kernel whose results
+ * match the portable one wins. The comparison keeps a compiler bug or a CPU fault from producing wrong digests.  */
 #include "kernels.h"
 
 #include <stdatomic.h>
@@ -11,7 +11,7 @@
 #include <time.h>
 
 
-/* A name without functions is a kernel that this build does not have.  */
+/* A kernel that is not part of this build has a name but no functions.  */
 #if MEGALFS_X86
 #define ON_X86(...) __VA_ARGS__
 #else
@@ -24,8 +24,9 @@ const cdc_kernel CDC_KERNELS[] = {
     {.name = "avx2", ON_X86(.cut = cdc_cut_avx2, .can_run = cdc_avx2_can_run)},
     {.name = "vbmi", ON_X86(.cut = cdc_cut_vbmi, .can_run = cdc_vbmi_can_run)},
 };
-/* chunk_share: where two chains of SHA-NI run at the speed of one, the file's takes all chunks along; beside it in
- * AVX-512, 0.85 of a window, since with more than that the last of eight lanes outlast it (Golden Cove).  */
+/* chunk_share: if two SHA-NI chains run as fast as one, the file's loop hashes all chunks too. With eight AVX-512
+ * lanes it hashes 0.85 of a window. With a larger share, the last lanes finish after the file's chain (Golden
+ * Cove).  */
 enum { SHANI = 1 };
 const sha256_kernel SHA256_KERNELS[] = {
     {.name = "portable", .one = sha256_one_portable, .two = sha256_two_portable},
@@ -72,7 +73,7 @@ const char *kernel_name(stage which, size_t index)
                                    : WEIGHTS_KERNELS[index].name;
 }
 
-/* Found by `measured_default`. No stage has more kernels than this.  */
+/* Set by `measured_default`. No stage has more than 8 kernels.  */
 static atomic_bool is_wrong[STAGES][8];
 
 kernel_status kernel_state(stage which, size_t index)
@@ -94,13 +95,14 @@ kernel_status kernel_state(stage which, size_t index)
     return atomic_load(&is_wrong[which][index]) ? KERNEL_WRONG : KERNEL_OK;
 }
 
-/* Enough for a stable order of kernels (they differ by 5 % to 600 %) in about a millisecond a stage.  */
+/* These sizes rank the kernels reliably (they differ by 5 % to 600 %), in about a millisecond per stage.  */
 enum { CDC_SAMPLE = 128 << 10, BLAKE3_SAMPLE = 32 << 10, TRIALS = 5 };
-enum { SHA256_SAMPLE = 2 << 10, SHA256_MESSAGE = 2 << 10 }; /* one pair, and sixteen */
+enum { SHA256_SAMPLE = 2 << 10, SHA256_MESSAGE = 2 << 10 }; /* for two lanes, and for sixteen */
 
 enum { WEIGHTS_SAMPLE = 8 << 10, WEIGHTS_SAMPLE_MAX = WEIGHTS_SAMPLE + 1 };
 
-/* Noise whose every second byte is as exponents are, each half as common as the one before, encoded and decoded.  */
+/* Encodes and decodes noise in which every second byte is distributed like an exponent: each value is half as
+ * frequent as the one before.  */
 static size_t run_weights(size_t index, weights_element element, const uint8_t *sample, uint8_t *encoded,
                           uint8_t *decoded)
 {
@@ -146,7 +148,7 @@ static void run_sample(stage which, size_t index, const uint8_t *sample)
 
 enum { ANSWER_BYTES = 1 << 10, CUTS_MAX = ANSWER_BYTES / sizeof(uint64_t) };
 
-/* The chain of a file beside eight others; of a kernel without such a loop, one after the other.  */
+/* Hashes a file's chain together with eight lanes. A kernel without such a loop hashes them in sequence.  */
 static void answer_beside(const sha256_kernel *kernel, const uint8_t *sample, uint8_t *answer)
 {
     enum { COUNT = SHA256_SAMPLE / SHA256_BLOCK / SHA256_BESIDE_BLOCKS };
@@ -170,8 +172,8 @@ static void answer_beside(const sha256_kernel *kernel, const uint8_t *sample, ui
     memcpy(answer + sizeof file, states, sizeof states);
 }
 
-/* What a kernel makes of the sample: cuts of small chunks, or digests of one, two, sixteen and odd messages, and
- * what groups and their join give.  */
+/* A kernel's results for the sample: cut points of small chunks; digests of one, two and sixteen messages, also
+ * of odd sizes; chaining values of groups and their join; or a checksum of encoded and decoded weights.  */
 static void answer_of(stage which, size_t index, const uint8_t *sample, uint8_t answer[ANSWER_BYTES])
 {
     memset(answer, 0, ANSWER_BYTES);
@@ -211,12 +213,12 @@ static void answer_of(stage which, size_t index, const uint8_t *sample, uint8_t 
     } else {
         slice messages[3] = {{sample, BLAKE3_SAMPLE}, {sample + 1, 5 * 1024 + 63}, {sample + 7, 100}};
         blake3_slices(&BLAKE3_KERNELS[index], messages, 3, answer);
-        /* A group as it may lie in a long input, numbers of leaves carrying into their upper half.  */
+        /* A group far into a long input: the leaf counter carries into its upper 32 bits.  */
         slice group = {sample + 3, 17 * BLAKE3_LEAF + 63};
         blake3_groups(&BLAKE3_KERNELS[index], group, (1ULL << 32) - 8, answer + 3 * BLAKE3_CV);
         blake3_join(&BLAKE3_KERNELS[index], answer, 4, answer + 4 * BLAKE3_CV);
     }
-#ifdef MEGALFS_WRONG_KERNEL /* of a build for tests */
+#ifdef MEGALFS_WRONG_KERNEL /* only in a build for tests */
     if (strcmp(kernel_name(which, index), MEGALFS_WRONG_KERNEL) == 0) {
         answer[0] ^= 1;
     }
@@ -243,7 +245,7 @@ static double seconds_of(stage which, size_t index, const uint8_t *sample)
     return best;
 }
 
-/* Threads that come here together measure twice and agree well enough; the first answer stays.  */
+/* Concurrent threads may each measure. Their results are close enough, and the first one is kept.  */
 static size_t measured_default(stage which)
 {
     static atomic_size_t chosen_plus_one[STAGES];
@@ -254,7 +256,7 @@ static size_t measured_default(stage which)
     size_t fastest = 0;
     double best = 1e9;
     uint8_t *sample = malloc(CDC_SAMPLE);
-    /* Short of memory, the portable kernel is right and the question stays open.  */
+    /* Out of memory: use the portable kernel now, and measure at the next call.  */
     if (!sample) {
         return 0;
     }

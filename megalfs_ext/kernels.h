@@ -1,8 +1,8 @@
-/* The kernels of megalfs: what each stage promises, and the table to choose one from.
+/* The kernels of megalfs: the interface of each stage, and the tables of kernels.
  *
- * Four stages (cdc, sha256, blake3, weights), several kernels each, all equal bit for bit to reference.py. A kernel
- * is a small struct of functions; everything above it (the chunk loop, the two-lane scheduler, the BLAKE3
- * tree) is written once. Nothing here knows Python.  */
+ * There are four stages: cdc, sha256, blake3 and weights. Each has several kernels, and all match reference.py
+ * bit for bit. A kernel is a small struct of functions. The code above the kernels (the chunk loop, the lane
+ * scheduler, the BLAKE3 tree) exists once. None of it depends on Python.  */
 #ifndef MEGALFS_KERNELS_H
 #define MEGALFS_KERNELS_H
 
@@ -68,26 +68,26 @@ extern const uint64_t CDC_GEAR[256];
 
 typedef struct {
     size_t min, avg, max;
-    uint64_t mask_s, mask_l; /* before and after the average: harder, then easier to meet */
+    uint64_t mask_s, mask_l; /* strict mask before the average size, loose mask after it */
 } cdc_params;
 
-/* Size of the first chunk of `bytes`, of which `size` > 0 remain to the end of the region.  */
+/* The size of the first chunk in `bytes`. `size` > 0 is the number of bytes left in the region.  */
 typedef size_t cdc_cut_fn(const cdc_params *params, const uint8_t *bytes, size_t size);
 
 typedef struct {
     const char *name;
     cdc_cut_fn *cut;       /* NULL: not compiled in */
-    bool (*can_run)(void); /* NULL: everywhere */
+    bool (*can_run)(void); /* NULL: runs on every CPU */
 } cdc_kernel;
 
 cdc_cut_fn cdc_cut_portable, cdc_cut_strips, cdc_cut_avx2, cdc_cut_vbmi;
 bool cdc_avx2_can_run(void), cdc_vbmi_can_run(void);
 
-/* First cut in [from, to) of a chunk whose hash starts at `origin`, or `to`; all three even.  */
+/* The first cut in [from, to), or `to` if there is none. The hash starts at `origin`. All three are even.  */
 size_t cdc_find_strips(const uint8_t *bytes, size_t origin, size_t from, size_t to, uint64_t mask);
 
-/* Where the two scans of a chunk begin and end, in bytes: [from, center) with mask_s, [center, to) with
- * mask_l, else the chunk is `end` long. The two-byte step of the definition makes all three even.  */
+/* The byte ranges of a chunk's two scans: [from, center) uses mask_s, and [center, to) uses mask_l. Without a
+ * cut, the chunk has `end` bytes. The definition steps by two bytes, so from, center and to are even.  */
 typedef struct {
     size_t from, center, to, end;
 } cdc_plan;
@@ -99,7 +99,7 @@ static inline cdc_plan cdc_plan_chunk(const cdc_params *params, size_t size)
     return (cdc_plan){params->min & ~(size_t)1, center & ~(size_t)1, end & ~(size_t)1, end};
 }
 
-/* The hash after bytes[from, to), exact in the bits the masks see.  */
+/* The hash after bytes[from, to). Only the bits that a mask can test are exact.  */
 static inline uint64_t cdc_hash(const uint8_t *bytes, size_t from, size_t to)
 {
     uint64_t hash = 0;
@@ -114,9 +114,9 @@ typedef struct {
     size_t count, capacity;
 } cdc_ends;
 
-/* NULL, or what is wrong with these numbers.  */
+/* Returns NULL, or an error message for invalid parameters.  */
 const char *cdc_params_init(cdc_params *params, size_t min, size_t avg, size_t max, unsigned normalization);
-/* Both return -1 when memory is short; the caller frees ends->ends either way.  */
+/* Both return -1 when out of memory. The caller always frees ends->ends.  */
 int cdc_scan(const cdc_kernel *kernel, const cdc_params *params, slice region, bool is_final, cdc_ends *ends);
 int cdc_scan_threads(const cdc_kernel *kernel, const cdc_params *params, slice region, unsigned threads,
                      cdc_ends *ends);
@@ -134,8 +134,8 @@ enum { SHA256_LANES = 16 };
 typedef void sha256_sixteen_fn(uint32_t *const states[SHA256_LANES], const uint8_t *const blocks[SHA256_LANES],
                                size_t count);
 
-/* One chain at its full speed, and eight others at an eighth of it: `count` blocks of each lane beside
- * count * SHA256_BESIDE_BLOCKS blocks of the chain.  */
+/* Runs one chain at full speed and eight lanes at an eighth of that speed. Each lane advances by `count` blocks,
+ * and the chain by count * SHA256_BESIDE_BLOCKS blocks.  */
 enum { SHA256_BESIDE = 8, SHA256_BESIDE_BLOCKS = 8 };
 typedef void sha256_beside_fn(uint32_t state[8], const uint8_t *chain, uint32_t *const states[SHA256_BESIDE],
                               const uint8_t *const lanes[SHA256_BESIDE], size_t count);
@@ -144,10 +144,10 @@ typedef struct {
     const char *name;
     sha256_one_fn *one;         /* NULL: not compiled in */
     sha256_two_fn *two;         /* two independent chains over `count` blocks each */
-    sha256_sixteen_fn *sixteen; /* the same of sixteen, or NULL */
+    sha256_sixteen_fn *sixteen; /* sixteen such chains, or NULL */
     size_t sixteen_min;         /* with fewer chains than this, pairs are faster */
-    sha256_beside_fn *beside;   /* what a file's chain runs with, or NULL: `two` */
-    double chunk_share;         /* of the chunks' bytes, what a file's chain best takes along */
+    sha256_beside_fn *beside;   /* hashes a file together with its chunks; NULL: `two` does that */
+    double chunk_share;         /* the best share of chunk bytes to hash in the file's loop */
     bool (*can_run)(void);
 } sha256_kernel;
 
@@ -162,16 +162,16 @@ extern const uint32_t SHA256_K[64];
 
 void sha256_load(uint32_t state[8], const uint8_t *bytes);
 void sha256_store(uint8_t *bytes, const uint32_t state[8]);
-/* The digest when `tail` follows `total - tail.size` bytes (whole blocks) that led to `state`.  */
+/* The digest of `total` bytes that end with `tail`. The bytes before it are whole blocks and led to `state`.  */
 void sha256_finish(const sha256_kernel *kernel, const uint32_t state[8], slice tail, uint64_t total,
                    uint8_t *digest);
 void sha256_slices(const sha256_kernel *kernel, const slice *slices, size_t count, uint8_t *digests);
-/* failed[k] = 1 where segment k does not take state k of `before` to state k of `after`.  */
+/* Sets failed[k] = 1 if segment k does not lead from state k of `before` to state k of `after`.  */
 void sha256_segments(const sha256_kernel *kernel, const uint8_t *bytes, size_t count, const uint8_t *before,
                      const uint8_t *after, uint8_t *failed);
-/* The same of a file of `size` bytes: segment k starts at offset k of `offsets` (u64, multiples of SHA256_SEGMENT
- * below `size`, or 0). The one that ends the file takes its state to the digest of the file. Returns 0 or what
- * errno was; ENODATA where the file is shorter.  */
+/* The same check on a file of `size` bytes. Segment k starts at entry k of `offsets` (u64; 0, or a multiple of
+ * SHA256_SEGMENT below `size`). The file's last segment must lead to the file's digest. Returns 0 or an errno
+ * value; ENODATA means that the file is shorter.  */
 int sha256_file_segments(const sha256_kernel *kernel, int fd, uint64_t size, const uint8_t *offsets,
                          size_t count, const uint8_t *before, const uint8_t *after, uint8_t *failed);
 
@@ -181,8 +181,8 @@ typedef struct {
     uint8_t carry[SHA256_BLOCK]; /* the last total % 64 of them */
 } sha256_chain;
 
-/* Takes the chain over `all`; writes the digest of each slice, which lie in it in order, and the chain's state
- * at every multiple of SHA256_SEGMENT reached: chain_states_count() of them.  */
+/* Advances the chain over `all`, and writes the digest of each slice. The slices lie in `all`, in order. Also
+ * writes the chain's state at each multiple of SHA256_SEGMENT; sha256_chain_states_count() gives their number.  */
 size_t sha256_chain_states_count(uint64_t total, size_t size);
 void sha256_chain_update(const sha256_kernel *kernel, sha256_chain *chain, slice all, const slice *slices,
                          size_t count, uint8_t *digests, uint8_t *states);
@@ -190,12 +190,14 @@ void sha256_chain_update(const sha256_kernel *kernel, sha256_chain *chain, slice
 /* ---- blake3 -------------------------------------------------------------------------------------------- */
 
 enum { BLAKE3_BLOCK = 64, BLAKE3_LEAF = 1024, BLAKE3_CV = 32, BLAKE3_LANES_MAX = 16 };
-/* A group is a whole subtree, checked without the rest of its input; as many as are joined have 256 MiB.  */
+/* A group is a complete subtree, which can be verified without the rest of the input. One join covers at most 256
+ * MiB.  */
 enum { BLAKE3_GROUP = 64 * BLAKE3_LEAF, BLAKE3_GROUPS_MAX = 4096 };
 enum { BLAKE3_CHUNK_START = 1, BLAKE3_CHUNK_END = 2, BLAKE3_PARENT = 4, BLAKE3_ROOT = 8 };
 
-/* Chaining values of up to BLAKE3_LANES_MAX inputs of `blocks` whole blocks each, one per lane; the first
- * and last block of each get their flags besides `flags`. Writes 32 bytes to each out.  */
+/* A batch has up to BLAKE3_LANES_MAX inputs of `blocks` whole blocks, one input per lane. Every block gets
+ * `flags`. The first block also gets `flags_first`, and the last one `flags_last`. The kernel writes a 32-byte
+ * chaining value to each `out`.  */
 typedef struct {
     const uint8_t *in[BLAKE3_LANES_MAX];
     uint8_t *out[BLAKE3_LANES_MAX];
@@ -221,8 +223,8 @@ bool blake3_avx2_can_run(void);
 bool blake3_avx512_can_run(void);
 
 extern const uint32_t BLAKE3_IV[8];
-/* The message permutation of table 2, applied 0 to 6 times; here, so that unrolled
- * rounds know their words when compiled.  */
+/* The message permutation of table 2, applied 0 to 6 times. It is in the header so that unrolled rounds know
+ * their word indices at compile time.  */
 static const uint8_t BLAKE3_SCHEDULE[7][16] = {
     {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15},
     {2, 6, 3, 10, 7, 0, 4, 13, 1, 11, 12, 5, 9, 14, 15, 8},
@@ -233,15 +235,15 @@ static const uint8_t BLAKE3_SCHEDULE[7][16] = {
     {11, 15, 5, 0, 1, 9, 8, 6, 14, 10, 2, 12, 3, 4, 7, 13},
 };
 
-/* The digest of each slice; -1 when memory is short, as of the two below.  */
+/* Writes the digest of each slice. This function and the next two return -1 when out of memory.  */
 int blake3_slices(const blake3_kernel *kernel, const slice *slices, size_t count, uint8_t *digests);
-/* The chaining value, never the root's, of each group of an input in which `bytes` begin with leaf `first_leaf`.
- * Their last group may be short.  */
+/* Writes the non-root chaining value of each group in `bytes`. They start at leaf `first_leaf` of the input. The
+ * last group may be short.  */
 int blake3_groups(const blake3_kernel *kernel, slice bytes, uint64_t first_leaf, uint8_t *cvs);
-/* The digest of an input from the chaining values of all its groups, of which there are two at least.  */
+/* Computes an input's digest from the chaining values of all its groups. It needs at least two groups.  */
 int blake3_join(const blake3_kernel *kernel, const uint8_t *cvs, size_t count, uint8_t *digest);
 
-/* ---- weights: fewer bytes on a link --------------------------------------------------------------------- */
+/* ---- weights: compression for transfer ----  */
 
 /* DESIGN.md has the format, reference_weights.py defines it.  */
 enum { WEIGHTS_BLOCK = 64 << 10, WEIGHTS_FIELDS_MAX = 4, WEIGHTS_GROUP = 64 };
@@ -255,20 +257,21 @@ typedef enum {
     WEIGHTS_ELEMENTS
 } weights_element;
 
-/* Between numbers and their fields, a plane of bytes for each.  */
+/* Split numbers into fields, and join them again. Each field is a plane of bytes.  */
 typedef void weights_split_fn(weights_element element, const uint8_t *numbers, size_t count,
                               uint8_t *const planes[WEIGHTS_FIELDS_MAX]);
 typedef void weights_join_fn(weights_element element, const uint8_t *const planes[WEIGHTS_FIELDS_MAX],
                              size_t count, uint8_t *numbers);
 
-/* One level of digits over whole groups of symbols: digit 0, 1, 2 is the symbol of that number, 3 sends the symbol
- * deeper. Bit 0 of each digit lies in `low`, bit 1 in `high`. Where both are one plane and all three symbols are
- * one, digits have one bit. Both return how many symbols are deeper, and may touch a group behind these.  */
+/* Encode (deepen) and decode (raise) one level of digits, for whole groups of symbols. The digits 0, 1 and 2
+ * stand for the three symbols in `digits`. Digit 3 passes the symbol to the next level. `low` holds bit 0 of each
+ * digit, and `high` bit 1. For one-bit digits, `low` and `high` are the same plane and the three symbols are
+ * equal. Both functions return the number of symbols in `deeper`, and may access one group past them.  */
 typedef size_t weights_deepen_fn(const uint8_t *symbols, size_t groups, const uint8_t digits[3], uint8_t *low,
                                  uint8_t *high, uint8_t *deeper);
 typedef size_t weights_raise_fn(const uint8_t *low, const uint8_t *high, size_t groups, const uint8_t digits[3],
                                 const uint8_t *deeper, uint8_t *symbols);
-/* How many bits are set in both.  */
+/* Counts the bits that are set in both planes.  */
 typedef size_t weights_count_fn(const uint8_t *low, const uint8_t *high, size_t groups);
 
 typedef struct {
@@ -293,12 +296,12 @@ static inline size_t weights_size_max(size_t size)
 {
     return size + (size + WEIGHTS_BLOCK - 1) / WEIGHTS_BLOCK;
 }
-/* Returns the bytes written to `encoded`, or 0 when memory is short (or `bytes` is empty). `lead` bytes stand before
- * the first whole number; of WEIGHTS_PLAIN the kernel looks at the bytes for both. `base` is NULL, or as many bytes that
- * the other end has too.  */
+/* Returns the number of bytes written to `encoded`, or 0 when out of memory or when `bytes` is empty. `lead`
+ * bytes precede the first whole number. With WEIGHTS_PLAIN, the encoder detects element type and lead from the
+ * data. `base` is NULL, or a buffer of the same size that the decoder also has.  */
 size_t weights_encode(const weights_kernel *kernel, slice bytes, const uint8_t *base, weights_element element,
                       size_t lead, uint8_t *encoded);
-/* NULL when `encoded` gave exactly `size` bytes, or what is wrong.  */
+/* Returns NULL if `encoded` decodes to exactly `size` bytes, or else an error message.  */
 const char *weights_decode(const weights_kernel *kernel, slice encoded, const uint8_t *base, uint8_t *bytes,
                            size_t size);
 extern const char *const WEIGHTS_NAMES[WEIGHTS_ELEMENTS];
@@ -311,9 +314,10 @@ typedef enum { KERNEL_OK, KERNEL_UNKNOWN, KERNEL_NOT_COMPILED, KERNEL_CPU_CANNOT
 extern const size_t KERNEL_COUNT[STAGES];
 const char *kernel_name(stage which, size_t index);
 kernel_status kernel_state(stage which, size_t index);
-/* NULL names the default: the fastest of a self-measurement of about a millisecond, made once.  */
+/* A NULL name selects the default: the fastest kernel in a measurement of about a millisecond at first use.  */
 kernel_status kernel_find(stage which, const char *name, size_t *index);
-/* The same for a file's chain with its chunks: not the default of STAGE_SHA256 where pairs alone are faster.  */
+/* Finds the kernel that hashes a file together with its chunks. It differs from the default of STAGE_SHA256 on
+ * CPUs where two SHA-NI chains are faster for that job.  */
 kernel_status kernel_find_chain(const char *name, size_t *index);
 extern const cdc_kernel CDC_KERNELS[];
 extern const sha256_kernel SHA256_KERNELS[];

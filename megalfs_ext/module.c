@@ -1,7 +1,8 @@
-/* The CPython face of the kernels: parse, check every length, drop the GIL, call, wrap.
+/* The CPython binding of the kernels. Each function parses its arguments, checks every length, releases the GIL,
+ * calls a kernel and wraps the result.
  *
- * No algorithm is here and no PyObject is below. Buffers stay exported until the call has ended, so nobody
- * can resize them while the GIL is free. The keyword API with its documentation is in __init__.py.  */
+ * This file has no algorithms, and the other files use no PyObject. Buffers stay exported until the call ends, so
+ * other threads cannot resize them meanwhile. __init__.py has the documented keyword API.  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
@@ -10,7 +11,7 @@
 #include <errno.h>
 #include <stdlib.h>
 
-/* Below this a call ends before another thread would have started (hashlib's HASHLIB_GIL_MINSIZE).  */
+/* A smaller call ends before another thread could start (hashlib's HASHLIB_GIL_MINSIZE).  */
 enum { GIL_RELEASE_BYTES_MIN = 2048 };
 
 /* The length in bits must fit 64 bits (FIPS 180-4, section 1).  */
@@ -29,7 +30,7 @@ static const long long SHA256_BYTES_END = 1LL << 61;
 
 static const char *const STAGE_NAMES[STAGES] = {"cdc", "sha256", "blake3", "weights"};
 
-/* An error for a kernel that was not found.  */
+/* Raises an error unless the kernel was found and can run.  */
 static int check_found(kernel_status found, stage which, const char *name)
 {
     const char *message = NULL;
@@ -53,7 +54,7 @@ static int check_found(kernel_status found, stage which, const char *name)
     return -1;
 }
 
-/* The self-measurement takes a millisecond at most once; it may keep the GIL.  */
+/* Keeps the GIL: the measurement runs at most once and takes a millisecond.  */
 static int find_kernel(stage which, const char *name, size_t *index)
 {
     return check_found(kernel_find(which, name, index), which, name);
@@ -97,7 +98,7 @@ static slice *allocate_slices(size_t count)
     return slices;
 }
 
-/* Chunks by their end offsets: little-endian u64, never descending, none beyond the buffer.  */
+/* Makes slices from end offsets. They are little-endian u64, never descend, and stay within the buffer.  */
 static slice *slices_from_ends(const Py_buffer *buffer, const Py_buffer *ends, size_t *count)
 {
     if (ends->len % 8 != 0 || (ends->itemsize != 1 && ends->itemsize != 8)) {
@@ -121,7 +122,7 @@ static slice *slices_from_ends(const Py_buffer *buffer, const Py_buffer *ends, s
     return slices;
 }
 
-/* Chunks by their lengths, u32 or u64, which must fill the buffer exactly: no byte may go unverified.  */
+/* Makes slices from lengths (u32 or u64). They must fill the buffer exactly, so that every byte is verified.  */
 static slice *slices_from_lengths(const Py_buffer *buffer, const Py_buffer *lengths, size_t count)
 {
     size_t width = (size_t)lengths->itemsize;
@@ -194,7 +195,7 @@ static PyObject *cdc_call(const Py_buffer *buffer, const Py_ssize_t sizes[3], in
     size_t index;
     int error = 0;
     slice region = {buffer->buf, (size_t)buffer->len};
-    /* A negative size becomes a huge one, which the limits refuse like any other.  */
+    /* A negative size wraps to a huge one, which fails the limit check.  */
     const char *wrong = cdc_params_init(&params, (size_t)sizes[0], (size_t)sizes[1], (size_t)sizes[2],
                                         (unsigned)normalization);
     if (wrong) {
@@ -487,7 +488,7 @@ exit:
     return result;
 }
 
-/* Offsets of segments: little-endian u64, each a multiple of the segment inside the file.  */
+/* Checks offsets of segments: little-endian u64, multiples of the segment size, inside the file.  */
 static int check_offsets(const Py_buffer *offsets, uint64_t size)
 {
     if (offsets->len % 8 != 0 || (offsets->itemsize != 1 && offsets->itemsize != 8)) {

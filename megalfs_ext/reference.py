@@ -1,9 +1,9 @@
-"""What is right, in plain Python: the definition every compiled kernel must equal bit for bit.
+"""The reference implementation in plain Python. Every compiled kernel must match it bit for bit.
 
-It is slow (some MB/s of cuts, less of SHA-256 states) and runs when `kernel="reference"` is named, or for
-everything when the compiled module is missing. Cut points are FastCDC v2020 (Xia et al., TPDS 2020;
-fastcdc-rs) in its one-byte form; SHA-256 states are FIPS 180-4; digests come from hashlib and PyPI blake3, groups of
-BLAKE3 from reference_blake3.py.
+It is slow: a few MB/s for cut points, and less for SHA-256 states. It runs with `kernel="reference"`, and whenever
+the compiled module is missing. Cut points follow the one-byte form of FastCDC v2020 (Xia et al., TPDS 2020;
+fastcdc-rs). SHA-256 states follow FIPS 180-4. Digests come from hashlib and PyPI's blake3, and BLAKE3 groups from
+reference_blake3.py.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def scan(
 def cut_points(
     buffer: BufferLike, minimum: int, average: int, maximum: int, normalization: int, threads: int
 ) -> bytes:
-    """As `scan` to the end; threads cannot change the cuts and are not used."""
+    """Like `scan` with `is_final`. It uses one thread, since threads do not change the cuts."""
     if not 1 <= threads <= 64:
         raise ValueError(f"threads must be 1 to 64, not {threads}")
     return scan(buffer, minimum, average, maximum, normalization, is_final=True)
@@ -133,7 +133,7 @@ def sha256(buffer: BufferLike) -> bytes:
 
 
 def verify_chunks(buffer: BufferLike, lengths: BufferLike, ids: BufferLike) -> list[int]:
-    """Indices of the consecutive chunks whose BLAKE3 is not their id."""
+    """Indices of the chunks whose BLAKE3 differs from their id. The chunks are consecutive in the buffer."""
     id_view, lengths_view = view_of(ids).cast("B"), view_of(lengths)
     raw = lengths_view.cast("B")
     if len(id_view) % 32:
@@ -211,7 +211,7 @@ def _sized(buffer: BufferLike, size: int, what: str) -> bytes:
 
 
 def verify_links(buffer: BufferLike, before: BufferLike, after: BufferLike) -> list[int]:
-    """Indices of the segments that do not take their state in `before` to the one in `after`."""
+    """Indices of the segments that do not lead from their state in `before` to their state in `after`."""
     view = view_of(buffer).cast("B")
     if len(view) % SEGMENT_BYTES:
         raise ValueError(f"buffer must be whole segments of {SEGMENT_BYTES} bytes, not {len(view)}")
@@ -228,7 +228,7 @@ def verify_links(buffer: BufferLike, before: BufferLike, after: BufferLike) -> l
 def verify_file_links(
     fd: int, size: int, offsets: BufferLike, before: BufferLike, after: BufferLike
 ) -> list[int]:
-    """As `verify_links`, of a file of `size` bytes; behind its last segment stands its digest."""
+    """Like `verify_links`, for a file of `size` bytes. The last segment must lead to the file's digest."""
     raw = view_of(offsets)
     if raw.nbytes % 8 or raw.itemsize not in (1, 8):
         raise ValueError("offsets must be uint64 values")
@@ -256,7 +256,7 @@ def verify_file_links(
 
 
 def sha256_finish(state: BufferLike, tail: BufferLike, total: int) -> bytes:
-    """The digest when `tail` ends a message of `total` bytes whose whole blocks before it led to `state`."""
+    """The digest of `total` bytes that end with `tail`. The bytes before it are whole blocks and led to `state`."""
     raw, rest = _sized(state, 32, "state"), bytes(view_of(tail).cast("B"))
     if total < len(rest) or (total - len(rest)) % BLOCK_BYTES:
         raise ValueError(f"a tail of {len(rest)} bytes cannot end {total} bytes")
@@ -267,7 +267,7 @@ def sha256_finish(state: BufferLike, tail: BufferLike, total: int) -> bytes:
 def chain_update(
     state: BufferLike, carry: BufferLike, total: int, buffer: BufferLike, ends: BufferLike
 ) -> tuple[bytes, bytes, bytes, bytes]:
-    """One step of ChainHasher: (state, carry) after it, the chunks' digests, the states reached."""
+    """One update of ChainHasher. Returns the new state, the carry, the chunks' digests and the segment states."""
     raw, carried = _sized(state, 32, "state"), _sized(carry, total % BLOCK_BYTES, "carry")
     view = view_of(buffer).cast("B")
     digests = b"".join(hashlib.sha256(chunk).digest() for chunk in _chunks(view, ends))

@@ -1,7 +1,7 @@
-"""BLAKE3's groups in numpy: chaining values of subtrees, which PyPI blake3 does not give (BLAKE3 paper, section 2).
+"""Chaining values of BLAKE3 subtrees, in numpy. PyPI's blake3 does not expose them (BLAKE3 paper, section 2).
 
-Words are the rows of its arrays and leaves the columns, so that one operation serves all leaves of many groups; then
-the parents of one level in the same way.
+The arrays have a row per word and a column per leaf, so one operation handles all leaves of many groups. The
+parents of each level are computed in the same way.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CHUNK_START, CHUNK_END, PARENT, ROOT = 1, 2, 4, 8
 
 
 def groups(buffer: BufferLike, offset: int) -> bytes:
-    """Chaining values of the groups that these bytes of a chunk are from `offset` on; the last may be short."""
+    """Chaining values of the groups in a buffer that starts at `offset` of its chunk. The last may be short."""
     view = view_of(buffer).cast("B")
     whole = len(view) - len(view) % GROUP_BYTES
     bounds = [*range(0, whole, SLICE_BYTES), whole, len(view)]
@@ -52,7 +52,7 @@ def join(values: BufferLike) -> bytes:
 
 
 def _groups(view: memoryview, offset: int, count: int) -> bytes:
-    """Of `count` groups of one size."""
+    """Chaining values of `count` groups of equal size."""
     whole = len(view) - len(view) % LEAF_BYTES
     leaves = [
         _leaves(view[start:end], (offset + start) // LEAF_BYTES, min(LEAF_BYTES, end - start))
@@ -77,9 +77,9 @@ def _leaves(view: memoryview, first: int, size: int) -> Words:
 
 
 def _above(nodes: Words, root: int) -> bytes:
-    """The value above each row of nodes, shape (8, rows, nodes); `root` is the flag of the last parent.
+    """Reduces each row of `nodes`, shape (8, rows, nodes), to one value. `root` is the flag of the last parent.
 
-    Neighbours become parents level by level, and an odd last node passes upward.
+    Each level pairs adjacent nodes, and an odd last node moves up unchanged.
     """
     while (count := nodes.shape[2]) > 1:
         paired = count - count % 2
@@ -96,7 +96,7 @@ def _compress(values: Words, block: Words, counter: npt.NDArray[np.uint64], size
     d[0], d[1], d[2], d[3] = counter & np.uint64(0xFFFFFFFF), counter >> np.uint64(32), size, flags
     for _ in range(7):
         a, b, c, d = _mix(a, b, c, d, block[0:8:2], block[1:8:2])
-        # The diagonals become columns, and go back.
+        # Rotate the diagonals into columns, mix, and rotate back.
         b, c, d = b[[1, 2, 3, 0]], c[[2, 3, 0, 1]], d[[3, 0, 1, 2]]
         a, b, c, d = _mix(a, b, c, d, block[8::2], block[9::2])
         b, c, d = b[[3, 0, 1, 2]], c[[2, 3, 0, 1]], d[[1, 2, 3, 0]]

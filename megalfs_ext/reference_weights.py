@@ -1,9 +1,9 @@
-"""The encoding of weights for a link, in plain Python: the definition that the kernels equal bit for bit.
+"""The reference implementation of weight compression, in plain Python. The kernels match it bit for bit.
 
-A number is cut into fields: its exponent, its sign with the top of its mantissa, and the rest of the mantissa. Each
-field of all numbers of a block is written in levels of digits of one or two bits. A level gives digits to the most
-common symbols of what is left and sends the rest deeper; behind the last level stands what is left. How levels are
-chosen is defined here as well, though a decoder would take any.
+A number is split into fields: the exponent, the sign with the top of the mantissa, and the rest of the mantissa.
+Each field of a block is written in levels, with digits of one or two bits. A level assigns digits to the most
+frequent remaining symbols, and passes the others to the next level. The remainder follows the last level. This
+module also defines how the encoder chooses levels; a decoder accepts any choice.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ LOOK_PLACES, LOOK_NUMBERS, LOOK_BYTES_MIN = 4, 32, 2048
 AS_IT_IS, LEVEL, ONE_SYMBOL = range(3)
 AGAINST_BASE, MANY_STEPS = 0x80, 255
 
-# By their names in safetensors headers: bytes of a number, and bits of each field. The exponent is the first; the
-# sign is the highest bit of the second.
+# Element types by their safetensors names: bytes per number, and bits per field. The first field is the exponent.
+# The sign is the highest bit of the second field.
 ELEMENTS: Final = {
     "BF16": (2, (8, 8)),
     "F16": (2, (5, 1, 2, 8)),
@@ -35,7 +35,7 @@ ELEMENTS: Final = {
     "F8_E4M3": (1, (4, 2, 2)),
     "F8_E5M2": (1, (5, 1, 2)),
 }
-_NAMES = ("", *ELEMENTS)  # their numbers in a block's first byte; 0 is a block as it is
+_NAMES = ("", *ELEMENTS)  # indexed by the type in a block's first byte; 0 is a raw block
 
 
 def _fields(number: int, width: int, bits: Sequence[int]) -> list[int]:
@@ -59,7 +59,7 @@ def _number(fields: Sequence[int], bits: Sequence[int]) -> int:
 
 
 def _ranked(symbols: Iterable[int]) -> list[tuple[int, int]]:
-    """How often each symbol is there, the most common first."""
+    """Pairs of frequency and symbol, the most frequent first."""
     seen = [0] * 256
     for symbol in symbols:
         seen[symbol] += 1
@@ -69,18 +69,21 @@ def _ranked(symbols: Iterable[int]) -> list[tuple[int, int]]:
 
 
 def _plan(ranked: list[tuple[int, int]], level_bits: int) -> tuple[int, list[tuple[int, ...]]]:
-    """The bits that symbols so common take at best, and the three symbols of each level (of one bit: one, thrice)."""
+    """The smallest size in bits for these frequencies, and the three symbols of each level.
+
+    A level with one-bit digits repeats one symbol three times.
+    """
     left = sum(count for count, _ in ranked)
     if len(ranked) > DISTINCT_MAX:
         return 8 * left, []
     end = len(ranked)
-    # from each symbol on: bits, and the digit's width or 0
+    # For the symbols from each rank on: their size in bits, and the digit width or 0.
     plans: list[tuple[int, int]] = [(0, 0)] * (end + 1)
     left = 0
     for i in reversed(range(end)):
         left += ranked[i][0]
         if i and i == end - 1:
-            continue  # the only one left costs nothing
+            continue  # the last remaining symbol costs nothing
         best = (8 * left, 0)
         if i + 3 <= end and level_bits + 2 * left + plans[i + 3][0] < best[0]:
             best = (level_bits + 2 * left + plans[i + 3][0], 2)
@@ -125,7 +128,7 @@ def _numbers(block: bytes, width: int, lead: int) -> list[int]:
 
 
 def _look(block: bytes) -> tuple[str, int]:
-    """The element type, and where its numbers begin, that seem to take the fewest bytes; "" for other data."""
+    """Guesses the element type and the lead that compress best. The type is "" for other data."""
     all_bits = LOOK_PLACES * LOOK_NUMBERS * 32
     least, best = all_bits - all_bits // 20, ("", 0)
     for name, (width, bits) in ELEMENTS.items():
@@ -158,20 +161,20 @@ def _encode_block(block: bytes, element: str, lead: int) -> bytes | None:
 
 
 def _in_order(number: int, width: int) -> int:
-    """Its place among all numbers in their order; its own inverse."""
+    """Maps a number to its rank in numeric order. The function is its own inverse."""
     below = (1 << 8 * width - 1) - 1
     return number ^ below if number > below else number
 
 
 def _steps(old: int, new: int, width: int) -> int:
-    """Steps from one number to another: 0, -1, 1, -2, 2 are 0, 1, 2, 3, 4."""
+    """The difference of two ranks, zigzag encoded: 0, -1, 1, -2, 2 become 0, 1, 2, 3, 4."""
     all_bits = (1 << 8 * width) - 1
     up = _in_order(new, width) - _in_order(old, width) & all_bits
     return 2 * (all_bits - up) + 1 if up >> 8 * width - 1 else 2 * up
 
 
 def _encode_steps(block: bytes, base: bytes, element: str, lead: int) -> bytes | None:
-    """Steps from each number of the base to ours: a field for each exponent that the base has."""
+    """Encodes the steps from each number of the base, with one field per exponent of the base."""
     if not element or len(block) < lead + ELEMENTS[element][0]:
         return None
     width, bits = ELEMENTS[element]
@@ -198,7 +201,7 @@ def _encode_best(block: bytes, base: bytes | None, element: str, lead: int) -> b
 
 
 def encode(buffer: BufferLike, element: str, lead: int, base: BufferLike | None = None) -> bytes:
-    """All blocks; element "" looks at the bytes."""
+    """Encodes all blocks. With element "", it detects the type from the data."""
     data = bytes(view_of(buffer).cast("B"))
     known = None if base is None else _as_large(base, len(data))
     out, before, kind = bytearray(), 0, (element, lead)
@@ -278,7 +281,7 @@ def _decode_fields(source: _Reader, count: int, element: str) -> bytes:
 
 
 def decode(encoded: BufferLike, out: BufferLike, base: BufferLike | None = None) -> None:
-    """Fills `out`, or raises."""
+    """Decodes into `out`. Raises ValueError for invalid input."""
     target = view_of(out).cast("B")
     known = None if base is None else _as_large(base, len(target))
     source = _Reader(bytes(view_of(encoded).cast("B")))

@@ -1,9 +1,10 @@
 /* SHA-256 with AVX-512: sixteen chains at a time, one in each 32-bit lane.
  *
- * No chain is faster than alone, but sixteen need some 1,800 instructions for 16 x 64 bytes, 900 cycles on two
- * ports. That beats two interleaved SHA-NI chains wherever sha256rnds2 is slow: on Golden Cove it takes 2.9
- * cycles, so two chains gain 1.37 over one at best (2.1 GB/s), and sixteen lanes 2. Rotations and three-input
- * logic are single instructions, and the 8 words of state with the 16 of the message fit the 32 registers.  */
+ * A single chain gets no faster, but sixteen need about 1,800 instructions for 16 x 64 bytes: 900 cycles on two
+ * ports. That beats two interleaved SHA-NI chains on CPUs with a slow sha256rnds2. On Golden Cove it takes 2.9
+ * cycles, so two chains reach at most 1.37 times the speed of one (2.1 GB/s), and sixteen lanes reach twice that
+ * of one. Rotations and three-input logic are single instructions. The 8 state words and 16 message words fit the
+ * 32 registers.  */
 #include "kernels.h"
 
 #if MEGALFS_X86
@@ -50,7 +51,7 @@ bool sha256_shani_avx512_can_run(void)
 #define FIRST(a, b, c, d, e, f, g, h, base, t) ROUND(a, b, c, d, e, f, g, h, base + (t), w[t])
 #define LATER(a, b, c, d, e, f, g, h, base, t) EXTEND(w, t) FIRST(a, b, c, d, e, f, g, h, base, t)
 
-/* Sixteen streams are more than the processor's own prefetch follows, which stops at each page as well.  */
+/* The hardware prefetcher cannot follow sixteen streams, and it stops at page boundaries.  */
 enum { AHEAD = 4 * SHA256_BLOCK };
 
 TARGET static inline void compress_sixteen(__m512i state[8], const uint8_t *const blocks[16], size_t at)

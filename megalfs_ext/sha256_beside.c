@@ -1,15 +1,16 @@
-/* SHA-256 of one chain with SHA-NI and, in the slots that it leaves free, eight others with AVX-512VL.
+/* Hashes one SHA-256 chain with SHA-NI, and eight others with AVX-512VL in the execution slots that stay free.
  *
- * sha256rnds2 waits 4 cycles for the one before it and takes two of them on port 5, so a chain leaves most of
- * three vector ports idle. On Golden Cove eight lanes with as many bytes leave the chain 0.90 of its speed (half as
- * many 0.99; a second SHA-NI chain 0.66, as it wants port 5 too); what bounds it is some 430 operations for three
- * ports in the 128 cycles of a block. So the chain's words are extended without sha256msg1, which is microcode there
- * and stalls the front end for both, and half of each addend goes through memory, which costs no vector port.
+ * sha256rnds2 has a latency of 4 cycles and occupies port 5 for two of them, so one chain leaves three vector
+ * ports mostly idle. On Golden Cove the chain keeps 0.90 of its speed while eight lanes hash the same number of
+ * bytes, and 0.99 with half as many bytes. A second SHA-NI chain also needs port 5, and leaves the first only
+ * 0.66. The limit is about 430 operations on three ports in the 128 cycles of a block. The chain avoids
+ * sha256msg1, which is microcoded there and stalls the front end for the lanes too. Half of each addend passes
+ * through memory, which uses no vector port.
  *
- * sha256rnds2 has no VEX form, and beside a register of 0 to 15 whose upper half is in use it costs hundreds of
- * cycles (measured on Golden Cove). So everything wide lives in registers 16 to 31, which do not count: each of
- * them is a variable bound to its register, and each wide instruction an asm statement. That also keeps the two
- * streams in the order written here.  */
+ * sha256rnds2 has no VEX form. It costs hundreds of cycles while the upper half of any register from 0 to 15 is
+ * in use (measured on Golden Cove). All wide values therefore live in registers 16 to 31, which have no such
+ * penalty. Each is a variable bound to its register, and each wide instruction is an asm statement. That also
+ * keeps both instruction streams in source order.  */
 #include "kernels.h"
 
 #if MEGALFS_X86
@@ -56,8 +57,8 @@ typedef __m256i words; /* one word of each of eight lanes */
 #define BIG_ENDIAN_WORDS _mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203)
 #define FOUR_WORDS(i) _mm_shuffle_epi8(_mm_loadu_si128((const __m128i *)chain + (i)), BIG_ENDIAN_WORDS)
 #define KEY(i) (*(const __m128i *)(SHA256_K + 4 * (i)))
-/* What the loop waits for when a line is not there; the processor's own prefetch stops at each page, and a miss of
- * a lane holds up the chain behind it.  */
+/* Cache misses stall this loop. The hardware prefetcher stops at page boundaries, and a miss in a lane also
+ * delays the chain.  */
 #define PREFETCH(place) _mm_prefetch((const char *)(place), _MM_HINT_T0);
 enum { CHAIN_AHEAD = 1024, LANE_AHEAD = 4 * SHA256_BLOCK };
 #define PIN(x) __asm__ volatile("" : "+x"(x));
@@ -75,7 +76,7 @@ enum { CHAIN_AHEAD = 1024, LANE_AHEAD = 4 * SHA256_BLOCK };
 #define EXTEND(m0, m1, m2) \
     m2 = _mm_sha256msg2_epu32(_mm_add_epi32(m2, _mm_alignr_epi8(m1, m0, 4)), m1); \
     PIN(m2)
-/* What sha256msg1 does.  */
+/* The equivalent of sha256msg1.  */
 #define PREPARE(m0, m1) \
     { \
         __m128i later = _mm_alignr_epi8(m1, m0, 4), turned, turned_more; \
@@ -87,7 +88,7 @@ enum { CHAIN_AHEAD = 1024, LANE_AHEAD = 4 * SHA256_BLOCK };
     }
 #define STEP(i, m0, m1, m2) EXTEND(m0, m1, m2) PREPARE(m0, m1) CHAIN_ROUNDS(i, m1)
 
-/* A block of the chain, with eight rounds of the lanes spread over it.  */
+/* One block of the chain, interleaved with eight rounds of the lanes.  */
 #define BLOCK(ROUND, base, t) \
     { \
         __m128i abef_before = abef, cdgh_before = cdgh; \
@@ -118,7 +119,7 @@ enum { CHAIN_AHEAD = 1024, LANE_AHEAD = 4 * SHA256_BLOCK };
         cdgh = _mm_add_epi32(cdgh, cdgh_before); \
     }
 
-/* ---- the lanes' message words: four of two lanes in a register become one of eight lanes ---- */
+/* ---- transposing the message: from four words of two lanes per register to one word of eight lanes ----  */
 
 #define HALF(to, p) __asm__ volatile("vmovdqu32 %1, %x0" : "=v"(to) : "m"(*(const __m128i_u *)(p)));
 #define OTHER_HALF(x, p) \
@@ -182,7 +183,7 @@ TARGET void sha256_beside_avx512(uint32_t state[8], const uint8_t *chain, uint32
     __m128i low = _mm_loadu_si128((const __m128i *)state), high = _mm_loadu_si128((const __m128i *)(state + 4));
     __m128i badc = _mm_shuffle_epi32(low, 0xb1), hgfe = _mm_shuffle_epi32(high, 0x1b);
     __m128i abef = _mm_alignr_epi8(badc, hgfe, 8), cdgh = _mm_blend_epi16(hgfe, badc, 0xf0);
-    __asm__ volatile("vzeroupper" ::: "memory"); /* copying the states may have used what is wide below 16 */
+    __asm__ volatile("vzeroupper" ::: "memory"); /* the copy above may have used ymm0 to ymm15 */
     for (size_t at = 0; at < count * SHA256_BLOCK; at += SHA256_BLOCK) {
         for (int lane = 0; lane < SHA256_BESIDE; lane++) {
             PREFETCH(lanes[lane] + at + LANE_AHEAD)

@@ -1,6 +1,6 @@
-/* A lane of the SHA-256 kernels, and who runs lanes: what the schedulers of chunks and of segments share.
+/* SHA-256 lanes and the loop that runs them. The schedulers for chunks and for segments share both.
  *
- * A lane is a state and a run of whole blocks; when the run is used up, `next` gives it another or ends it.  */
+ * A lane has a state and a run of whole blocks. At the end of the run, `next` sets the next run or ends the lane.  */
 #ifndef MEGALFS_SHA256_LANE_H
 #define MEGALFS_SHA256_LANE_H
 
@@ -13,18 +13,18 @@ struct lane {
     size_t count;
     bool (*next)(lane *self); /* false: nothing left */
     void *owner;
-    size_t index;   /* what the lane works on now, in the owner's terms */
-    slice rest;     /* of the message: bytes behind the current run */
+    size_t index;   /* the current job, as the owner numbers it */
+    slice rest;     /* the message's bytes after the current run */
     uint64_t total; /* size of the message, for its padding */
     bool is_padded;
     uint8_t block[2 * SHA256_BLOCK];
 };
 
-/* How many lanes `jobs` messages or segments shall share. More than two only if sixteen at once pay.  */
+/* The number of lanes for `jobs` messages or segments. It is 2 unless the sixteen-lane kernel is faster.  */
 size_t sha256_lanes_for(const sha256_kernel *kernel, size_t jobs);
 /* Runs up to SHA256_LANES lanes until none of them has a next run.  */
 void sha256_run_lanes(const sha256_kernel *kernel, lane *const *lanes, size_t count);
-/* The run that pads a message of `total` bytes whose last ones are `rest` (FIPS 180-4, 5.1.1).  */
+/* Sets the final run, with the padding, of a message of `total` bytes that ends with `rest` (FIPS 180-4, 5.1.1).  */
 void sha256_message_pad(lane *self);
 
 #endif

@@ -1,9 +1,8 @@
-/* Several SHA-256 chains at once: the scheduler above the sha256 kernels.
+/* Schedules several SHA-256 chains at once, on top of the sha256 kernels.
  *
- * One chain is bound by the latency of its rounds and leaves half of the unit idle, so a second,
- * independent chain in the same loop is nearly free on many CPUs; a kernel may run sixteen at once. A lane
- * is a state and a run of whole blocks; when the run is used up, `next` gives it another or ends it. Which
- * chains share the loop - chunks, segments, or the file and its chunks - is all that differs.  */
+ * One chain is latency bound and leaves half of the unit idle. On many CPUs a second, independent chain in the
+ * same loop is nearly free, and some kernels run sixteen. sha256_lane.h describes a lane. Callers differ only in
+ * which chains share the loop: chunks, segments, or a file and its chunks.  */
 #include "sha256_lane.h"
 
 #include <stdlib.h>
@@ -22,7 +21,7 @@ void sha256_store(uint8_t *bytes, const uint32_t state[8])
     }
 }
 
-/* Two lanes with a run each, or one (b is NULL), to the end of all their runs.  */
+/* Runs two lanes to their end, or one if b is NULL. Each must have its first run already.  */
 static void run_pair(const sha256_kernel *kernel, lane *a, lane *b)
 {
     bool has_a = true, has_b = b != NULL;
@@ -50,7 +49,7 @@ static void run_two(const sha256_kernel *kernel, lane *a, lane *b)
     }
 }
 
-/* Lanes that have a run, and what a kernel of several wants to see of them.  */
+/* The lanes that have a run, and their arguments for a multi-lane kernel.  */
 typedef struct {
     lane *lanes[SHA256_LANES];
     size_t count;
@@ -68,8 +67,8 @@ static void start_lanes(busy_lanes *busy, lane *const *lanes, size_t count)
     }
 }
 
-/* Fills in states and blocks of `width` lanes; those that nobody has repeat the first into a spare state.
- * Returns how many blocks all have, at most `limit`.  */
+/* Sets the states and blocks of `width` lanes. Unused lanes hash the first lane's blocks into a spare state.
+ * Returns the length of the shortest run in blocks, at most `limit`.  */
 static size_t gather_lanes(busy_lanes *busy, size_t width, size_t limit)
 {
     size_t shortest = limit;
@@ -82,7 +81,7 @@ static size_t gather_lanes(busy_lanes *busy, size_t width, size_t limit)
     return shortest;
 }
 
-/* All lanes went on by `count` blocks; those at their end leave.  */
+/* Advances all lanes by `count` blocks, and removes the finished ones.  */
 static void advance_lanes(busy_lanes *busy, size_t count)
 {
     size_t kept = 0;
@@ -97,7 +96,7 @@ static void advance_lanes(busy_lanes *busy, size_t count)
     busy->count = kept;
 }
 
-/* Sixteen at a time while there are enough, then pairs.  */
+/* Runs sixteen lanes at a time while enough are busy, and then pairs.  */
 static void finish_lanes(const sha256_kernel *kernel, busy_lanes *busy)
 {
     while (kernel->sixteen && busy->count >= kernel->sixteen_min) {
@@ -117,7 +116,7 @@ void sha256_run_lanes(const sha256_kernel *kernel, lane *const *lanes, size_t co
     finish_lanes(kernel, &busy);
 }
 
-/* The lane `file` at its full speed to its end, with the others beside it; then what is left of those.  */
+/* Runs the lane `file` to its end at full speed, together with the other lanes. Then finishes the others.  */
 static void run_beside(const sha256_kernel *kernel, lane *file, lane *const *lanes, size_t count)
 {
     busy_lanes busy;
@@ -187,7 +186,8 @@ void sha256_finish(const sha256_kernel *kernel, const uint32_t state[8], slice t
 
 /* ---- many slices, each a message of its own ---- */
 
-/* The largest first, so that lanes end at about the same time; as they lie where memory is short.  */
+/* Hands out the largest slices first, so that the lanes finish at about the same time. When out of memory, it
+ * keeps the input order.  */
 typedef struct {
     const slice *slices;
     size_t count, taken;
@@ -269,7 +269,7 @@ typedef struct {
     uint8_t *states;
 } chain_feed;
 
-/* Gives the file's lane its next run: the carried block made whole, or blocks up to the next state.  */
+/* Sets the next run of the file's lane: the completed carry block, or the blocks up to the next segment border.  */
 static bool chain_next(lane *self)
 {
     chain_feed *feed = self->owner;

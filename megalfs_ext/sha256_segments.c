@@ -1,7 +1,7 @@
-/* Segments of one SHA-256 chain, each proven alone from the state before it: in memory, or read from a file.
+/* Checks segments of one SHA-256 chain independently, each from the state before it, in memory or in a file.
  *
- * From a file, each lane reads its segment in slices, so that all lanes together stay in the L2 cache: sixteen
- * segments read whole are 16 MiB, which come back from memory.  */
+ * Each lane reads its segment of a file in slices, so that the data of all lanes stays in the L2 cache. Sixteen
+ * whole segments are 16 MiB, and would have to be fetched from memory again.  */
 #include "sha256_lane.h"
 
 #include <errno.h>
@@ -14,7 +14,7 @@ typedef struct {
     uint8_t *failed;
 } segment_queue;
 
-/* Notes how the lane's segment ended, if it had one.  */
+/* Records the result of the lane's segment, if it had one.  */
 static void settle(lane *self, segment_queue *queue)
 {
     if (self->index < queue->count) {
@@ -67,8 +67,9 @@ void sha256_segments(const sha256_kernel *kernel, const uint8_t *bytes, size_t c
 
 /* ---- from a file ---- */
 
-/* A line more than a slice apart: a multiple of 4 KiB would put the same block of all lanes into one set of the L1
- * cache, which holds fewer than sixteen.  */
+/* Two lanes have room for larger slices, which saves system calls. The buffers are one cache line apart. With a
+ * stride that is a multiple of 4 KiB, the same block of all lanes would map to one L1 set, which has fewer than
+ * sixteen ways.  */
 enum { SLICE_BYTES = 32 << 10, PAIR_SLICE_BYTES = 128 << 10, SLICE_GAP = SHA256_BLOCK };
 
 typedef struct {
@@ -80,9 +81,9 @@ typedef struct {
 } file;
 
 typedef struct {
-    lane lane; /* first: `next` gets this one */
+    lane lane; /* must be first: `next` casts its pointer */
     uint8_t *buffer;
-    uint64_t at, end; /* what of the segment is not read yet */
+    uint64_t at, end; /* the unread part of the segment */
 } file_lane;
 
 static int read_fully(int fd, uint8_t *buffer, size_t size, uint64_t offset)
@@ -102,7 +103,7 @@ static int read_fully(int fd, uint8_t *buffer, size_t size, uint64_t offset)
     return 0;
 }
 
-/* The next slice; bytes behind its last whole block occur at the end of the file only.  */
+/* Reads the next slice. Only the file's last slice can end with a partial block.  */
 static bool read_slice(file_lane *self, file *from)
 {
     size_t size = self->end - self->at < from->slice_bytes ? (size_t)(self->end - self->at) : from->slice_bytes;

@@ -1,9 +1,9 @@
 /* SHA-256 with the SHA extensions: one chain, or two in one loop.
  *
- * sha256rnds2 takes 4 cycles and each waits for the one before, so a single chain fills half of the unit:
- * 32 x 4 cycles for 64 bytes, 2.0 cycles a byte. Two independent chains, interleaved group by group, fill it:
- * 1.05 here, 1.0 at best. The unit wants the state as (a b e f) and (c d g h), and gives message words four
- * at a time (Intel SHA Extensions, Gulley et al., 2013).  */
+ * sha256rnds2 has a latency of 4 cycles, and each one depends on the one before. A single chain therefore uses
+ * half of the unit: 32 x 4 cycles for 64 bytes, or 2.0 cycles per byte. Two interleaved chains fill the unit, and
+ * take 1.05 cycles per byte (the limit is 1.0). The instructions take the state as (a b e f) and (c d g h), and
+ * produce four message words at a time (Intel SHA Extensions, Gulley et al., 2013).  */
 #include "kernels.h"
 
 #if MEGALFS_X86
@@ -45,7 +45,7 @@ TARGET static inline void unpack(uint32_t state[8], packed from)
                      _mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203))
 #define KEY(i) (*(const __m128i *)(SHA256_K + 4 * (i)))
 
-/* Keeps the order written here: left to gcc 12's scheduler, two chains reach 3.36 GB/s instead of 3.50.  */
+/* Keeps the instructions in source order. With gcc 12's own order, two chains reach 3.36 GB/s instead of 3.50.  */
 #define PIN(x) __asm__ volatile("" : "+x"(x));
 
 /* Rounds 4i to 4i+3 on message words m.  */
@@ -57,7 +57,8 @@ TARGET static inline void unpack(uint32_t state[8], packed from)
         s.abef = _mm_sha256rnds2_epu32(s.abef, s.cdgh, _mm_shuffle_epi32(wk, 0x0e)); \
         PIN(s.abef) \
     }
-/* With words 4i in m1 and 4i-4 in m0: m2 becomes words 4i+4; m0 becomes their part in words 4i+12.  */
+/* m1 holds the four words from 4i, and m0 those from 4i-4. EXTEND completes the words from 4i+4 in m2. PREPARE
+ * turns m0 into its contribution to the words from 4i+12.  */
 #define EXTEND(m0, m1, m2) \
     m2 = _mm_sha256msg2_epu32(_mm_add_epi32(m2, _mm_alignr_epi8(m1, m0, 4)), m1); \
     PIN(m2)

@@ -1,11 +1,11 @@
-/* Words of sixteen inputs, gathered into vectors of one word of each: what every 16-lane kernel starts with.
+/* Transposes sixteen inputs into vectors that hold one word of each input. Every 16-lane kernel starts with this.
  *
- * An includer defines TARGET, which must allow AVX-512F.  */
+ * The including file defines TARGET, which must allow AVX-512F.  */
 #include <immintrin.h>
 #include <stddef.h>
 #include <stdint.h>
 
-/* In each 128 bits: four vectors of four words of one input become four of one word of each, or back.  */
+/* Transposes 4 x 4 words within each 128 bits of four vectors.  */
 TARGET static inline void transpose_four(__m512i x[4])
 {
     __m512i a = _mm512_unpacklo_epi32(x[0], x[1]), b = _mm512_unpackhi_epi32(x[0], x[1]);
@@ -18,8 +18,8 @@ TARGET static inline void transpose_four(__m512i x[4])
 
 #define FOUR_WORDS(p) _mm_loadu_si128((const __m128i *)(p))
 
-/* m[w] = word w of the block at `at` in every input. Gathering four inputs by masked broadcast loads leaves
- * half of the transpose, which the shuffle ports would pay for, to the load ports.  */
+/* Sets m[w] to word w of every input's block at `at`. Masked broadcast loads combine four inputs. That moves half
+ * of the transpose from the shuffle ports to the load ports.  */
 TARGET static inline void load_block(__m512i m[16], const uint8_t *const in[16], size_t at)
 {
     for (size_t part = 0; part < 4; part++) {

@@ -1,7 +1,7 @@
-/* Digits of weights with AVX2: compares give the planes of digits, and what goes deeper is packed together, or spread
- * again, by a shuffle for eight symbols that a table has for each of their 256 masks.
+/* Digits of weights with AVX2. Comparisons produce the planes of digits. A shuffle packs or expands the symbols
+ * of the next level, eight at a time. A table has the shuffle for each of the 256 masks.
  *
- * A table, not pext and pdep: those take a hundred cycles on Zen 1 and 2.  */
+ * pext and pdep would need no table, but they take a hundred cycles on Zen 1 and 2.  */
 #include "weights_fields.h"
 
 #if MEGALFS_X86
@@ -14,7 +14,8 @@ bool weights_avx2_can_run(void)
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("popcnt");
 }
 
-/* For each mask: where its set bits are, and which of its set bits each is. 0x80 makes a zero.  */
+/* For each mask, pack_by has the positions of its set bits, and spread_by the rank of each set bit. 0x80 makes
+ * the shuffle write a zero.  */
 static uint8_t pack_by[256][8], spread_by[256][8];
 
 __attribute__((constructor)) static void make_tables(void)
@@ -82,7 +83,7 @@ TARGET size_t weights_deepen_avx2(const uint8_t *symbols, size_t groups, const u
     return (size_t)(next - deeper);
 }
 
-/* Bit i of `mask` to byte i: all ones or zero.  */
+/* Expands bit i of `mask` to byte i, which is 0xff or 0.  */
 TARGET static inline __m256i bytes_of_bits(uint32_t mask)
 {
     const __m256i which_byte = _mm256_setr_epi64x(0, 0x0101010101010101, 0x0202020202020202, 0x0303030303030303);

@@ -1,11 +1,12 @@
-/* The format of encoded weights (DESIGN.md 4), above the kernels: blocks, fields, and the levels of each field.
+/* The format of encoded weights (DESIGN.md, section 4), on top of the kernels: blocks, fields and levels.
  *
- * A prefix code whose digits have one or two bits. Each level gives its digits to the most common symbols of what
- * is left, and sends the rest deeper. That is within a few thousandths of the entropy, and every step is the same
- * for 64 symbols at once: no bit reader, no table to build, no branch on the data.
+ * It is a prefix code with digits of one or two bits. Each level assigns its digits to the most frequent
+ * remaining symbols, and passes the others to the next level. The result is within a few thousandths of the
+ * entropy. Every step treats 64 symbols alike, so it needs no bit reader, no code table and no branch on the
+ * data.
  *
- * The histogram of a sample steers, and loses nothing when it is wrong. No count stands in the encoding that could
- * lie: planes say how many symbols are deeper.  */
+ * The histogram of a sample chooses the digits. A misleading sample never loses data. The encoding contains no
+ * counts that could be forged: the planes determine the number of symbols in the next level.  */
 #include "weights_fields.h"
 
 #include <stdlib.h>
@@ -13,14 +14,14 @@
 enum {
     LEVELS_MAX = 32,
     SAMPLE_LINES = 32,
-    DISTINCT_MAX = 64, /* with more than this a field is noise */
-    LEVEL_BITS = 24,   /* what a level must save of a sample, for its bytes and its time */
+    DISTINCT_MAX = 64, /* a field with more distinct symbols is noise */
+    LEVEL_BITS = 24,   /* bits of the sample that a level must save to pay for its header and time */
     LEVEL_BITS_LOOK = 1,
     LOOK_PLACES = 4,
     LOOK_NUMBERS = 32,
     LOOK_BYTES_MIN = 2048,
     AGAINST_BASE = 0x80, /* in a block's first byte */
-    MANY_STEPS = 255,    /* in a field of steps: how many stands behind the fields */
+    MANY_STEPS = 255,    /* escape in a field of steps: the full value follows the fields */
 };
 
 const char *const WEIGHTS_NAMES[WEIGHTS_ELEMENTS] = {"", "BF16", "F16", "F32", "F8_E4M3", "F8_E5M2"};
@@ -29,7 +30,7 @@ typedef struct {
     uint8_t *planes[WEIGHTS_FIELDS_MAX], *deeper[2], *memory;
 } scratch;
 
-/* Room for a block of a call of `size` bytes; kernels touch a group behind each part.  */
+/* Allocates buffers for one block of an input of `size` bytes. Kernels may access one group past each buffer.  */
 static bool scratch_open(scratch *room, size_t size)
 {
     size_t part = (size < WEIGHTS_BLOCK ? size : WEIGHTS_BLOCK) + WEIGHTS_GROUP;
@@ -45,14 +46,14 @@ static bool scratch_open(scratch *room, size_t size)
     return true;
 }
 
-/* What stands before a level, or before what is left behind the last.  */
+/* The tag before a level, or before the remainder after the last level.  */
 enum { FIELD_AS_IT_IS, FIELD_LEVEL, FIELD_ONE_SYMBOL };
 
 /* ---- choosing digits ----------------------------------------------------------------------------------- */
 
 typedef struct {
-    uint32_t total, count;             /* symbols seen, and how many differ */
-    uint32_t common_first[DISTINCT_MAX]; /* how often << 8 | 255 - symbol */
+    uint32_t total, count;             /* number of symbols, and of distinct symbols */
+    uint32_t common_first[DISTINCT_MAX]; /* frequency << 8 | 255 - symbol */
 } ranking;
 
 static ranking rank_symbols(const uint32_t seen[256])
@@ -74,8 +75,8 @@ static ranking rank_symbols(const uint32_t seen[256])
     return ranks;
 }
 
-/* Bits that the sample takes with the best choice of levels; widths[i] is the digit that a level beginning with
- * symbol i of the ranking has, or 0 where symbols are better left as they are.  */
+/* Returns the sample's size in bits with the best choice of levels. widths[i] is the digit width of a level that
+ * starts at rank i, or 0 if the remaining symbols are better stored raw.  */
 static uint32_t plan_levels(const ranking *ranks, uint32_t level_bits, uint8_t widths[DISTINCT_MAX + 1])
 {
     if (ranks->count > DISTINCT_MAX) {
@@ -89,7 +90,7 @@ static uint32_t plan_levels(const ranking *ranks, uint32_t level_bits, uint8_t w
         bits[i] = 8 * left;
         widths[i] = 0;
         if (i && i == ranks->count - 1) {
-            bits[i] = 0; /* the only one left */
+            bits[i] = 0; /* the last remaining symbol costs nothing */
             continue;
         }
         if (i + 3 <= ranks->count && level_bits + 2 * left + bits[i + 3] < bits[i]) {
@@ -111,7 +112,7 @@ static size_t groups_of(size_t count)
 
 static void sample_symbols(const uint8_t *symbols, size_t count, uint32_t seen[256])
 {
-    /* Four histograms: the next symbol is often the same, and would wait for its own count.  */
+    /* Uses four histograms. Adjacent symbols are often equal, and increments of one counter wait for each other.  */
     uint32_t parts[4][256] = {0};
     size_t groups = groups_of(count), step = groups / SAMPLE_LINES ? groups / SAMPLE_LINES : 1;
     for (size_t group = 0; group < groups; group += step) {
@@ -138,7 +139,8 @@ static bool is_one_symbol(const uint8_t *symbols, size_t count)
     return count && memcmp(symbols, symbols + 1, count - 1) == 0;
 }
 
-/* Writes the planes of one level, two unless all digits are one; returns how many symbols went deeper.  */
+/* Writes the planes of one level: two, or one if the three symbols are equal. Returns the number of symbols for
+ * the next level.  */
 static size_t deepen(const weights_kernel *kernel, const uint8_t *symbols, size_t count, const uint8_t digits[3],
                      uint8_t *planes, uint8_t *deeper)
 {
@@ -156,7 +158,7 @@ static size_t deepen(const weights_kernel *kernel, const uint8_t *symbols, size_
     return found;
 }
 
-/* Returns the end of what was written, or NULL when it would end behind `end`.  */
+/* Returns the end of the output, or NULL if it would pass `end`.  */
 static uint8_t *encode_field(const weights_kernel *kernel, const uint8_t *symbols, size_t count, uint8_t *out,
                              const uint8_t *end, scratch *room)
 {
@@ -175,7 +177,7 @@ static uint8_t *encode_field(const weights_kernel *kernel, const uint8_t *symbol
             memcpy(out, symbols, count);
             return out + count;
         }
-        /* The whole plan, then a look at what is left, which should be next to nothing.  */
+        /* Writes all planned levels. The outer loop then samples the remainder, which is usually tiny.  */
         for (unsigned i = 0; i < ranks.count && widths[i] && levels < LEVELS_MAX; levels++) {
             size_t planes = widths[i] * ((count + 7) / 8);
             if ((size_t)(end - out) < 4 + planes) {
@@ -218,7 +220,7 @@ static const uint8_t *take(reader *from, size_t size)
 typedef struct {
     const uint8_t *digits, *low, *high;
     size_t count;
-    uint8_t low_last[8], high_last[8]; /* of a last group that is not whole, with zeros behind */
+    uint8_t low_last[8], high_last[8]; /* a partial last group, padded with zeros */
 } level;
 
 static size_t open_level(const weights_kernel *kernel, level *now)
@@ -239,7 +241,8 @@ static size_t open_level(const weights_kernel *kernel, level *now)
     return deeper;
 }
 
-/* Returns the `count` symbols of a field, in `room` or in the encoding itself, or NULL.  */
+/* Returns a pointer to the `count` symbols of a field, in `room` or in the encoding itself. NULL means invalid
+ * input.  */
 static const uint8_t *decode_field(const weights_kernel *kernel, reader *from, size_t count, uint8_t *plane,
                                    scratch *room)
 {
@@ -271,7 +274,7 @@ static const uint8_t *decode_field(const weights_kernel *kernel, reader *from, s
         if (!depth) {
             return symbols;
         }
-        memcpy(to, symbols, count); /* kernels read a group behind the last symbol */
+        memcpy(to, symbols, count); /* kernels read one group past the last symbol */
     } else {
         return NULL;
     }
@@ -300,7 +303,8 @@ static size_t width_of(weights_element element)
     return WEIGHTS_FORMATS[element].bits / 8;
 }
 
-/* What some numbers of a block would take as `element`, in bits of 32 bits.  */
+/* Estimates from a sample how many bits a block needs with this element type and lead. The result is scaled to
+ * 32-bit numbers, so that types can be compared.  */
 static uint32_t look_at(slice bytes, alignment as)
 {
     const weights_format format = WEIGHTS_FORMATS[as.element];
@@ -323,11 +327,11 @@ static uint32_t look_at(slice bytes, alignment as)
     return bits * (32 / format.bits);
 }
 
-/* The element type, and where its numbers begin, that seem to take the fewest bytes.  */
+/* Guesses the element type and the lead that compress best.  */
 static alignment look(slice bytes)
 {
     alignment best = {WEIGHTS_PLAIN, 0};
-    uint32_t all = LOOK_PLACES * LOOK_NUMBERS * 32, least = all - all / 20; /* less is not worth the time */
+    uint32_t all = LOOK_PLACES * LOOK_NUMBERS * 32, least = all - all / 20; /* must save 5 % to be worth it */
     for (weights_element element = WEIGHTS_PLAIN + 1; element < WEIGHTS_ELEMENTS; element++) {
         for (size_t lead = 0; lead < width_of(element) && bytes.size >= LOOK_BYTES_MIN; lead++) {
             uint32_t bits = look_at(bytes, (alignment){element, lead});
@@ -340,13 +344,13 @@ static alignment look(slice bytes)
     return best;
 }
 
-/* Whole numbers in a block.  */
+/* The number of whole elements in a block.  */
 static size_t count_of(alignment as, size_t size)
 {
     return as.element == WEIGHTS_PLAIN || size < as.lead ? 0 : (size - as.lead) / width_of(as.element);
 }
 
-/* Writes a block's first byte and what stands around its numbers; returns the end of that.  */
+/* Writes a block's first byte, and the bytes before and after its whole numbers. Returns the end of the output.  */
 static uint8_t *begin_block(slice block, alignment as, uint8_t kind, uint8_t *out)
 {
     size_t tail = block.size - as.lead - count_of(as, block.size) * width_of(as.element);
@@ -356,14 +360,14 @@ static uint8_t *begin_block(slice block, alignment as, uint8_t kind, uint8_t *ou
     return out + as.lead + tail;
 }
 
-/* A number's place among all in their order, in as many bits; and back, since it is its own inverse.  */
+/* Maps a number to its rank in numeric order, with the same bit width. The function is its own inverse.  */
 INLINE uint32_t in_order(uint32_t number, unsigned bits)
 {
     uint32_t below = (1u << (bits - 1)) - 1;
     return number & ~below ? number ^ below : number;
 }
 
-/* Steps from one number to another: 0, -1, 1, -2, 2 are 0, 1, 2, 3, 4.  */
+/* The difference of two ranks, zigzag encoded: 0, -1, 1, -2, 2 become 0, 1, 2, 3, 4.  */
 INLINE uint32_t steps_between(uint32_t from, uint32_t to, unsigned bits)
 {
     uint32_t all = (uint32_t)(((uint64_t)1 << bits) - 1);
@@ -377,15 +381,17 @@ INLINE uint32_t steps_from(uint32_t from, uint32_t steps, unsigned bits)
     return in_order((in_order(from, bits) + up) & all, bits);
 }
 
-/* A field of each exponent of the base: how many numbers it has, and where those of each quarter of the block begin in
- * it. Four quarters are sorted at a time, since a number waits for the one before it that has the same exponent.  */
+/* Each exponent of the base has its own field. `counts` has each field's length, and `next` the position where
+ * each quarter of the block continues in it. The four quarters are sorted in one loop, since a number must wait
+ * for the previous one with the same exponent.  */
 enum { QUARTERS = 4 };
 
 typedef struct {
     uint32_t counts[256], next[QUARTERS][256];
 } classes;
 
-/* A little less: four streams that are a multiple of 4096 bytes apart would push each other out of the cache.  */
+/* Slightly less than a quarter: four streams that are a multiple of 4096 bytes apart would evict each other from
+ * the cache.  */
 static size_t quarter_of(size_t count)
 {
     return count / QUARTERS - count / QUARTERS / 64;
@@ -470,15 +476,15 @@ INLINE void add_as(weights_format format, const uint8_t *restrict old, const uin
     }
 }
 
-/* The next number from `at` on that is many steps from the base's, or `count`.  */
+/* The index of the next MANY_STEPS escape from `at` on, or `count`.  */
 static size_t next_many(const uint8_t *steps, size_t at, size_t count)
 {
     const uint8_t *found = memchr(steps + at, MANY_STEPS, count - at);
     return found ? (size_t)(found - steps) : count;
 }
 
-/* The same steps are many units of a small number and few of a large one. So they are a field for each exponent of
- * the base, which both ends know. Returns as encode_block.  */
+/* The same change is many steps for a small number and few for a large one. So the steps go into one field per
+ * exponent of the base, which both ends know. The return value is that of encode_block.  */
 static size_t encode_steps(const weights_kernel *kernel, slice block, const uint8_t *base, alignment as,
                            uint8_t *out, scratch *room)
 {
@@ -543,7 +549,7 @@ static bool decode_steps(const weights_kernel *kernel, reader *from, const uint8
     return true;
 }
 
-/* Returns the bytes written, or 0 when they would be as many as the block has.  */
+/* Returns the number of bytes written, or 0 if the block does not compress.  */
 static size_t encode_block(const weights_kernel *kernel, slice block, alignment as, uint8_t *out, scratch *room)
 {
     size_t count = count_of(as, block.size);
@@ -559,7 +565,7 @@ static size_t encode_block(const weights_kernel *kernel, slice block, alignment 
     return at ? (size_t)(at - out) : 0;
 }
 
-/* The better of both ways, where there is a base.  */
+/* Encodes a block on its own or as a difference to the base, whichever is better.  */
 static size_t encode_best(const weights_kernel *kernel, slice block, const uint8_t *base, alignment as,
                           uint8_t *out, scratch *room)
 {
@@ -586,7 +592,7 @@ size_t weights_encode(const weights_kernel *kernel, slice bytes, const uint8_t *
         slice block = {bytes.bytes + at, rest < WEIGHTS_BLOCK ? rest : WEIGHTS_BLOCK};
         const uint8_t *old = base ? base + at : NULL;
         size_t size = encode_best(kernel, block, old, as, out, &room);
-        /* Blocks of one tensor are alike. Where one is not like that before it, another tensor has begun.  */
+        /* Blocks of one tensor compress alike. A block that compresses worse belongs to another tensor.  */
         if (element == WEIGHTS_PLAIN && (!size || size > before + WEIGHTS_BLOCK / 32)) {
             as = look(block);
             size = encode_best(kernel, block, old, as, out, &room);

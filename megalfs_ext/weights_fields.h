@@ -1,8 +1,9 @@
-/* Numbers and their fields: plain loops, which the compiler turns into vectors of whatever instruction set includes this.
+/* Splits numbers into fields, in plain loops. The compiler vectorizes them for the including file's instruction
+ * set.
  *
- * Exponents of weights have two or three bits of news in eight; sign and mantissa are noise. So a number is cut into
- * its exponent, the sign with the top of the mantissa, and the rest of the mantissa in at most two fields. Each field
- * of all numbers is a plane of bytes.  */
+ * An 8-bit exponent of a weight has two or three bits of entropy, while sign and mantissa are noise. So the first
+ * field is the exponent, and the second is the sign with the top of the mantissa. At most two more fields hold
+ * the rest of the mantissa. One field of all numbers forms a plane of bytes.  */
 #ifndef MEGALFS_WEIGHTS_FIELDS_H
 #define MEGALFS_WEIGHTS_FIELDS_H
 
@@ -20,7 +21,7 @@ static const weights_format WEIGHTS_FORMATS[WEIGHTS_ELEMENTS] = {
     [WEIGHTS_F8_E5M2] = {8, 5, {5, 1, 2}},
 };
 
-/* Numbers may lie at any address.  */
+/* Numbers may be unaligned.  */
 typedef uint16_t any_u16 __attribute__((aligned(1), may_alias));
 typedef uint32_t any_u32 __attribute__((aligned(1), may_alias));
 #if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
@@ -49,7 +50,7 @@ INLINE void number_store(uint8_t *numbers, size_t i, unsigned bits, uint32_t num
     }
 }
 
-/* Where the lowest bit of field `i` is in a number; the sign stands before field 1.  */
+/* The position of the lowest bit of field `i` in a number. The sign is the top bit of field 1.  */
 INLINE unsigned field_shift(weights_format format, unsigned i)
 {
     unsigned shift = format.bits;
@@ -106,7 +107,7 @@ INLINE void join_as(weights_format format, const uint8_t *const planes[WEIGHTS_F
     }
 }
 
-/* One loop for each format, with its numbers known when it is compiled.  */
+/* Instantiates one loop per format, so that the field widths are compile-time constants.  */
 #define FOR_EACH_ELEMENT(element, call)                  \
     switch (element) {                                   \
     case WEIGHTS_BF16: call(WEIGHTS_BF16); break;        \

@@ -1,4 +1,4 @@
-/* Digits of weights in plain C: eight symbols a step, without a branch on what they are.  */
+/* Digits of weights in plain C: eight symbols per step, without branches on the data.  */
 #include "weights_fields.h"
 
 void weights_split_portable(weights_element element, const uint8_t *numbers, size_t count,
@@ -18,7 +18,8 @@ size_t weights_count_portable(const uint8_t *low, const uint8_t *high, size_t gr
     return count_both(low, high, groups);
 }
 
-/* Eight bytes that are 0 or 1 to eight bits, and back to bytes of ones: byte i is bit i.  */
+/* bits_of packs eight bytes of 0 or 1 into eight bits. bytes_of expands bits to bytes of 0 or 0xff. Byte i
+ * corresponds to bit i.  */
 static inline uint64_t bits_of(uint64_t bytes)
 {
     return bytes * 0x0102040810204080 >> 56;
@@ -27,7 +28,7 @@ static inline uint64_t bits_of(uint64_t bytes)
 static inline uint64_t bytes_of(uint64_t bits)
 {
     uint64_t one_each = bits * 0x0101010101010101 & 0x8040201008040201;
-    /* Anything but zero carries into the byte's highest bit; the highest of them has it already.  */
+    /* The addition sets the top bit of every nonzero byte. In the last byte, that bit is set already.  */
     return (((one_each + 0x7f7f7f7f7f7f7f7f) | one_each) >> 7 & 0x0101010101010101) * 255;
 }
 
@@ -38,7 +39,7 @@ size_t weights_deepen_portable(const uint8_t *symbols, size_t groups, const uint
     size_t count = 0;
     for (size_t at = 0; at < groups * WEIGHTS_GROUP; at += WEIGHTS_GROUP) {
         uint8_t is_low[WEIGHTS_GROUP], is_high[WEIGHTS_GROUP];
-        for (size_t i = 0; i < WEIGHTS_GROUP; i++) { /* in vectors, where there are any */
+        for (size_t i = 0; i < WEIGHTS_GROUP; i++) { /* the compiler vectorizes this where it can */
             uint8_t symbol = symbols[at + i];
             is_low[i] = (symbol != symbol_0) & (symbol != symbol_2);
             is_high[i] = (symbol != symbol_0) & (symbol != symbol_1);

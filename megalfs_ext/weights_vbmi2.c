@@ -1,4 +1,5 @@
-/* Digits of weights with AVX-512: a mask register is a plane of digits, and VBMI2 packs and spreads bytes by one.  */
+/* Digits of weights with AVX-512. A mask register holds a plane of digits, and VBMI2 packs and expands bytes by
+ * that mask.  */
 #include "weights_fields.h"
 
 #if MEGALFS_X86
@@ -44,7 +45,7 @@ TARGET size_t weights_deepen_vbmi2(const uint8_t *symbols, size_t groups, const 
         __mmask64 is_deeper = is_not_0 & ~(is_1 | is_2);
         store_le64(low + 8 * i, is_1 | is_deeper);
         store_le64(high + 8 * i, is_2 | is_deeper);
-        /* Packed in a register: the form that packs into memory takes a hundred cycles on Zen 4.  */
+        /* Packs into a register: the form that packs into memory takes a hundred cycles on Zen 4.  */
         _mm512_storeu_si512(next, _mm512_maskz_compress_epi8(is_deeper, x));
         next += __builtin_popcountll(is_deeper);
     }
