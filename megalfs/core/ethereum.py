@@ -89,23 +89,34 @@ def ether_text(wei: int) -> str:
 
 
 class EthereumTransaction(Struct, frozen=True, kw_only=True):
-    """A transaction that moves no ether. An empty `to` creates a contract."""
+    """A transaction that moves no ether. An empty `to` creates a contract.
+
+    With a `tip` it pays that and the block's base fee, up to `gas_price` (EIP-1559). Without, it pays `gas_price`.
+    """
 
     chain: int
     nonce: int
     gas_price: int
+    tip: int | None
     gas: int
     to: str
     calldata: bytes
 
     def signed(self, secret: bytes) -> bytes:
-        """Its encoding by EIP-155, which every EVM chain accepts."""
-        from btclib_libsecp256k1 import recovery
+        """The bytes to send."""
+        common = (self.gas_price, self.gas, bytes.fromhex(self.to[2:]), 0, self.calldata)
+        if self.tip is None:  # EIP-155
+            parity, r, s = _sign(rlp.encode([self.nonce, *common, self.chain, 0, 0]), secret)
+            return rlp.encode([self.nonce, *common, 35 + 2 * self.chain + parity, r, s])
+        fields = (self.chain, self.nonce, self.tip, *common, ())
+        return b"\2" + rlp.encode([*fields, *_sign(b"\2" + rlp.encode(fields), secret)])
 
-        fields = (self.nonce, self.gas_price, self.gas, bytes.fromhex(self.to[2:]), 0, self.calldata)
-        signature, parity = recovery.sign(keccak256(rlp.encode([*fields, self.chain, 0, 0])), secret)
-        r, s = int.from_bytes(signature[:32]), int.from_bytes(signature[32:])
-        return rlp.encode([*fields, 35 + 2 * self.chain + parity, r, s])
+
+def _sign(content: bytes, secret: bytes) -> tuple[int, int, int]:
+    from btclib_libsecp256k1 import recovery
+
+    signature, parity = recovery.sign(keccak256(content), secret)
+    return parity, int.from_bytes(signature[:32]), int.from_bytes(signature[32:])
 
 
 def encode_call(signature: str, *arguments: AbiValue) -> bytes:

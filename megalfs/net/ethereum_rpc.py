@@ -39,6 +39,10 @@ class Receipt(Struct, frozen=True, rename="camel"):
         return int(self.gas_used, 16)
 
 
+class _BlockFee(Struct, rename="camel"):
+    base_fee_per_gas: _Quantity | None = None
+
+
 class EthereumNode:
     """All methods block, and raise MegalfsError if the node fails."""
 
@@ -104,7 +108,7 @@ class EthereumNode:
             gas = self._number("eth_estimateGas", call, "latest") * 5 // 4  # unused gas is refunded
         except RpcError as error:
             raise _as_revert(error) from None
-        price = self._number("eth_gasPrice") * 9 // 8  # the base fee can rise by an eighth in one block
+        price, tip = self._prices()
         if (fee := gas * price) > self._fee_wei_max:
             raise PolicyError(
                 f"the fee is up to {ether_text(fee)}, and the limit is {ether_text(self._fee_wei_max)}",
@@ -117,8 +121,16 @@ class EthereumNode:
             )
         chain, nonce = self._number("eth_chainId"), self._number("eth_getTransactionCount", sender, "pending")
         return EthereumTransaction(
-            chain=chain, nonce=nonce, gas_price=price, gas=gas, to=to, calldata=calldata
+            chain=chain, nonce=nonce, gas_price=price, tip=tip, gas=gas, to=to, calldata=calldata
         )
+
+    def _prices(self) -> tuple[int, int | None]:
+        """The highest price of gas, and the tip on a chain that has a base fee."""
+        base = self._rpc.call(_BlockFee, "eth_getBlockByNumber", "latest", False).base_fee_per_gas
+        if base is None:
+            return self._number("eth_gasPrice"), None
+        tip = self._number("eth_maxPriorityFeePerGas")
+        return 2 * int(base, 16) + tip, tip  # the base fee takes six full blocks to double
 
     def _receipt(self, name: str) -> Receipt | None:
         with suppress(TemporaryError, OriginRefusedError):  # the transaction is out, so keep asking

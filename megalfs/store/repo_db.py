@@ -11,7 +11,7 @@ import contextlib
 import sqlite3
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from megalfs.errors import BusyError, PolicyError, StoreError
@@ -96,7 +96,8 @@ assert len(_MIGRATIONS) == SCHEMA_VERSION
 class RepoDb:
     """A connection that any thread of the process may use, one at a time."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, migrations: Sequence[str] = _MIGRATIONS) -> None:
+        """`migrations` has one script for each version of the file."""
         self._path = path
         self._lock = threading.RLock()
         with self._mapped():
@@ -104,7 +105,7 @@ class RepoDb:
             self._db = open_database(path, busy_s=BUSY_S_MAX)
             self._db.execute("PRAGMA journal_mode = DELETE")
             self._db.execute("PRAGMA foreign_keys = ON")
-        self._migrate()
+        self._migrate(migrations)
 
     def close(self) -> None:
         """Closes the file."""
@@ -140,20 +141,20 @@ class RepoDb:
         assert isinstance(row[0], int)
         return row[0]
 
-    def _migrate(self) -> None:
+    def _migrate(self, migrations: Sequence[str]) -> None:
         with self.writing() as db:
             (found,) = db.execute("PRAGMA user_version").fetchone()
-            if found > SCHEMA_VERSION:
+            if found > len(migrations):
                 raise PolicyError(
-                    f"{str(self._path)!r} has version {found}, this megalfs reads {SCHEMA_VERSION}",
+                    f"{str(self._path)!r} has version {found}, this megalfs reads {len(migrations)}",
                     hint="a newer megalfs wrote it: install that again, or restore your copy of the file",
                 )
-            for number in range(found, SCHEMA_VERSION):
+            for script in migrations[found:]:
                 # executescript would commit first; every statement here is part of this transaction.
-                for statement in _MIGRATIONS[number].split(";"):
+                for statement in script.split(";"):
                     if statement.strip():
                         db.execute(statement)
-            db.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+            db.execute(f"PRAGMA user_version = {len(migrations)}")
 
     @contextlib.contextmanager
     def _mapped(self) -> Iterator[None]:

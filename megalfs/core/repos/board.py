@@ -81,6 +81,7 @@ class Item(Struct, frozen=True, kw_only=True):
     revision: str = ""  # the pull request as which other programs have continued a patch of mails
     branch: str = ""
     merge_commit: str = ""
+    status_note: Note | None = None  # the note that set `status`
 
     @property
     def is_patch(self) -> bool:
@@ -256,6 +257,7 @@ class _Talk:
             versions=versions,
             revision=revision.id if revision else "",
             branch=(revision or root).first("branch-name"),
+            status_note=status,
             merge_commit=status.first("merge-commit") if status else "",
         )
 

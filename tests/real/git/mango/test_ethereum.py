@@ -43,9 +43,13 @@ def test_encodings_equal_those_of_the_usual_libraries() -> None:
         ours[f"Account.from_key({secret}).address"] = address_of(secret)
         fields = {"nonce": size, "gas": rng.getrandbits(22), "to": address_of(secret) if size % 2 else ""}
         chain, price = rng.choice([1, 31337, 11155111]), rng.getrandbits(40)
-        signed = EthereumTransaction(chain=chain, gas_price=price, calldata=content, **fields).signed(secret)
-        fields |= {"chainId": chain, "gasPrice": price, "data": content, "value": 0}
-        ours[f"bytes(Account.sign_transaction({fields}, {secret}).raw_transaction)"] = signed
+        for tip, prices in (
+            (None, {"gasPrice": price}),
+            (size, {"maxFeePerGas": price, "maxPriorityFeePerGas": size}),
+        ):
+            made = EthereumTransaction(chain=chain, gas_price=price, tip=tip, calldata=content, **fields)
+            given = fields | prices | {"chainId": chain, "data": content, "value": 0}
+            ours[f"bytes(Account.sign_transaction({given}, {secret}).raw_transaction)"] = made.signed(secret)
         kinds, values = (
             ["(string,string,string)[]", "string", "uint256"],
             [[(text, "", "b")] * (size % 4), text, size],
