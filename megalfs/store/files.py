@@ -10,6 +10,7 @@ import contextlib
 import errno
 import json
 import os
+import re
 import stat
 import sys
 from functools import cache
@@ -62,8 +63,14 @@ def map_os_errors(what: str) -> Iterator[None]:
 
 def _mapped(error: OSError, what: str) -> MegalfsError:
     line = f"{what}: {(error.strerror or str(error)).lower()}"
+    if error.errno == errno.ENOSPC and _lacks_inodes(error, what):
+        return SpaceError(
+            f"{what}: the file system has no free inodes, so it takes no more files",
+            hint="delete some files (df -i counts them) and run the same command again: it resumes",
+        )
     if error.errno in _NO_SPACE:
-        return SpaceError(line, hint="free some space and run the same command again: it resumes")
+        quota = "a quota limits bytes or the number of files; " * (error.errno == errno.EDQUOT)
+        return SpaceError(line, hint=f"{quota}free some space and run the same command again: it resumes")
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return NotAuthorisedError(line)
     if error.errno in (errno.ENOENT, errno.ENOTDIR):
@@ -71,6 +78,22 @@ def _mapped(error: OSError, what: str) -> MegalfsError:
     if error.errno in _NONSENSE:
         return UsageError(line)
     return StoreError(line)
+
+
+def _lacks_inodes(error: OSError, what: str) -> bool:
+    """Whether the file system has space, but hardly any inodes: a failed write has already freed a few.
+
+    Calls with `dir_fd` name no directory, so the path that the message quotes comes first.
+    """
+    quoted = re.search(r"""(['"])(.+)\1""", what)
+    named = quoted[2] if quoted else error.filename
+    if not isinstance(named, str | Path):
+        return False
+    for path in (Path(named), *Path(named).parents):
+        with contextlib.suppress(OSError):
+            found = os.statvfs(path)
+            return found.f_files > 0 and found.f_favail * found.f_blocks < found.f_bavail * found.f_files // 8
+    return False
 
 
 def one_spelling(path: Path) -> Path:

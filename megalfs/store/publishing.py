@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,10 +18,14 @@ from msgspec.structs import replace
 
 from megalfs.core.link import Link
 from megalfs.core.pathrules import escape_for_terminal
-from megalfs.errors import NotFoundError, PolicyError
+from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.ingest import Published, publish
+from megalfs.store.path_marks import clear_unpublished, unpublished_paths
 from megalfs.store.root import is_root
+from megalfs.store.scan import EXCLUDED, Scan, scan
+from megalfs.store.stamp import ChangedError, Stamp
+from megalfs.store.writers import StillWrittenError, check_not_written
 
 if TYPE_CHECKING:
     from megalfs.core.link import Kind
@@ -33,10 +37,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+PIPED = "piped"  # the directory of a root that has copies of stdin
 SHOWN_MAX = 3
-HIDDEN_SHOWN_MAX = 8
+NAMES_SHOWN_MAX = 8
 # The first part of a path that begins with a dot; not what each repository has and says nothing.
-_HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!git(?:attributes|ignore|keep)\Z)[^/]+")
+_HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
 
 
 class Entry(Struct, frozen=True):
@@ -49,6 +54,7 @@ class Entry(Struct, frozen=True):
     bytes_total: int
     notes: tuple[str, ...] = ()  # what looks wrong in a directory, and who gets it
     readers: tuple[NodeKey, ...] = ()  # none: everybody
+    left_out: int = 0  # files of a directory
 
     @property
     def oid(self) -> Oid:
@@ -72,6 +78,7 @@ class PublishedLink(Struct, frozen=True):
     link: Link
     files: int  # 1, or those of a directory
     bytes_total: int  # of these files
+    left_out: int = 0  # other files of the directory
 
     @classmethod
     def of(cls, entry: Entry, link: Link) -> PublishedLink:
@@ -86,22 +93,21 @@ class PublishedLink(Struct, frozen=True):
             link,
             entry.files,
             entry.bytes_total,
+            entry.left_out,
         )
 
 
-def size_of(path: Path) -> int:
+def size_of(path: Path, exclude: Sequence[str] = (), unpublished: Set[str] = frozenset()) -> int:
     """Bytes of a file, or of all files of a directory.
 
     Raises:
         NotFoundError: there is nothing.
-        PolicyError, UsageError: a directory that cannot be published, as `walk`; what lies in a root, but for models
+        PolicyError, UsageError: a directory that cannot be published, as `scan`; what lies in a root, but for models
             that are kept there.
     """
     _check_path(path)
     if path.is_dir():
-        from megalfs.store.publish_tree import walk
-
-        return sum(found.size for found in walk(path))
+        return sum(found.size for found in scan(path, exclude, unpublished).files)
     return path.stat().st_size
 
 
@@ -109,7 +115,7 @@ def _check_path(path: Path) -> None:
     """Refuses a path that does not exist or belongs to a root."""
     real = Path(os.path.realpath(path))
     root = next((each for each in (real, *real.parents) if is_root(each)), None)
-    if root is not None and "models" not in real.relative_to(root).parts:
+    if root is not None and {"models", PIPED}.isdisjoint(real.relative_to(root).parts):
         raise PolicyError(f"{str(path)!r} is megalfs's own, as is the key that lies there")
     if not path.exists():
         raise NotFoundError(f"no such file: {str(path)!r}")
@@ -123,6 +129,8 @@ def publish_path(
     progress: Callable[[int], None] | None = None,
     at: Callable[[str], None] | None = None,
     readers: Sequence[NodeKey] | None = None,
+    exclude: Sequence[str] = (),
+    confirm: Callable[[], None] = lambda: None,
 ) -> Entry:
     """Publishes and signs a file, or every file of a directory and its tree.
 
@@ -131,24 +139,43 @@ def publish_path(
         profile: how files are cut; None: as they are known already, else the default.
         progress: called with bytes hashed.
         at: called with the name of each file before it is read.
+        exclude: gitignore patterns for files of a directory.
+        confirm: called after the last file of a directory. If it raises, no tree is published.
     """
     from megalfs.store.audience import Audience
 
     _check_path(path)
-    if readers is not None:
-        size_of(path)  # a directory that is refused keeps its readers
+    # A path that is refused keeps its readers.
+    found = _settled_files(store, path, exclude)
     with closing(Audience.of(store, path, readers)) as audience:
-        if path.is_dir():
-            entry = _publish_directory(store, path, profile, progress, at, audience.coming)
-        else:
-            if at is not None:
-                at(path.name)
-            blob = publish(
-                store, path, is_signed=True, profile=profile, progress=progress, coming=audience.coming
-            )
-            entry = Entry(path, blob, "blob", 1, blob.size)
+        try:
+            if found is not None:
+                entry = _publish_directory(store, found, profile, progress, at, audience.coming, confirm)
+            else:
+                if at is not None:
+                    at(path.name)
+                blob = publish(
+                    store, path, is_signed=True, profile=profile, progress=progress, coming=audience.coming
+                )
+                entry = Entry(path, blob, "blob", 1, blob.size)
+        except ChangedError as error:
+            raise StillWrittenError(str(error), hint=error.hint) from error
+        clear_unpublished(store.root, path)
         notes = (*entry.notes, *_audience_notes(audience, entry, is_new=readers is not None))
         return replace(entry, notes=notes, readers=audience.readers)
+
+
+def _settled_files(store: Store, path: Path, exclude: Sequence[str]) -> Scan | None:
+    """Scans a directory; None for a file. Raises if a program is still writing."""
+    if not path.is_dir():
+        if path.is_file():
+            check_not_written(path.parent, [(path.name, Stamp.of(path.stat()))])
+        return None
+    found = scan(path, exclude, unpublished_paths(store.root))
+    if found.left_out and not found.files:
+        raise UsageError(f"no files below {str(path)!r}: {left_out_note(found, found.count_left_out())}")
+    check_not_written(path, ((file.name, file.stamp) for file in found.files))
+    return found
 
 
 def _audience_notes(audience: Audience, entry: Entry, *, is_new: bool) -> Iterator[str]:
@@ -171,9 +198,12 @@ def publish_link(
     progress: Callable[[int], None] | None = None,
     at: Callable[[str], None] | None = None,
     readers: Sequence[NodeKey] | None = None,
+    exclude: Sequence[str] = (),
 ) -> PublishedLink:
     """As `publish_path` and `link_of`; what looks wrong in a directory is logged."""
-    entry = publish_path(store, path, profile=profile, progress=progress, at=at, readers=readers)
+    entry = publish_path(
+        store, path, profile=profile, progress=progress, at=at, readers=readers, exclude=exclude
+    )
     for note in entry.notes:
         log.warning("%s", note)
     return PublishedLink.of(entry, link_of(store, entry, name=name, peers=peers))
@@ -181,14 +211,16 @@ def publish_link(
 
 def _publish_directory(
     store: Store,
-    directory: Path,
+    scanned: Scan,
     profile: Profile | None,
     progress: Callable[[int], None] | None,
     at: Callable[[str], None] | None,
     coming: Callable[[Sequence[Oid]], None],
+    confirm: Callable[[], None],
 ) -> Entry:
     from megalfs.store.publish_tree import publish_tree, shard_notes
 
+    directory = scanned.directory
     found = publish_tree(
         store,
         directory,
@@ -196,21 +228,43 @@ def _publish_directory(
         profile=profile,
         progress=progress,
         on_file=None if at is None else lambda file: at(file.name.rpartition("/")[2]),
+        below=scanned.files,
+        confirm=confirm,
         coming=coming,
     )
     names = [file.path for file in found.files]
     size = sum(file.size for file in found.files)
+    left_out = scanned.count_left_out()
     notes = (*shard_notes(directory, names), *_hidden_notes(directory, names))
-    return Entry(directory, found.tree, "tree", len(names), size, notes)
+    if left_out:
+        notes += (left_out_note(scanned, left_out), *_still_served_notes(store, scanned))
+    return Entry(directory, found.tree, "tree", len(names), size, notes, left_out=left_out)
+
+
+def left_out_note(found: Scan, count: int) -> str:
+    """Names first what the user did not exclude."""
+    items = sorted(found.left_out.items(), key=lambda item: item[1] == EXCLUDED)
+    names = [name if why == EXCLUDED else f"{name} ({why})" for name, why in items]
+    return f"left out {count} file{'s' * (count != 1)}: {_some(names)}"
+
+
+def _still_served_notes(store: Store, found: Scan) -> Iterator[str]:
+    top = found.directory.resolve()
+    served = [name for name in found.left_out if store.at(top / name) or store.index.below(top / name)]
+    if served:
+        yield f"published earlier and still served: {_some(served)}; megalfs unpublish PATH stops that"
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+    return ", ".join(map(escape_for_terminal, names[:NAMES_SHOWN_MAX])) + more
 
 
 def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
     """Passwords and keys lie in what begins with a dot, which `ls` does not show."""
     hidden = dict.fromkeys(found[0] for name in names if (found := _HIDDEN.match(name)))
     if hidden:
-        shown = ", ".join(map(escape_for_terminal, list(hidden)[:HIDDEN_SHOWN_MAX]))
-        more = f" and {len(hidden) - HIDDEN_SHOWN_MAX} more" if len(hidden) > HIDDEN_SHOWN_MAX else ""
-        yield f"whoever gets {directory.absolute().name} gets its hidden files too: {shown}{more}"
+        yield f"whoever gets {directory.absolute().name} gets its hidden files too: {_some(list(hidden))}"
 
 
 def link_of(store: Store, entry: Entry, *, name: str | None, peers: tuple[HostPort, ...]) -> Link:

@@ -15,7 +15,7 @@ from megalfs.store.holdings import REMOVED_AT_ONCE, tree_of
 from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from megalfs.store.blobs import Store
 
@@ -115,6 +115,23 @@ def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path
         for oid in replaced
         if any(_files_of(store, oid, directory).items() & files.items() for directory in directories)
     ]
+
+
+def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
+    """The directories and single files that a node of this root serves outside of `paths`."""
+    own = tuple(f"{name}/" for path in paths for name in spellings(path))
+    directories = {f"{each}/": oid for each, oid in _directories(store).items() if each.is_dir()}
+    covered = (*own, *directories, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
+    files = {
+        Path(each)
+        for _, _, held in store.index.paths()
+        for each in held
+        if not f"{each}/".startswith(covered)
+    }
+    for directory, oid in directories.items() if files else ():
+        files -= {each.resolve() for each in _files_of(store, oid, Path(directory)) if each.is_symlink()}
+    others = [each for each in directories if not each.startswith(own)]
+    return sorted(others) + sorted(str(each) for each in files if os.path.lexists(each))
 
 
 def first_original(store: Store, paths: Iterable[Path]) -> Path | None:

@@ -170,7 +170,7 @@ def test_every_name_that_is_refused_is_told_at_once(tmp_path: Path) -> None:
     model = make_model(tmp_path / "llama")
     for name in ("a\nb.bin", "back\\slash.bin", "a:b.bin", "Config.json", "parts/tab\t.bin"):
         (model / name).write_bytes(b"x")
-    (model / "dangling").symlink_to("nowhere")
+    (model / "device").symlink_to(os.devnull)
     os.mkfifo(model / "pipe")
     with make_store(tmp_path) as store, pytest.raises(PolicyError) as caught:
         publish_tree(store, model)
@@ -180,7 +180,7 @@ def test_every_name_that_is_refused_is_told_at_once(tmp_path: Path) -> None:
         "a:b.bin",
         "are one name",
         "tab\\t",
-        "dangling",
+        "'device' is a symlink to a device",
         "a FIFO",
     ):
         assert told in str(caught.value)

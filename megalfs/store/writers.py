@@ -1,0 +1,61 @@
+"""Detects a file that a program is still writing, even if hashing it would fit between two writes."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import signal
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from megalfs.errors import BusyError
+from megalfs.store.stamp import ChangedError, Stamp
+
+PAUSE_NS = 1_000_000_000  # a writer that pauses this long counts as finished
+POLL_S = 0.05
+
+
+class StillWrittenError(BusyError, ChangedError):
+    """A file changed while it was published. The same command may succeed later."""
+
+
+def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> None:
+    """Watches, for up to a second, the files that changed a moment ago and are still open for writing.
+
+    Raises:
+        StillWrittenError: one of them changed again.
+    """
+    now_ns = time.time_ns()
+    for name, stamp in files:
+        if abs(now_ns - stamp.mtime_ns) > PAUSE_NS:
+            continue
+        path = directory / name
+        while _has_writer(path):
+            if not stamp.is_untouched(Stamp.of(path.stat())):
+                raise StillWrittenError(
+                    f"cannot publish {str(path)!r}: a program is still writing it",
+                    hint="publish it when it is complete; --exclude leaves it out of a directory",
+                )
+            if time.time_ns() > min(now_ns, stamp.mtime_ns) + PAUSE_NS:
+                break
+            time.sleep(POLL_S)
+
+
+def _has_writer(path: Path) -> bool:
+    """Linux refuses a read lease while any process has the file open for writing. Closing ends our lease."""
+    if not hasattr(fcntl, "F_SETLEASE"):
+        return False
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError:
+        return False  # hashing reports it
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO, the default for a broken lease, would kill us
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except OSError as error:
+        return error.errno in {errno.EAGAIN, errno.EACCES}  # another user's file may have a writer
+    finally:
+        os.close(fd)
+    return False
