@@ -797,6 +797,8 @@ def load_with_sources(
     given = {name: value for name, value in flags.items() if value is not None}
     assert not given.keys() - KEYS.keys(), f"no such settings: {given.keys() - KEYS.keys()}"
     sources |= dict.fromkeys(given, "flag")
+    if (values | given).get("socks"):  # multicast cannot go through a SOCKS server
+        given["discover"], sources["discover"] = False, sources["socks"]
     return Settings(**(values | given)), sources  # type: ignore[arg-type]  # each was made by its key's reader
 
 

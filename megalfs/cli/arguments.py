@@ -85,12 +85,15 @@ EXAMPLES = {
     "patch show": "megalfs patch show a3f09c1",
     "patch update": "megalfs patch update a3f09c1",
     "pin": "megalfs pin model.safetensors",
+    "persona list": "megalfs persona list",
+    "persona new": "megalfs persona new ghost --socks 127.0.0.1:9050",
     "publish": "megalfs publish model.safetensors --name minilm",
     "pull": "megalfs pull minilm --peer node1:7427",
     "repair": "megalfs repair",
     "repo add": "megalfs repo add . --description 'My project'",
     "repo allow": "megalfs repo allow proj did:key:z6MkhaXgBZDvotDkL5257faiztiGiC2QtKLGpbnnEGta2doK",
     "repo clone": "megalfs repo clone proj",
+    "repo find": "megalfs repo find p2p://ann/tiny",
     "repo fork": "megalfs repo fork p2p://ann/tiny",
     "repo forbid": "megalfs repo forbid proj did:key:z6MkhaXgBZDvotDkL5257faiztiGiC2QtKLGpbnnEGta2doK",
     "repo invite": "megalfs repo invite tiny",
@@ -122,7 +125,7 @@ SYNONYMS = {
     **dict.fromkeys(("dir", "files"), "ls"),
     **dict.fromkeys(("start", "stop"), "node"),
 }
-COMMON = ("--root", "--json", "--quiet", "--verbose", "--debug", "--help")
+COMMON = ("--root", "--persona", "--json", "--quiet", "--verbose", "--debug", "--help")
 
 
 def add_common(parser: argparse.ArgumentParser, *, is_main: bool = False) -> None:
@@ -144,6 +147,9 @@ def add_common(parser: argparse.ArgumentParser, *, is_main: bool = False) -> Non
         default=default(None),
         metavar="DIR",
         help=text("where keys and the list of files are kept ($MEGALFS_ROOT, else ~/.megalfs)"),
+    )
+    group.add_argument(
+        "--persona", default=default(None), metavar="NAME", help=text("act as this persona (megalfs persona)")
     )
     group.add_argument(
         "--json", action="store_true", default=default(False), help=text("one JSON object a line on stdout")

@@ -67,7 +67,9 @@ def _renew(context: Context) -> int:
 
 
 def _show(context: Context) -> int:
-    _print(context, _load(context).public)
+    _print(context, key := _load(context).public)
+    if not context.ui.is_json:
+        context.ui.note(f"its SHA-1, for gittorrent:// URLs: {key.sha1.hex()}")
     return 0
 
 
@@ -143,7 +145,7 @@ def _load(context: Context) -> SigningKey:
 
 def _print(context: Context, key: NodeKey) -> None:
     if context.ui.is_json:
-        context.ui.record({"key": key.did, "peer_id": key.peer_id})
+        context.ui.record({"key": key.did, "peer_id": key.peer_id, "sha1": key.sha1.hex()})
     else:
         context.ui.result(key.did)
         context.ui.note(f"the same key as a peer id: {key.peer_id}")

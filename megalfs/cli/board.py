@@ -98,7 +98,8 @@ class Desk:
         from megalfs.store.note_authors import load_note_author
 
         root = self._context.root(create=True)
-        author = load_note_author(root, root.load_or_create_key(), name=self.tree.user if self.tree else "")
+        name = self._context.args.persona or (self.tree.user if self.tree else "")
+        author = load_note_author(root, root.load_or_create_key(), name=name)
         note = self.notes.write(author, draft)
         self.wake()
         return note

@@ -104,7 +104,12 @@ class Context(Struct, frozen=True):
         flags["bootstrap_nodes"] = tuple(given["bootstrap_node"]) if given.get("bootstrap_node") else None
         flags["discover"] = False if given.get("no_discover") else None
         flags["share"] = False if given.get("no_share") else None
-        return load_with_sources(flags=flags, environ=self.environ, warn=self._warn_once)
+        settings, sources = load_with_sources(flags=flags, environ=self.environ, warn=self._warn_once)
+        if settings.socks is not None:
+            from megalfs.net import socks
+
+            socks.enforce()
+        return settings, sources
 
     def _warn_once(self, line: str) -> None:
         if line not in self._warned:

@@ -29,6 +29,7 @@ from megalfs.cli import (
     mango,
     names,
     patch,
+    persona,
     publish,
     pull,
     repo,
@@ -117,7 +118,7 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
         ui = Ui(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, is_debug=args.debug)
         from megalfs.cli.context import Context
 
-        return _run(args.run, Context(args, environ, ui))
+        return _run(args.run, persona.as_persona(Context(args, environ, ui), argv))
     except MegalfsError as error:
         ui.error(error)
         return error.exit_code
@@ -190,7 +191,7 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
     families = (
         *(publish, pull, serve, keep, versions, fleet, inspect),
-        *(auth, config, lfs, repo, issue, patch, names, mango),
+        *(auth, persona, config, lfs, repo, issue, patch, names, mango),
     )
     for family in {"publish": [publish], "pull": [pull]}.get(command, families):
         family.add_commands(commands)

@@ -55,7 +55,7 @@ def _open(context: Context) -> int:
         for item in desk.board.items:
             if item.is_patch and item.is_open and item.author.node == own and item.versions[-1].tip == tip:
                 raise UsageError(f"{item.short} offers these commits already", hint="git commit first")
-        version = _version(desk)
+        version = _version(context, desk)
         message = message_of(context) if context.args.message else _message(version)
         note = desk.write(patch(message, version, branch=branch, clone=_clone_url(desk, own)))
         context.ui.answer({"id": note.id, "repo": str(desk.repo.id)}, desk.board.find(note.id).short)
@@ -88,7 +88,7 @@ def _update(context: Context) -> int:
             raise NotAuthorisedError(
                 f"{item.short} is a patch of {desk.who(item.author)}", hint="megalfs patch open"
             )
-        version = _version(desk)
+        version = _version(context, desk)
         if version.tip == item.versions[-1].tip:
             raise UsageError(f"{item.short} has these commits already", hint="git commit first")
         message = message_of(context) if context.args.message else ""
@@ -97,12 +97,19 @@ def _update(context: Context) -> int:
     return 0
 
 
-def _version(desk: Desk) -> Version:
+def _version(context: Context, desk: Desk) -> Version:
     """The commits of HEAD that the repository lacks."""
     from megalfs.git.repos.bundles import make_version
 
     branch = _main_branch(desk)
     upstreams = [f"refs/remotes/origin/{branch}", "refs/remotes/origin/HEAD", f"refs/heads/{branch}"]
+    if context.args.persona and desk.tree is not None:
+        from megalfs.git.personas import Persona
+
+        public = [
+            oid for signed in desk.repos.states.newest(desk.repo.id) for oid in signed.state.refs.values()
+        ]
+        Persona(context.root_path).check_commits(desk.tree.git_dir, [_head()[0]], public)
     return make_version(desk.repos, Path().absolute(), upstreams)
 
 

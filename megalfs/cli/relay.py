@@ -8,19 +8,21 @@ from urllib.parse import quote, urlsplit
 
 from megalfs.cli.arguments import add_command, add_group
 from megalfs.cli.board import Desk, add_repo
-from megalfs.errors import NotFoundError, TemporaryError, UsageError
+from megalfs.cli.repo_find import dht_state
+from megalfs.errors import NotFoundError, PolicyError, TemporaryError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.core.repos.repoid import RepoId
+    from megalfs.store.repos import Repo
 
 
 def add_commands(commands: Commands) -> None:
     """Adds `relay` to the commands of `repo`."""
     actions = add_group(commands, "relay", "Nostr relays that have a repository's issues and patches")
     add = add_command(actions, "add", _add, "publish to a relay from now on, and read what is there")
-    add.add_argument("url", metavar="URL", help="wss://... or ws://...")
+    add.add_argument("url", metavar="URL", help="wss://... or ws://..., or dht")
     add.add_argument("--kind-111", action="store_true", help="tell of new commits in events of kind 111 too")
     add_repo(add)
     add_repo(add_command(actions, "list", _list, "the relays of a repository"))
@@ -34,9 +36,11 @@ def _add(context: Context) -> int:
     from megalfs.core.repos.notes import ANNOUNCEMENT
     from megalfs.core.repos.refs import object_format
     from megalfs.git.repos.relays import announcement_tags
-    from megalfs.store.repos import Relay
+    from megalfs.store.repos import DHT, Relay
 
     url: str = context.args.url
+    if url == DHT:
+        return _add_dht(context)
     if urlsplit(url).scheme not in {"ws", "wss"} or not urlsplit(url).hostname:
         raise UsageError(f"not the URL of a relay: {url!r}", hint="wss://HOST")
     with Desk.opened(context) as desk:
@@ -52,8 +56,40 @@ def _add(context: Context) -> int:
     return 0
 
 
+def _add_dht(context: Context) -> int:
+    from megalfs.store.repos import DHT, Relay
+
+    settings = context.settings()
+    if settings.socks or settings.allow_keys:
+        raise PolicyError(
+            f"with the setting {'socks' if settings.socks else 'allow_keys'} nothing is published in the DHT"
+        )
+    with Desk.opened(context) as desk:
+        repo = _shared_here(context, desk)
+        if desk.repos.access.readers(repo.id):
+            raise PolicyError("a private repository is never published in the DHT")
+        desk.repos.put_relay(Relay(repo.id, DHT))
+        desk.wake()
+    context.ui.answer({"repo": str(repo.id), "url": DHT}, f"{repo.name} {DHT}")
+    if settings.dht:
+        context.ui.note(f"others type: git clone p2p://{repo.creator.peer_id}/{repo.name}")
+    else:
+        context.ui.warn('the node needs the setting dht = ["HOST:PORT"], with any node of a BitTorrent DHT')
+    return 0
+
+
+def _shared_here(context: Context, desk: Desk) -> Repo:
+    """The repository that the DHT is about. In a fork that is the fork, while issues and patches go to its origin."""
+    is_named = bool(getattr(context.args, "repo", None))
+    return (desk.repos.at(desk.tree.git_dir) if desk.tree and not is_named else None) or desk.repo
+
+
 def _list(context: Context) -> int:
     with Desk.opened(context) as desk:
+        if (repo := _shared_here(context, desk).id) in desk.repos.in_dht():
+            why = dht_state(context)["problem"]
+            fields = {"repo": str(repo), "url": "dht", "kind_111": False, "problem": why}
+            context.ui.answer(fields, f"dht: {why}" if why else "dht")
         problems = _problems(context, desk.repo.id)
         for relay in desk.repos.relays():
             if relay.repo == desk.repo.id:
@@ -81,7 +117,9 @@ def _problems(context: Context, repo: RepoId) -> dict[str, str]:
 
 def _remove(context: Context) -> int:
     with Desk.opened(context) as desk:
-        if not desk.repos.remove_relay(desk.repo.id, context.args.url):
+        if context.args.url == "dht" and desk.repos.remove_relay(_shared_here(context, desk).id, "dht"):
+            desk.wake()
+        elif not desk.repos.remove_relay(desk.repo.id, context.args.url):
             raise NotFoundError(
                 f"{context.args.url!r} is no relay of {desk.repo.name}", hint="megalfs repo relay list"
             )

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from urllib.parse import quote
 
-from megalfs.cli import pack_list, relay
+from megalfs.cli import pack_list, relay, repo_find
 from megalfs.cli.arguments import add_command, add_group, add_many, node_key, reader, readers, seconds
 from megalfs.errors import (
     IntegrityError,
@@ -45,6 +45,7 @@ def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[Push]) -> dict[str, o
     """What is known of a repository; `pushes` are those to it, the oldest first."""
     from megalfs.git.repos.shared import has_updates
 
+    is_behind = has_updates(repos, repo)  # first: the node may write a state between the two reads
     states = repos.states.newest(repo.id)
     newest = states[-1].state if states else None
     return {
@@ -62,7 +63,7 @@ def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[Push]) -> dict[str, o
         "here": bool(repo.path) and (not repo.is_external or repos.refs(repo.id) == (newest and newest.refs)),
         "expired": newest is not None and newest.is_expired(_now()),
         "equivocation": [each.hash for each in states] if len(states) > 1 else [],
-        "has_updates": has_updates(repos, repo),
+        "has_updates": is_behind,
         "last_push": push_fields(pushes[-1]) if pushes else None,
         "large_files": len(repos.large_files(repo.id)),
         "clones": [clone.path for clone in repos.clones(repo.id)],
@@ -82,6 +83,7 @@ def repo_lines(fields: dict[str, object]) -> list[str]:
     words += ["private"] if fields["readers"] else []
     words += [] if fields["here"] or not fields["external"] else ["not here yet"]
     words += [f"{fields['large_files']} large files kept"] if fields["large_files"] else []
+    words += repo_find.dht_words(fields)
     words += ["expired"] if fields["expired"] else []
     words += [UPDATES] if fields["has_updates"] else []
     lines = [
@@ -147,6 +149,7 @@ def add_commands(commands: Commands) -> None:
     fork.add_argument("--repo-id", help=argparse.SUPPRESS)
     _add_sharing(fork)
     relay.add_commands(actions)
+    repo_find.add_commands(actions)
     pack_list.add_commands(actions)
     invite = add_command(
         actions, "invite", _invite, "let whoever you send this URL clone a private repository"
@@ -252,6 +255,7 @@ def _share(context: Context, path: Path) -> int:
     from megalfs.git.repos.shared import add_repository, not_copied
 
     args = context.args
+    _check_persona(context, path)
     context.warn_of_unanswered([*args.allow, *(readers(args.reader) or ())])
     with _open(context, create=True) as repos:
         own = context.root(create=True).public_key()
@@ -286,6 +290,24 @@ def _share(context: Context, path: Path) -> int:
     return 0
 
 
+def _check_persona(context: Context, path: Path) -> None:
+    """A persona shares only its own commits, and those that it cloned. The repository is then the persona's."""
+    from megalfs.git.repos.origin import WorkTree
+    from megalfs.git.repos.shared import shared_refs
+
+    if context.args.persona and path.is_dir() and (tree := WorkTree.find(path)) is not None:
+        from megalfs.git.personas import Persona
+
+        persona = Persona(context.root_path)
+        persona.bind(
+            tree.git_dir
+        )  # first, so that the rebase which a refusal suggests has the persona's name
+        with _open(context, create=True) as repos:
+            states = [signed.state for repo in repos.all() for signed in repos.states.newest(repo.id)]
+        public = [oid for state in states for oid in state.refs.values()]
+        persona.check_commits(tree.git_dir, shared_refs(tree.git_dir).values(), public)
+
+
 def _invite(context: Context) -> int:
     """One URL for one guest: he types `git clone` and nothing else."""
     import secrets
@@ -302,6 +324,8 @@ def _invite(context: Context) -> int:
     if place is None:  # the URL says where the guest finds us
         raise NotFoundError("no node runs here that a guest could reach", hint="megalfs node start")
     named, token = context.args.repo or context.args.repo_id, secrets.token_bytes(SECRET_BYTES)
+    if not named:
+        _check_persona(context, Path())
     with _open(context, create=True) as repos:
         own = context.root(create=True).public_key()
         repo = (
@@ -388,6 +412,9 @@ def _remove(context: Context) -> int:
     from megalfs.git.repos.shared import find_repository
 
     with _open(context, create=False) as repos:
+        if repo_find.remove_mirror(context, repos):
+            _wake(context)
+            return 0
         repo = find_repository(repos, context.args.repo)
         repos.remove(repo.id)
     _wake(context)
@@ -402,16 +429,33 @@ def _list(context: Context) -> int:
     from megalfs.git.repos.push_log import read_pushes
 
     pushes, place = read_pushes(context.root(create=False)), _place(context)
+    left_out = repo_find.dht_state(context)["left_out"] if place else {}
     with _open(context, create=False) as repos:
         for repo in repos.all():
             fields = repo_fields(repos, repo, pushes.get(repo.id, ()))
             fields["url"] = _url(repo, None if repo.is_external else place)
+            fields |= repo_find.dht_fields(left_out, repo.id)
             if context.ui.is_json:
                 context.ui.record(fields)
             else:
                 for line in repo_lines(fields):
                     context.ui.result(line)
+        _list_mirrors(context, repos, left_out)
     return 0
+
+
+def _list_mirrors(context: Context, repos: Repos, left_out: Mapping[str, int]) -> None:
+    from megalfs.git.repos.mirrors import Mirrors
+
+    for mirror in Mirrors(repos).all():
+        fields = repo_fields(repos, mirror.as_repo(context.root(create=False).public_key()), ())
+        fields |= {"here": True, "mirror_of": str(mirror.url), "url": f"gittorrent::{mirror.url}"}
+        fields |= repo_find.dht_fields(left_out, mirror.id)
+        if context.ui.is_json:
+            context.ui.record(fields)
+        else:
+            context.ui.result(f"{mirror.name} {mirror.id}")
+            context.ui.result(", ".join([f"  mirror of {mirror.url}", *repo_find.dht_words(fields)]))
 
 
 def _log(context: Context) -> int:

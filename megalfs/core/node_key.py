@@ -56,6 +56,13 @@ class NodeKey(Struct, frozen=True, order=True, gc=False):
         """`12D3KooW...`, as in `p2p://` URLs."""
         return base58.encode(_PEER_ID + self.raw)
 
+    @property
+    def sha1(self) -> bytes:
+        """The hash by which the DHT and `gittorrent://` URLs know the key."""
+        from hashlib import sha1
+
+        return sha1(self.raw, usedforsecurity=False).digest()
+
     def __str__(self) -> str:
         return self.did
 

@@ -59,6 +59,11 @@ class SigningKey(Struct, frozen=True):
         """64 bytes over `megalfs:<kind>:v1` NUL payload."""
         return _private_key(self.seed).sign(_message(kind, payload))
 
+    def sign_bare(self, message: bytes) -> bytes:
+        """Signs a message of another protocol, which must not look like one of ours."""
+        assert not message.startswith(b"megalfs:")
+        return _private_key(self.seed).sign(message)
+
 
 @lru_cache(
     maxsize=4
@@ -80,15 +85,22 @@ def verify(key: NodeKey, kind: str, payload: bytes, signature: bytes) -> None:
     Raises:
         PolicyError: it did not.
     """
+    if is_anybodys(key):
+        raise PolicyError(f"{key} is nobody's key: a point of small order")
+    if not is_signed_by(key, _message(kind, payload), signature):
+        raise PolicyError(f"the {kind} signature of {key} does not fit")
+
+
+def is_signed_by(key: NodeKey, message: bytes, signature: bytes) -> bool:
+    """Whether `key` signed exactly these bytes."""
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-    if is_anybodys(key):
-        raise PolicyError(f"{key} is nobody's key: a point of small order")
     try:
-        Ed25519PublicKey.from_public_bytes(key.raw).verify(signature, _message(kind, payload))
-    except (InvalidSignature, ValueError) as e:  # ValueError: bytes that OpenSSL takes for no key at all
-        raise PolicyError(f"the {kind} signature of {key} does not fit") from e
+        Ed25519PublicKey.from_public_bytes(key.raw).verify(signature, message)
+    except (InvalidSignature, ValueError):  # ValueError: bytes that OpenSSL takes for no key at all
+        return False
+    return not is_anybodys(key)
 
 
 def is_anybodys(key: NodeKey) -> bool:

@@ -34,6 +34,7 @@ PIPE_BYTES = 1 << 20
 # to fifty times its size, takes a tenth of that.
 STRANGERS_CPU_S_MAX = 60
 STRANGERS_OBJECT_BYTES_MAX = 128 << 20
+_NETWORK_COMMANDS = frozenset({"clone", "fetch", "push", "ls-remote"})
 _TOO_MUCH = re.compile(r"over limit|died of signal|exit -")
 # Programs of before 2015 wrote such commits and trees, and forges take them. All else that fsck finds is refused.
 OLD_HISTORY = ("badTimezone", "missingSpaceBeforeDate", "missingSpaceBeforeEmail", "zeroPaddedFilemode")
@@ -176,6 +177,7 @@ def git_as_user(
         done = subprocess.run(
             ["git", *argv],
             cwd=cwd,
+            env=_network_environment(argv) if _NETWORK_COMMANDS.intersection(argv) else None,
             input=stdin,
             stdin=subprocess.DEVNULL if stdin is None else None,
             capture_output=True,
@@ -190,6 +192,31 @@ def git_as_user(
         said = done.stderr.strip() or done.stdout.strip()  # git says there what it could not merge
         raise StoreError(f"git {argv[0]}: {_reason(said, done.returncode)}")
     return done.stdout
+
+
+def git_with_server(url: str, *argv: str, stdin: bytes, settings: Sequence[Setting]) -> tuple[int, bytes]:
+    """Exit code and output of the user's git talking to `url`. Its progress and errors go to the user's stderr."""
+    environ = _network_environment([url], settings)
+    done = subprocess.run(["git", *argv], env=environ, input=stdin, stdout=subprocess.PIPE, check=False)
+    return done.returncode, done.stdout
+
+
+def _network_environment(words: Sequence[str], settings: Sequence[Setting] = ()) -> dict[str, str]:
+    """The user's environment with more settings, among them the SOCKS server for each URL in `words`."""
+    from megalfs.net import socks
+
+    environ, pairs = dict(os.environ), list(settings)  # noqa: TID251 - the user's git gets the user's environment
+    if proxy := socks.url():
+        pairs += socks.git_settings(proxy).items()
+        # The user's proxy for one URL would beat http.proxy.
+        pairs += [(f"http.{word}.proxy", proxy) for word in words if word.startswith(("http://", "https://"))]
+        environ = {name: value for name, value in environ.items() if name.lower() != "no_proxy"}
+        if allowed := environ.get("GIT_ALLOW_PROTOCOL"):
+            environ["GIT_ALLOW_PROTOCOL"] = ":".join(set(allowed.split(":")) - {"ssh", "git"})
+    for index, (name, value) in enumerate(pairs, start=int(environ.get("GIT_CONFIG_COUNT") or 0)):
+        environ |= {f"GIT_CONFIG_KEY_{index}": name, f"GIT_CONFIG_VALUE_{index}": value}
+        environ["GIT_CONFIG_COUNT"] = str(index + 1)
+    return environ
 
 
 def edit_as_user(text: str) -> str:

@@ -12,6 +12,7 @@ import msgspec
 
 from megalfs.core.repos.notes import NOTE_BYTES_MAX, Note
 from megalfs.errors import NotAuthorisedError, RemoteProtocolError, TemporaryError, UsageError
+from megalfs.net import socks
 
 if TYPE_CHECKING:
     from aiohttp import ClientWebSocketResponse
@@ -58,7 +59,7 @@ async def talk_with(url: str) -> AsyncIterator[RelayTalk]:
     trace.on_request_redirect.append(refuse)
     try:
         async with (
-            aiohttp.ClientSession(trace_configs=[trace]) as session,
+            aiohttp.ClientSession(connector=socks.connector(), trace_configs=[trace]) as session,
             session.ws_connect(url, max_msg_size=MESSAGE_BYTES_MAX, heartbeat=HEARTBEAT_S) as socket,
         ):
             talk = RelayTalk(socket)

@@ -12,6 +12,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 from msgspec import Struct
 
 from megalfs.errors import UsageError
+from megalfs.net import socks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,7 +33,7 @@ class Proxy(Struct, frozen=True):
 
     @classmethod
     def of(cls, parts: SplitResult, proxies: Mapping[str, str]) -> Proxy | None:
-        """The proxy for a URL, or None.
+        """The proxy for a URL, or None. The setting `socks` replaces all HTTP proxies.
 
         Args:
             proxies: `http`, `https` and `all` to URLs, `no` to the hosts that are reached without.
@@ -41,7 +42,7 @@ class Proxy(Struct, frozen=True):
             UsageError: it is no HTTP proxy.
         """
         variable = next((name for name in (parts.scheme, "all") if proxies.get(name)), None)
-        if variable is None or _is_exempt(parts, proxies.get("no", "")):
+        if variable is None or socks.server() or _is_exempt(parts, proxies.get("no", "")):
             return None
         text = proxies[variable]
         found = urlsplit(text if "://" in text else f"http://{text}")

@@ -22,6 +22,7 @@ from megalfs.core.places import is_loopback, place_fault
 from megalfs.core.relaying import split_relayed
 from megalfs.errors import PolicyError
 from megalfs.formats.hostport import HostPort
+from megalfs.net import socks
 
 MARK_TRIES, MARK_PAUSE_S = 25, 0.02
 
@@ -56,7 +57,7 @@ def guide(url: str) -> None:
 def lead(url: str, target: str) -> None:
     """`url` sends us on to `target`."""
     host, port = key = _key(url)
-    if key not in _guides or not host:
+    if key not in _guides or not host or socks.is_used_for(host):
         return
     with suppress(OSError):
         found = {str(entry[4][0]) for entry in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
@@ -99,7 +100,7 @@ def check_place(place: HostPort, address: str) -> None:
         )
 
 
-def check_unresolved(url: str) -> None:
+def check_unresolved(url: Place) -> None:
     """As `check_place`, where a proxy resolves the name: only an address that stands in the URL can be judged."""
     host, port = _key(url)
     address = "127.0.0.1" if host == "localhost" else host
@@ -115,6 +116,9 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
         OSError: nobody does.
         PolicyError: as `check_place`.
     """
+    if socks.is_used_for(host):
+        check_unresolved(HostPort(host, port))
+        return socks.open_socket(host, port, timeout_s)
     # As bytes: for a str, Python loads IDNA's tables first, even for an IP address, which takes 10 ms.
     resolved = socket.getaddrinfo(
         host.encode("ascii") if host.isascii() else host, port, type=socket.SOCK_STREAM
@@ -141,6 +145,8 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
 
 def listening(port: int) -> Callable[[], None]:
     """Says to this user's other processes that a node listens on `port`; returns what takes that back."""
+    if socks.server():  # a stranger who could lead one of the user's nodes to another would link the two
+        return lambda: None
     path = _mark_of(port)
     with suppress(OSError):
         path.parent.parent.mkdir(mode=0o700, exist_ok=True)
@@ -162,6 +168,8 @@ def _unmark(path: Path, fd: int) -> None:
 
 
 def _is_ours(port: int) -> bool:
+    if socks.server():  # as in `listening`
+        return False
     path = _mark_of(port)
     try:
         found = path.parent.lstat()  # anybody may make directories in /var/tmp

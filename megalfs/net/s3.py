@@ -37,7 +37,7 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.formats.manifest_fields import MANIFEST_BYTES_MAX
-from megalfs.net import reach
+from megalfs.net import reach, socks
 from megalfs.net.signed_urls import sign_with
 
 if TYPE_CHECKING:
@@ -80,6 +80,7 @@ class Bucket(Struct, frozen=True):
     @contextmanager
     def _asked(self, name: str) -> Iterator[Client]:
         """The client, for questions about one object."""
+        socks.direct(f"S3 ({self.url})")
         try:
             from megalfs.net.aws import connect
         except ImportError as error:

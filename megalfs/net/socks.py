@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from megalfs import config
+from megalfs.config import load, root_path
 from megalfs.core.places import is_loopback
 from megalfs.errors import ConfigError, NotFoundError, PolicyError
 from megalfs.formats.hostport import HostPort
@@ -28,8 +28,6 @@ LOOPBACK = "127.0.0.1"
 _WILDCARDS = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - compared
 _ENVIRON = os.environ  # noqa: TID251 - see the module's docstring
 
-_given: list[HostPort] = []
-
 
 class SocksError(ConnectionError):
     """The SOCKS server is down, or could not connect. The message names the server."""
@@ -39,20 +37,15 @@ class BypassError(PermissionError):
     """An operation would bypass the SOCKS server."""
 
 
-def use(address: HostPort | None) -> None:
-    """Sets the server for the rest of this process, for callers of the library. None changes nothing."""
-    if address is not None:
-        _given[:] = [address]
-
-
 def server() -> HostPort | None:
     """The server of this process. Raises ConfigError if the settings cannot be read."""
-    return _given[0] if _given else _configured()
+    return _configured(_ENVIRON.get("MEGALFS_SOCKS"), _ENVIRON.get("MEGALFS_ROOT"))
 
 
 @cache
-def _configured() -> HostPort | None:
-    return config.load(flags={}, environ=_ENVIRON).socks
+def _configured(*_variables: str | None) -> HostPort | None:
+    """Reads the files once. A program that imports megalfs may still set the variables later."""
+    return load(flags={}, environ=_ENVIRON).socks
 
 
 def check_unchanged(variable: str) -> None:
@@ -63,7 +56,7 @@ def check_unchanged(variable: str) -> None:
     """
     wanted = variable
     with suppress(ConfigError):  # a node keeps its settings while the file is broken
-        wanted = wanted or str(config.load(flags={}, environ=_ENVIRON).socks or "")
+        wanted = wanted or str(load(flags={}, environ=_ENVIRON).socks or "")
     if wanted and HostPort.parse(wanted) != server():
         raise PolicyError(
             f"the running node does not use the SOCKS server {wanted}",
@@ -114,8 +107,13 @@ def url(scheme: str = "socks5h") -> str:
     if address is None:
         return ""
     with suppress(OSError, NotFoundError):
-        user = (config.root_path(_ENVIRON) / USER_FILE).read_text(encoding="ascii", errors="ignore").strip()
+        user = (root_path(_ENVIRON) / USER_FILE).read_text(encoding="ascii", errors="ignore").strip()
     return proxy_url(address, user if user.isalnum() else "", scheme)
+
+
+def git_settings(proxy: str) -> dict[str, str]:
+    """The settings by which git and git-lfs use a `proxy_url`. ssh and git:// would connect directly."""
+    return {"http.proxy": proxy, "protocol.ssh.allow": "never", "protocol.git.allow": "never"}
 
 
 @contextmanager

@@ -27,6 +27,7 @@ from megalfs.core.places import is_loopback, network_of
 from megalfs.core.relaying import CALL_BYTES, CALL_MAGIC, RING_BYTES, RING_MAGIC, key_called
 from megalfs.errors import MegalfsError
 from megalfs.net.p2p.certificates import ALPN, ALPN_HTTP
+from megalfs.net.p2p.connection import Way
 from megalfs.net.p2p.relayed import Guest
 from megalfs.net.sealed import LANE_MAGIC, TICKET_BYTES
 from megalfs.net.tasks import Tasks
@@ -71,6 +72,7 @@ class FrontDoor:
             node_http: what it shows to other nodes.
             relay: takes over whoever calls a node that waits here.
         """
+        self.for_guests: set[socket.socket] = set()  # listening sockets whose callers count as relayed
         self._node = node
         self._openings = {LANE_MAGIC: lane, CALL_MAGIC: relay.call_lane, RING_MAGIC: relay.ring}
         self._http = http
@@ -102,7 +104,9 @@ class FrontDoor:
                 return
             if self._has_place(connection, str(address[0])):
                 connection.setblocking(False)
-                self.take(connection)
+                self.take(
+                    Guest.of(connection, Way(is_relayed=True)) if sock in self.for_guests else connection
+                )
             else:
                 connection.close()
 

@@ -42,7 +42,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.net import reach
+from megalfs.net import reach, socks
 from megalfs.net.cluster import Cluster, read_secrets
 from megalfs.net.http import HttpClient
 from megalfs.net.lan import Neighbours
@@ -217,7 +217,9 @@ class Node:
         )
 
     def _make_reached(self) -> Reached:
-        reached = Reached(self.hub, port=lambda: self.link_port or self.port, take=self.door.take)
+        reached = Reached(
+            self.hub, port=lambda: 0 if socks.server() else self.link_port or self.port, take=self.door.take
+        )
         reached.candidates.append(self._relays)
         reached.listeners.append(self._moved)
         self.announcer.elsewhere = self._elsewhere
@@ -254,9 +256,12 @@ class Node:
         self._make_http = http
         if self.settings.tls_cert:
             await self._https_context()
+        listen = socks.listen_at(listen)
+        if opened is not None and socks.is_used_for(opened.getsockname()[0]):
+            socks.direct("a socket that listens beyond loopback")
         sock = opened or _listen(listen, ports)
         self.host, self.port = sock.getsockname()[:2]
-        self.hub.port = self.port
+        self.hub.port = 0 if socks.server() else self.port
         self._unmark.append(reach.listening(self.port))
         if answers_at_once or self.services:
             await self._http_protocol()
@@ -356,6 +361,10 @@ class Node:
         """
         sock = _listen(listen, None, flag=flag)
         opened = HostPort(*sock.getsockname()[:2])
+        if (
+            socks.server()
+        ):  # an onion service may lead here: its callers come from loopback, but are strangers
+            self.door.for_guests.add(sock)
         self._answer_at(sock, listen.host)
         self._unmark.append(reach.listening(opened.port))
         return opened
@@ -448,6 +457,8 @@ class Node:
         """Where others can dial us, as far as we know, nearest first; nowhere before we listen."""
         if self.settings.advertise is not None:
             return (self.settings.advertise,)
+        if socks.server():
+            return self.reached.relayed
         if not self.port:
             return ()
         return tuple(dict.fromkeys([HostPort(reachable_host(self.host), self.port), *self.reached.addresses]))

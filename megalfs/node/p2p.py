@@ -20,7 +20,7 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.announcements import Announcement, NodeAddress, NodeBody
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, NotFoundError, StoreError
 from megalfs.formats.hostport import HostPort
-from megalfs.net import reach
+from megalfs.net import reach, socks
 from megalfs.net.p2p.certificates import certificate_of
 from megalfs.net.p2p.dial import Dial, PeerStream, dials_to, first_link
 from megalfs.net.p2p.quic import QuicCarrier, QuicListener
@@ -116,6 +116,7 @@ class P2p:
 
     async def _listen(self, address: HostPort) -> None:
         """UDP first: it can give a port back, while the node keeps each TCP port that it listens on."""
+        address = socks.listen_at(address)
         for left in reversed(range(PORT_TRIES)):
             udp = await self._listen_on_udp(address)
             try:
@@ -133,6 +134,8 @@ class P2p:
 
     async def _listen_on_udp(self, address: HostPort) -> QuicListener | None:
         """None where this machine forbids it. Nodes reach each other over TCP then."""
+        if socks.server():
+            return None
         try:
             return await self._quic.listen(address, self._node.hub.streams)
         except NotAuthorisedError as error:
@@ -152,12 +155,14 @@ class P2p:
         """Where others can dial us, as far as we know."""
         if self.address is None:
             return ()
+        if socks.server():
+            return self._node.own_addresses()
         own = HostPort(self._reachable_host(self.address.host), self.address.port)
         return tuple(dict.fromkeys([own, *self._node.reached.addresses]))
 
     def http_addresses(self) -> tuple[HostPort, ...]:
         """Where others find our swarm and HTTP, as far as we know."""
-        if not self._node.port or self._node.settings.advertise is not None:
+        if not self._node.port or self._node.settings.advertise is not None or socks.server():
             return self._node.own_addresses()
         own = HostPort(self._reachable_host(self._node.host), self._node.port)
         return tuple(dict.fromkeys([own, *self._node.reached.addresses]))
@@ -177,7 +182,7 @@ class P2p:
         assert self.address is not None
         own = HostPort(self._reachable_host(self.address.host), self.address.port)
         if self._node.settings.advertise is not None:
-            return [own], True
+            return [self._node.settings.advertise if socks.server() else own], True
         return await self._node.reached.places_for(own)
 
     def _relays(self) -> Iterable[tuple[HostPort, NodeKey]]:
@@ -265,7 +270,7 @@ class P2p:
         dial, link = await first_link(
             dials, lambda dial: self._carriers[dial.carrier].dial(dial.address, key), failed=self._failed
         )
-        self._remember(key, dial.address)
+        self.remember(key, dial.address)
         return await PeerStream.on(link, service, subject, proof=self._node.cluster.proof(key))
 
     def _failed(self, dial: Dial) -> None:
@@ -273,8 +278,8 @@ class P2p:
         if dial.carrier == "quic":
             self._silent[dial.address] = asyncio.get_running_loop().time()
 
-    def _remember(self, key: NodeKey, address: HostPort) -> None:
-        """A URL's `?addr=` gets lost in what git derives from it, such as a submodule's `../lib.git`."""
+    def remember(self, key: NodeKey, address: HostPort) -> None:
+        """Records in memory where a key answered. git drops a URL's `?addr=` from a submodule's `../lib.git`."""
         self._reached.pop(key, None)
         self._reached[key] = address
         if len(self._reached) > REACHED_MAX:

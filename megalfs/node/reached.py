@@ -188,7 +188,7 @@ class Reached:
     async def _wait(self, place: HostPort, remote: PeerStream) -> None:
         """Hears how a node sees us, and then of calls for as long as it is our relay."""
         stream = remote.stream
-        if stream.connection.way != Way():
+        if stream.connection.way != Way() and not stream.connection.way.is_proxied:
             return  # it is behind a relay itself
         async with asyncio.timeout(ANSWER_S_MAX):
             seen = _seen(await stream.receive())

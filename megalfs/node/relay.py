@@ -109,6 +109,10 @@ class Relay:
             await self._hold(_Waiting(stream, is_stranger=is_stranger))
         await stream.finish()
 
+    def is_waiting(self, key: NodeKey) -> bool:
+        """Whether a node waits here now."""
+        return key in self._waiting
+
     def _has_place(self, host: str) -> bool:
         """Where all places are taken, whoever has most of them loses the oldest."""
         if len(self._waiting) < WAITING_MAX:

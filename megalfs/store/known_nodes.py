@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.repoid import RepoId, RepoUrl
+from megalfs.core.repos.repoid import RepoId, RepoUrl, key_hash_in
 from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.store.repo_db import RepoDb, now_s
@@ -64,6 +64,18 @@ class KnownNodes:
         if known is None or not known.updated_at:
             self.put(KnownNode(key, "", (address,), (), "", "", 0))
 
+    def put_key(self, key: NodeKey) -> None:
+        """Stores a key without an address, so that `key_with` finds it."""
+        if self.find(key) is None:
+            self.put(KnownNode(key, "", (), (), "", "", 0))
+
+    def key_with(self, sha1: bytes) -> NodeKey | None:
+        """The known key with a SHA-1: of a node, a repository's owner, or a name."""
+        rows = self._db.rows(
+            "SELECT id FROM nodes UNION SELECT creator FROM repos UNION SELECT key FROM petnames"
+        )
+        return next((key for row in rows if (key := NodeKey.parse(str(row[0]))).sha1 == sha1), None)
+
     def all(self) -> list[KnownNode]:
         """Every known node, the latest record first."""
         return [_node(row) for row in self._db.rows(f"{_SELECT} ORDER BY updated_at DESC")]
@@ -95,8 +107,11 @@ class KnownNodes:
         Raises:
             UsageError: it is not a URL of a repository, or its name is unknown.
         """
+        names = self.names()
+        if (key_hash := key_hash_in(text)) and (key := self.key_with(bytes.fromhex(key_hash))):
+            names[key_hash] = key
         try:
-            return RepoUrl.of_repository(text, names=self.names())
+            return RepoUrl.of_repository(text, names=names)
         except UsageError as error:
             name = text.partition("://")[2].partition("/")[0]
             called = [node.key for node in self.all() if name and node.alias == name]

@@ -24,6 +24,7 @@ from megalfs.store.root import Root
 from megalfs.store.states import RepoStates
 
 REPOS_NAME = "repos.sqlite"
+DHT = "dht"  # in place of a relay's URL
 LISTED_MAX = 20_000  # repositories that strangers told of
 FORMER_NAMES_MAX = 16
 LISTED_BYTES_MAX = 64 << 20  # their states
@@ -400,9 +401,15 @@ class Repos:
         """The relays of all repositories that everybody may read."""
         rows = self._db.rows(
             "SELECT repo_id, url, with_broadcast FROM relays"
-            " WHERE repo_id NOT IN (SELECT subject FROM readers) ORDER BY repo_id, url"
+            " WHERE url != ? AND repo_id NOT IN (SELECT subject FROM readers) ORDER BY repo_id, url",
+            DHT,
         )
         return [Relay(RepoId.parse(str(repo)), str(url), bool(more)) for repo, url, more in rows]
+
+    def in_dht(self) -> set[RepoId]:
+        """The open repositories that the user publishes in the DHT. `relays` leaves these rows out."""
+        query = "SELECT repo_id FROM relays WHERE url = ? AND repo_id NOT IN (SELECT subject FROM readers)"
+        return {RepoId.parse(str(row[0])) for row in self._db.rows(query, DHT)}
 
     # --- clones ------------------------------------------------------------------------------------------
 

@@ -3,7 +3,7 @@
     did:repo:z...    base58btc(0x16 0x20 + SHA3-256(root commit id + creator's public key)), a sha3-256 multihash
     p2p://<peer>/<repo>.git               also /pack/<repo>.git; `mega://` and `megalfs::` for `p2p://`
     p2p://<own key>@<peer>/<repo>.git?addr=HOST:PORT
-    p2p://<name>/<repo>                   a name that the user gave to a key
+    p2p://<name>/<repo>                   a name that the user gave to a key, or the SHA-1 of a key
 
 URLs reach us as strangers wrote them (submodules, READMEs): everything here is a closed grammar.
 """
@@ -34,6 +34,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
 SCHEMES = ("p2p://", "mega://", "megalfs:")  # what URLs of ours begin with
 _TOKEN = re.compile(r"[0-9a-f]{64}\Z")
 _SCHEME = re.compile(r"(?:p2p|mega|megalfs)://|megalfs::|")
+_KEY_HASH = re.compile(r"(?:megalfs::)?(?:\w+://)?(?:[^/@]*@)?([0-9A-Fa-f]{40})/")
 URL_CHARS_MAX = 2048
 ADDRESSES_MAX = 16
 
@@ -146,6 +147,12 @@ class RepoUrl(Struct, frozen=True, kw_only=True):
         path = f"object/{self.repo}" if self.kind == "object" else f"{self.repo}.git"
         pairs = [f"addr={address}" for address in self.addresses] + ([f"via={self.via}"] if self.via else [])
         return f"p2p://{me}{self.peer.peer_id}/{path}" + (f"?{'&'.join(pairs)}" if pairs else "")
+
+
+def key_hash_in(url: str) -> str:
+    """The 40 hex digits that a URL has in place of its key; empty if it has none."""
+    found = _KEY_HASH.match(url)
+    return found[1] if found else ""
 
 
 def _key(text: str, what: str) -> NodeKey:

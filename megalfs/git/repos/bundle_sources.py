@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SWARM_WAIT_S = 5.0
+FOUND_MAX = 8
 Blame = Callable[[NodeKey, RepoId, str], Awaitable[None]]
 
 
@@ -39,11 +40,17 @@ class BundleSources:
         self._p2p = p2p
         self._transfer = transfer
         self._blame = blame
+        self._found: dict[RepoId, list[NodeKey]] = {}
+
+    def add_holder(self, repo: RepoId, key: NodeKey) -> None:
+        """Records, in memory, a node that the DHT named and gossip does not know."""
+        self._found[repo] = list(dict.fromkeys([key, *self._found.get(repo, ())]))[:FOUND_MAX]
 
     def holders(self, repo: RepoId) -> list[NodeKey]:
         """Who says that he has a repository: its owner first, then those with the newest bundles."""
         row = self._repos.find(repo)
-        return holders(self._p2p.gossip.gossip, repo, row.creator if row else None, self._p2p.key)
+        told = holders(self._p2p.gossip.gossip, repo, row.creator if row else None, self._p2p.key)
+        return list(dict.fromkeys([*told, *self._found.get(repo, ())]))
 
     def swarm_of(self, repo: RepoId) -> tuple[HostPort, ...]:
         """Their swarm addresses."""
@@ -52,6 +59,9 @@ class BundleSources:
     def addresses(self, keys: Iterable[NodeKey]) -> tuple[HostPort, ...]:
         """Swarm addresses of nodes, as they announce them."""
         http = {node.key: node.http for node in self._p2p.nodes()}
+        keys = list(keys)
+        for key in set(keys) & {key for found in self._found.values() for key in found}:
+            http[key] = http.get(key) or self._p2p.addresses_of(key)  # both ports of a node answer the swarm
         return tuple(dict.fromkeys(address for key in keys for address in http.get(key, ())))
 
     def is_held(self, bundle: BundleRef) -> bool:

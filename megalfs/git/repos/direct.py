@@ -11,14 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.repoid import RepoUrl
+from megalfs.core.repos.repoid import RepoUrl, key_hash_in
 from megalfs.core.signing import SigningKey
-from megalfs.errors import MegalfsError, NotFoundError, UsageError
+from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError, UsageError
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.repos.invitations import SERVICE as INVITE
 from megalfs.git.repos.invitations import claim
 from megalfs.git.repos.pipes import LinkPipe, StreamPipe, splice
-from megalfs.net import reach
+from megalfs.net import reach, socks
 from megalfs.net.p2p.dial import open_stream
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
@@ -29,21 +29,34 @@ if TYPE_CHECKING:
 READ_BYTES = 1 << 20
 
 
-def connect_directly(home: Path, text: str, service: str, git_dir: Path) -> None:
+def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_dht: bool = False) -> bool:
     """Dials with this root's key, or with one for this once: a public clone needs no identity.
 
     Args:
         git_dir: of the repository that git works in.
+
+    Returns:
+        False, with `has_dht`, if the peer is at no known address. git has not been answered then.
 
     Raises:
         UsageError: not the URL of a repository.
         NotFoundError: the URL asks for another key, a push has none, or nobody knows where the peer is.
         MegalfsError: the peer cannot be reached, or refused.
     """
+    socks.enforce()
     root = None
     with suppress(NotFoundError):
         root = Root.open(home, create=False)
-    url = _read_url(root, text)
+    try:
+        url = _read_url(root, text)
+    except UsageError:
+        if not (key_hash := key_hash_in(text)):
+            raise
+        if has_dht:
+            return False
+        raise NotFoundError(
+            f"no key with the SHA-1 {key_hash} is known here", hint="the setting dht finds it"
+        ) from None
     if url.invite:  # a reader is known by a key
         root = Root.open(home, create=True)
         root.load_or_create_key()
@@ -63,12 +76,14 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path) -> None
         *(_known_addresses(root, url) if root else ()),
         *_addresses_above(url, git_dir),
     ]
+    if not addresses and has_dht:
+        return False
     if not addresses:
         raise NotFoundError(
             f"no node runs on {str(home)!r} that could know where {url.peer.peer_id} is",
             hint="megalfs node start, or ?addr=HOST:PORT in the URL",
         )
-    asyncio.run(_dial_and_splice(private, url, service, addresses))
+    return asyncio.run(_dial_and_splice(private, url, service, addresses, has_dht=has_dht))
 
 
 def _read_url(root: Root | None, text: str) -> RepoUrl:
@@ -102,11 +117,15 @@ def _addresses_above(url: RepoUrl, git_dir: Path) -> Sequence[HostPort]:
 
 
 async def _dial_and_splice(
-    private: SigningKey, url: RepoUrl, service: str, addresses: Sequence[HostPort]
-) -> None:
+    private: SigningKey, url: RepoUrl, service: str, addresses: Sequence[HostPort], *, has_dht: bool
+) -> bool:
     dial = partial(open_stream, private, url.peer, addresses=addresses, via=url.via)
     try:
         remote = await dial(service, url.repo)
+    except (TemporaryError, NotAuthorisedError):
+        if has_dht:
+            return False
+        raise
     except NotFoundError:
         if not url.invite:
             raise
@@ -118,6 +137,7 @@ async def _dial_and_splice(
         await remote.stream.finish()
     finally:
         await remote.close()
+    return True
 
 
 async def _standard_streams() -> StreamPipe:

@@ -6,6 +6,8 @@ node:   {"busy": true}                                     every few seconds, wh
         {"error": "...", "hint": "..."}
 
 `bundles`: the repository is new, so that history may come from the swarm first (first_clone.py).
+
+Other services answer `megalfs repo find` and `git-remote-gittorrent`.
 """
 
 from __future__ import annotations
@@ -16,19 +18,32 @@ import json
 import logging
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.repoid import RepoUrl
-from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
+from megalfs.core.repos.server_urls import ServerUrl
+from megalfs.errors import (
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    RemoteProtocolError,
+    TemporaryError,
+)
+from megalfs.git.repos.gittorrent_peers import GittorrentPeers, LimitedPipe
+from megalfs.git.repos.helper_protocol import FIND, MIRROR_USED, PEER_PACK, PEERS, SERVICES, SOCKET_NAME
 from megalfs.git.repos.invitations import SERVICE as INVITE
 from megalfs.git.repos.invitations import claim
 from megalfs.git.repos.pipes import LinkPipe, StreamPipe, say_while_busy, splice
-from megalfs.git.repos.remote_helper import SERVICES, SOCKET_NAME
+from megalfs.git.repos.repo_search import RepoSearch
 from megalfs.git.repos.server import GitServing
+from megalfs.net import socks
 from megalfs.net.tasks import Tasks
 
 if TYPE_CHECKING:
+    from megalfs.git.repos.finder import Finder
     from megalfs.git.repos.sync import RepoSync
+    from megalfs.net.p2p.dial import PeerStream
     from megalfs.node.p2p import P2p
     from megalfs.store.repos import Repo, Repos
     from megalfs.store.root import Root
@@ -42,7 +57,21 @@ REQUEST_S_MAX = 10.0
 class LocalApi:
     """Listens for helpers of this user: the socket has mode 0600, in a directory of mode 0700."""
 
-    def __init__(self, root: Root, repos: Repos, p2p: P2p, serving: GitServing, sync: RepoSync) -> None:
+    def __init__(
+        self,
+        root: Root,
+        repos: Repos,
+        p2p: P2p,
+        serving: GitServing,
+        sync: RepoSync,
+        *,
+        finder: Finder,
+        gittorrent: GittorrentPeers,
+        keeps_copies: bool,
+    ) -> None:
+        self._finder = finder
+        self._gittorrent = gittorrent
+        self._keeps_copies = keeps_copies
         self._path = root.local / SOCKET_NAME
         self._repos = repos
         self._p2p = p2p
@@ -88,13 +117,24 @@ class LocalApi:
         try:
             async with asyncio.timeout(REQUEST_S_MAX):
                 request = json.loads(await reader.readline())
-            url, service = self._repos.nodes.parse_url(str(request["url"])), str(request["service"])
-            if service not in SERVICES:
+            socks.check_unchanged(str(request.get("socks", "")))
+            handlers = {
+                FIND: self._find,
+                PEERS: self._peers,
+                PEER_PACK: self._peer_pack,
+                MIRROR_USED: self._mirror_used,
+            }
+            service = str(request["service"])
+            if service in handlers:
+                await handlers[service](request, reader, writer)
+            elif service in SERVICES:
+                url = await self._finder.parse_url(str(request["url"]))
+                await self._serve(url, service, reader, writer, is_new=request.get("bundles") is True)
+            else:
                 raise RemoteProtocolError(f"no service {service!r}")
-            await self._serve(url, service, reader, writer, is_new=request.get("bundles") is True)
         except MegalfsError as error:
-            _answer(writer, {"error": str(error), "hint": error.hint})
-        except (OSError, ValueError, KeyError, TypeError, TimeoutError) as error:
+            _answer(writer, {"error": str(error), "hint": error.hint, "code": error.exit_code})
+        except (OSError, ValueError, KeyError, TypeError, AttributeError, TimeoutError) as error:
             log.debug("a helper was cut off: %s", error)
         finally:
             with contextlib.suppress(OSError, RuntimeError):
@@ -123,6 +163,8 @@ class LocalApi:
             if service == "git-receive-pack":
                 await self._sync.pushed(repo)
             return
+        is_unknown = not (url.addresses or self._p2p.addresses_of(url.peer))
+        failure = await self._locate(url, service, writer) if is_unknown else None
         if url.invite and is_new:
             own = self._p2p.key
             await (
@@ -130,26 +172,110 @@ class LocalApi:
             ).close()
         bundles = await self._bundles(url, writer) if is_new else []
         try:
-            remote = await self._p2p.open(url.peer, service, url.repo, addresses=url.addresses, via=url.via)
+            remote = await self._open(url, service, writer, may_have_moved=not is_unknown)
         except TemporaryError as unreachable:
             await self._serve_copy(url, service, helper, writer, unreachable)
             return
         except NotFoundError as unknown:
             if self._p2p.addresses_of(url.peer) or url.addresses:
                 raise
-            await self._serve_copy(url, service, helper, writer, unknown)
+            await self._serve_copy(url, service, helper, writer, failure or unknown)
             return
         try:
             notes = ["history comes from the swarm, what is newer from its owner"] if bundles else []
+            notes = [*self._card_notes(url), *notes] if is_new else notes
             _answer(writer, {"ok": True, "notes": notes, "bundles": [str(path) for path in bundles]})
             await splice(helper, LinkPipe(remote.stream))
             await remote.stream.finish()
-            if is_new:
+            if is_new and self._keeps_copies:
                 self._tasks.start(self._follow(url))
         except TemporaryError as error:  # the helper cannot be told any more: its stream is git's by now
             log.warning("%s of %s from %s broke off: %s", service, url.repo, url.peer, error)
         finally:
             await remote.close()
+
+    async def _open(
+        self, url: RepoUrl, service: str, writer: asyncio.StreamWriter, *, may_have_moved: bool
+    ) -> PeerStream:
+        """A stream to the URL's key. If its known addresses fail, the DHT may have a newer one."""
+        try:
+            return await self._p2p.open(url.peer, service, url.repo, addresses=url.addresses, via=url.via)
+        except (TemporaryError, NotAuthorisedError) as error:
+            is_refused = (
+                isinstance(error, NotAuthorisedError) and error.__cause__ is None
+            )  # by the key itself
+            if is_refused or not (may_have_moved and self._finder.is_on):
+                raise
+            if await self._locate(url, service, writer) is not None:
+                raise TemporaryError(str(error), hint=error.hint) from error
+        return await self._p2p.open(url.peer, service, url.repo, via=url.via)
+
+    async def _locate(self, url: RepoUrl, service: str, writer: asyncio.StreamWriter) -> MegalfsError | None:
+        """Looks the URL's key up, if there is a DHT. Returns why its node was not found there."""
+        if not self._finder.is_on:
+            return None
+        work = self._finder.locate(url.peer, url.repo if service == "git-upload-pack" else None)
+        try:
+            if await say_while_busy(work, lambda: _say_busy(writer)):
+                return None
+        except TemporaryError as error:
+            return error
+        return NotFoundError(
+            f"the DHT leads to no running node of {url.peer.peer_id}",
+            hint="its owner publishes a repository with: megalfs repo relay add dht",
+        )
+
+    def _card_notes(self, url: RepoUrl) -> list[str]:
+        """What the owner's card says about the repository."""
+        card = self._finder.card_of(url.peer)
+        if card is None or not (branches := card.repos.get(url.repo)):
+            return []
+        who = " ".join(filter(None, [card.name, card.email and f"<{card.email}>"]))
+        tip = branches.get("main") or branches.get("master")
+        at = tip[:7] if tip else ", ".join(f"{oid[:7]} ({branch[:40]})" for branch, oid in branches.items())
+        return [f"{who and f'{who}, '}{url.peer}: {url.repo} is at {at}"]
+
+    async def _find(
+        self, request: dict[str, Any], _: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        search = RepoSearch(self._repos, self._p2p, self._finder)
+        found = await say_while_busy(search.run(request["what"]), lambda: _say_busy(writer))
+        _answer(writer, {"ok": True, "found": found, "notes": search.notes})
+
+    async def _peers(
+        self, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Names peers for a public repository. After its fetch the helper names the clone that fills the mirror."""
+        url = ServerUrl.parse(request["url"])
+        public = await self._gittorrent.check(url, request["refs"], request["ca_file"])
+        try:
+            work = self._gittorrent.find(url, public, request["commits"])
+            peers, reason = await say_while_busy(work, lambda: _say_busy(writer)), "no peer has these commits"
+        except TemporaryError as error:
+            peers, reason = [], str(error)
+        _answer(writer, {"ok": True, "peers": peers, "reason": reason})
+        self._gittorrent.keep(url, public, Path(json.loads(await reader.readline())["clone"]))
+
+    async def _peer_pack(
+        self, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Connects the helper to the upload-pack of a peer that `_peers` named."""
+        key = NodeKey.parse(request["key"])
+        remote = await self._p2p.open(key, "git-upload-pack", request["repo"])
+        try:
+            _answer(writer, {"ok": True})
+            peer = LimitedPipe(LinkPipe(remote.stream), self._gittorrent.settings.sync_bytes_max)
+            await splice(StreamPipe(reader, writer), peer)
+        except TemporaryError as error:
+            log.info("the fetch from %s ended: %s", key, error)
+        finally:
+            await remote.close()
+
+    async def _mirror_used(
+        self, request: dict[str, Any], _: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        await asyncio.to_thread(self._gittorrent.mirrors.touch, ServerUrl.parse(request["url"]))
+        _answer(writer, {"ok": True})
 
     def _own(self, url: RepoUrl) -> Repo:
         """The repository of this root that a URL names; raises NotFoundError."""
@@ -200,7 +326,7 @@ class LocalApi:
             raise reason
         repo, seq = copy
         note = f"{url.peer.peer_id} is away; this is its signed state {seq} from other nodes"
-        _answer(writer, {"ok": True, "notes": [note]})
+        _answer(writer, {"ok": True, "notes": [*self._card_notes(url), note]})
         await self._serving.serve(repo, service, helper, peer=self._p2p.key)
 
 

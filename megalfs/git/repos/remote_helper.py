@@ -11,42 +11,38 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import json
 import os
 import socket
 import sys
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import NoReturn
 
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
+from megalfs.git.repos.first_clone import FirstClone
+from megalfs.git.repos.helper_protocol import SERVICES, SOCKET_NAME, ask
 
-SOCKET_NAME = "git.sock"
-SERVICES = ("git-upload-pack", "git-receive-pack", "git-upload-archive")
 LINE_BYTES_MAX = 4096
 BLOCK_BYTES = 128 << 10
 PIPE_BYTES = 1 << 20
 EXIT_FAILED = 128  # what git's own helpers die with
-ANSWER_S_MAX = 120.0  # the node may fetch a whole repository from others first
 
 
 def entry() -> NoReturn:
     """The console script: `git-remote-p2p <remote> <url>`."""
-    sys.exit(main(sys.argv))
+    sys.exit(main(sys.argv, converse))
 
 
-def main(argv: list[str]) -> int:
+def main(argv: list[str], speak: Callable[[str, str], int]) -> int:
     """Speaks with git until it has what it wanted."""
     try:
         if len(argv) != 3:
             raise UsageError("git runs this program; it needs a remote and a URL")
-        return _converse(argv[2])
+        return speak(argv[1], argv[2])
     except MegalfsError as error:
-        say(str(error))
-        if error.hint:
-            say(f"hint: {error.hint}")
+        _report(error)
         return EXIT_FAILED
     except (ConnectionError, KeyboardInterrupt):  # git, or the node of this root, went away
         return EXIT_FAILED
@@ -58,7 +54,20 @@ def say(line: str) -> None:
     os.write(2, f"megalfs: {shown}\n".encode())
 
 
-def _converse(url: str) -> int:
+def _report(error: MegalfsError) -> None:
+    say(str(error))
+    if error.hint:
+        say(f"hint: {error.hint}")
+
+
+def _die(error: MegalfsError) -> NoReturn:
+    """Ends the helper from any thread."""
+    _report(error)
+    os._exit(EXIT_FAILED)
+
+
+def converse(_remote: str, url: str) -> int:
+    """Answers git's commands for a `p2p://` URL."""
     options: dict[str, str] = {}
     while line := read_line(lambda: os.read(0, 1)):
         word, _, rest = line.partition(" ")
@@ -95,28 +104,72 @@ def read_line(read_octet: Callable[[], bytes]) -> str:
 
 
 def _connect(url: str, service: str, options: Mapping[str, str]) -> None:
-    home = _root_path()
-    # Where the socket is as a rule; what imports it takes to find out otherwise cost a third of this program.
-    connection = connect_socket(home / SOCKET_NAME) or connect_socket(_socket_path(home))
-    if connection is None:
-        from megalfs.git.repos.direct import connect_directly
+    home = choose_root(url, is_push=service == "git-receive-pack")
+    with ExitStack() as stack:
+        connection = connect_node(home)
+        if connection is None:
+            from megalfs.config import load
+            from megalfs.git.repos.direct import connect_directly
 
-        connect_directly(home, url, service, Path(os.environ.get("GIT_DIR", "")).absolute())
-        return
-    from megalfs.git.repos.first_clone import FirstClone
+            settings = load(flags={}, environ=os.environ)
+            if connect_directly(
+                home, url, service, _git_dir(), has_dht=bool(settings.dht) and not settings.socks
+            ):
+                return
+            from megalfs.git.repos.temporary_node import temporary_node
 
+            connection = connect_socket(stack.enter_context(temporary_node(home, settings)))
+            if connection is None:
+                raise TemporaryError("cannot ask the DHT without a node", hint="megalfs node start")
+        _through_node(stack.enter_context(connection), url, service, options)
+
+
+def _through_node(connection: socket.socket, url: str, service: str, options: Mapping[str, str]) -> None:
     first = FirstClone.find(os.environ.get("GIT_DIR"), options) if service == "git-upload-pack" else None
-    with connection:
-        request = {"url": url, "service": service, "bundles": first is not None}
-        connection.sendall(json.dumps(request).encode() + b"\n")
-        bundles = _check_answer(connection)
-        if first is not None and bundles:
-            with first.holding(bundles):
-                os.write(1, b"\n")
-                _splice(connection)
-            return
+    request = {"url": url, "service": service, "bundles": first is not None}
+    answer = ask(connection, request | {"socks": os.environ.get("MEGALFS_SOCKS", "")})
+    for note in answer.get("notes", ()):
+        say(note)
+    bundles = [Path(path) for path in answer.get("bundles", ())]
+    with first.holding(bundles) if first is not None and bundles else nullcontext():
         os.write(1, b"\n")
         _splice(connection)
+
+
+def _git_dir() -> Path:
+    return Path(os.environ.get("GIT_DIR", "")).absolute()
+
+
+def choose_root(url: str, *, is_push: bool = False) -> Path:
+    """The root that speaks for git: the user's, or a persona's. A new clone keeps its persona and SOCKS server."""
+    home = _root_path()
+    is_new = FirstClone.find(os.environ.get("GIT_DIR"), {}) is not None
+    if os.path.isdir(home / "personas") or home.parent.name == "personas":  # noqa: PTH112 - never raises
+        from megalfs.git.personas import choose_persona
+        from megalfs.git.repos.push_guard import guard_push
+
+        if (persona := choose_persona(home, [url])) is not None:
+            home, os.environ["MEGALFS_ROOT"] = persona.path, str(persona.path)
+            if is_new:
+                persona.bind(_git_dir())
+            if is_push:
+                guard_push(persona, _git_dir(), _die)
+            return home
+    if is_new:
+        from megalfs.net import socks
+
+        if proxy := socks.url():  # git-lfs connects by itself, to servers that the repository names
+            from megalfs.git.gitcmd import run_git
+
+            for setting in socks.git_settings(proxy).items():
+                run_git(_git_dir(), "config", "--local", *setting)
+    return home
+
+
+def connect_node(home: Path) -> socket.socket | None:
+    """A connection to the node of a root; None if none runs."""
+    # The usual path first: the imports that find any other cost a third of this program's time.
+    return connect_socket(home / SOCKET_NAME) or connect_socket(_socket_path(home))
 
 
 def _root_path() -> Path:
@@ -154,29 +207,6 @@ def connect_socket(path: Path | None) -> socket.socket | None:
     finally:
         os.close(directory)
     return connection
-
-
-def _check_answer(connection: socket.socket) -> list[Path]:
-    """Reads the node's lines, byte by byte: what follows the last one is the peer's. Returns bundles to begin with.
-
-    Raises:
-        MegalfsError: what the node says went wrong.
-    """
-    answer: dict[str, object] = {"busy": True}
-    connection.settimeout(ANSWER_S_MAX)
-    while answer.get("busy"):
-        try:
-            answer = json.loads(read_line(lambda: connection.recv(1)) or "{}")
-        except (TimeoutError, ValueError) as error:
-            raise TemporaryError("the node of this root does not answer") from error
-    connection.settimeout(None)
-    notes, bundles = (answer.get(name) for name in ("notes", "bundles"))
-    for note in notes if isinstance(notes, list) else ():
-        say(str(note))
-    if not answer.get("ok"):
-        hint, reason = answer.get("hint"), answer.get("error", "the node of this root hung up")
-        raise TemporaryError(str(reason), hint=str(hint) if hint else None)
-    return [Path(str(path)) for path in bundles] if isinstance(bundles, list) else []
 
 
 def _splice(connection: socket.socket) -> None:

@@ -21,6 +21,7 @@ from megalfs.core.places import place_for
 from megalfs.core.repos.refs import format_refs
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, NotFoundError, PolicyError
 from megalfs.git.gitcmd import Setting, check_git, end_git, run_git, start_git
+from megalfs.git.repos.mirrors import Mirrors
 from megalfs.git.repos.objects import SharedObjects
 from megalfs.git.repos.pipes import LinkPipe, Pipe, StreamPipe, splice
 from megalfs.git.repos.push_log import push_log
@@ -34,7 +35,6 @@ from megalfs.store.root import Root
 
 log = logging.getLogger(__name__)
 
-SERVICES = ("git-upload-pack", "git-receive-pack", "git-upload-archive")
 SERVED_MAX = 32  # git processes at one time; each may take a core and the memory of its deltas
 IDLE_S_MAX = 600  # upload-pack ends by itself when a client says nothing for so long
 SILENCE_S_MAX = 20.0  # and who neither speaks nor reads for so long makes room: git says something every 5 s
@@ -150,7 +150,9 @@ class GitServing:
             oldest.connection.abort()
 
     def _asked_for(self, stream: Stream) -> Repo:
-        repo = self._repos.served_to(stream.peer, stream.subject)
+        mirrors = Mirrors(self._repos).all() if stream.subject.startswith("did:") else []
+        repo = next((each.as_repo(self._own) for each in mirrors if str(each.id) == stream.subject), None)
+        repo = repo or self._repos.served_to(stream.peer, stream.subject)
         self.check_place(repo)
         if stream.service == "git-receive-pack":
             self.check_push(repo, stream.peer)

@@ -14,13 +14,18 @@ from megalfs.errors import MegalfsError
 from megalfs.git.lfs.copies import CopyLfs
 from megalfs.git.lfs.remote_server import LfsLinks
 from megalfs.git.lfs.service import LfsService
+from megalfs.git.repos.dht_publisher import DhtPublisher
+from megalfs.git.repos.finder import Finder
+from megalfs.git.repos.gittorrent_peers import GittorrentPeers
+from megalfs.git.repos.helper_protocol import SERVICES
 from megalfs.git.repos.helper_socket import LocalApi
 from megalfs.git.repos.invitations import Invitations
+from megalfs.git.repos.mirrors import Mirrors
 from megalfs.git.repos.note_sync import NoteSync
 from megalfs.git.repos.objects import SharedObjects
 from megalfs.git.repos.patches import PatchKeeper
 from megalfs.git.repos.relays import RelaySync
-from megalfs.git.repos.server import SERVICES, GitServing
+from megalfs.git.repos.server import GitServing
 from megalfs.git.repos.smart_http import SmartHttp
 from megalfs.git.repos.sync import RepoSync
 from megalfs.node.gossip import STALE_INTERVALS
@@ -43,7 +48,12 @@ class _GossipLinks:
 class RepoLayer:
     """As `node.node.Service`; with that of git-lfs, whose objects the repositories' remotes lead to."""
 
-    def __init__(self, node: Node, options: P2pOptions) -> None:
+    def __init__(self, node: Node, options: P2pOptions, *, home: Repos | None = None) -> None:
+        """
+        Args:
+            home: for a temporary node, the user's own root, which has names and remembers addresses.
+        """
+        self._is_temporary = home is not None
         self._node = node
         self.repos = Repos(node.store.root, is_ours=node.cluster.has)
         self.p2p = P2p(node, self.repos, options)
@@ -60,7 +70,15 @@ class RepoLayer:
         self.objects = SharedObjects(self.repos)
         self.serving = GitServing(root, self.repos, self.objects, self.p2p.key, pushed=self.sync.pushed)
         node.relay.knows.append(self.repos.follows)
-        self._local = LocalApi(root, self.repos, self.p2p, self.serving, self.sync)
+        self.finder = Finder(node, self.p2p, self.sync, home or self.repos)
+        self.publisher = DhtPublisher(node, self.repos, self.p2p, self.finder)
+        self.gittorrent = GittorrentPeers(
+            node.settings, Mirrors(self.repos), self.finder, self.publisher.wake
+        )
+        self._local = LocalApi(
+            root, home or self.repos, self.p2p, self.serving, self.sync,
+            finder=self.finder, gittorrent=self.gittorrent, keeps_copies=home is None,
+        )  # fmt: skip
         for service in SERVICES:
             self.p2p.register(service, self.serving.handle)
         self.lfs = LfsService(node, self.repos, _GossipLinks(self.p2p, self.sync))
@@ -86,6 +104,7 @@ class RepoLayer:
             web.get("/v1/local/p2p/nodes", self._nodes),
             web.get("/v1/local/p2p/place", self._place),
             web.get("/v1/local/p2p/relays/{repo}", self._relays),
+            web.get("/v1/local/p2p/dht", self._dht),
             web.post("/v1/local/p2p/wake", self._wake),
             web.post("/v1/local/p2p/sync/{repo}", self._sync),
         ]
@@ -99,11 +118,17 @@ class RepoLayer:
         self.notes.start()
         self.patches.start()
         self.relays.start()
+        if not self._is_temporary:
+            self.publisher.start()
+            self.gittorrent.start()
         await self._local.start()
 
     async def close(self) -> None:
         """In the opposite order."""
         await self._local.close()
+        await self.gittorrent.close()
+        await self.publisher.close()
+        self.finder.dht.close()
         await self.copies.close()
         await self.lfs.close()
         await self.notes.close()
@@ -117,6 +142,7 @@ class RepoLayer:
         """A repository has new notes, or its branches moved, or it is kept from now on."""
         self.notes.wake()
         self.patches.queue.add(repo)
+        self.publisher.wake()
         self.relays.wake()
 
     # --- routes ----------------------------------------------------------------------------------------------
@@ -160,10 +186,16 @@ class RepoLayer:
             {relay.url: why for relay, why in problems.items() if why and str(relay.repo) == repo}
         )
 
+    async def _dht(self, request: web.Request) -> web.Response:
+        """Whether this node's entries in the DHT are current, and what the limit left out."""
+        self._check(request)
+        return web.json_response({"problem": self.publisher.problem, "left_out": self.publisher.left_out()})
+
     async def _wake(self, request: web.Request) -> web.Response:
         """A command changed the table: look now."""
         self._check(request)
         self.sync.wake()
+        self.publisher.wake()
         self.notes.wake()
         self.relays.wake()
         return web.json_response({})

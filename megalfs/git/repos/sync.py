@@ -223,6 +223,11 @@ class RepoSync:
             return self._intake.announced(body, news.announcement.key)
         return None
 
+    async def found(self, signed: SignedState, holder: NodeKey) -> None:
+        """Takes a state from a node that the DHT named, which claims to have its bundles."""
+        self.sources.add_holder(signed.state.repo, holder)
+        await self._intake.take(signed, holder)
+
     # --- followed repositories ---------------------------------------------------------------------------------
 
     async def bring(self, repo: RepoId) -> tuple[Repo, SignedState]:

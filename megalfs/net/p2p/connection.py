@@ -47,11 +47,13 @@ class Way(Struct, frozen=True):
 
     Attributes:
         is_relayed: a relay is between the two ends, so that addresses say nothing of the other one.
+        is_proxied: a SOCKS server dialled the node itself. The socket's peer is that server, often on loopback.
         ends: where the relay sees both, at the end that was called.
         again: makes another TCP connection to the same node.
     """
 
     is_relayed: bool = False
+    is_proxied: bool = False
     ends: Ends | None = None
     again: Callable[[], Awaitable[Socket]] | None = None
 
@@ -180,7 +182,7 @@ class Connection(asyncio.Protocol):
     @property
     def remote(self) -> tuple[str, int]:
         """Host and port that the other end has for this one: of a TCP connection that no relay is in."""
-        if self.way.is_relayed:
+        if self.way.is_relayed or self.way.is_proxied:
             return "", 0
         host, port = (self.transport.get_extra_info("peername") or ("", 0))[:2]
         return str(host).removeprefix("::ffff:"), int(port)

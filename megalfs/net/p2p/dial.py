@@ -13,6 +13,7 @@ from megalfs.core.relaying import split_relayed
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError
 from megalfs.formats.hostport import HostPort
+from megalfs.net import socks
 from megalfs.net.p2p.quic import QuicCarrier
 from megalfs.net.p2p.stream import Carrier, Link, Stream, UnreachableError
 from megalfs.net.p2p.tls import TlsCarrier
@@ -63,6 +64,9 @@ def dials_to(
         via: the only carrier to use.
         silent: addresses that answered nothing on UDP lately.
     """
+    if via == "quic":
+        socks.direct("QUIC")
+    via = "tls" if socks.server() else via
     dials = []
     for index, address in enumerate(dict.fromkeys(addresses)):
         for carrier in ("tls", "quic"):

@@ -23,9 +23,10 @@ from megalfs.core.relaying import CALL_MAGIC, RING_MAGIC, Ends, is_fit_to_meet
 from megalfs.core.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, PolicyError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.net import socks
 from megalfs.net.p2p.connection import HANDSHAKE_S_MAX, Connection, Way
 from megalfs.net.p2p.stream import Link, Stream
-from megalfs.net.sockets import connect_again, reachable_host
+from megalfs.net.sockets import reachable_host
 
 MEET = "meet"  # the service by which two nodes agree to connect at once
 KNOCK_S_MAX = 1.0  # one SYN may get lost at a gateway that has not seen the other end's yet
@@ -105,6 +106,8 @@ class AtRelay:
         Raises:
             MegalfsError: the node cannot be called at all.
         """
+        if socks.server():
+            return None
         now, pair = asyncio.get_running_loop().time(), (self._key, reachable_host("::"))
         if now - _unmet.get(pair, -UNMET_S) < UNMET_S:
             return None
@@ -141,7 +144,7 @@ async def take_call(relay: Connection, token: bytes) -> Guest:
     """
     loop = asyncio.get_running_loop()
     try:
-        sock = await connect_again(relay.socket)
+        sock = await relay.again()
         try:
             await loop.sock_sendall(sock, RING_MAGIC + token)
             async with asyncio.timeout(HANDSHAKE_S_MAX):
@@ -164,6 +167,8 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
     """
     connection, loop = stream.connection, asyncio.get_running_loop()
     try:
+        if socks.server():  # the caller must learn nothing about this machine, not even the server's address
+            raise PolicyError("this node is reached only through its relay")
         if (ends := connection.way.ends) is None:
             raise UsageError("no relay is between us")
         place, own = _fit_to_meet(ends.caller, connection), HostPort.parse(ends.waiting)

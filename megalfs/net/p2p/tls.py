@@ -12,8 +12,8 @@ from megalfs.core.relaying import at_relay, split_relayed
 from megalfs.core.signing import SigningKey
 from megalfs.errors import NotAuthorisedError, PolicyError, TemporaryError
 from megalfs.formats.hostport import HostPort
-from megalfs.net import reach
-from megalfs.net.p2p.connection import Connection
+from megalfs.net import reach, socks
+from megalfs.net.p2p.connection import Connection, Way
 from megalfs.net.p2p.relayed import AtRelay
 from megalfs.net.p2p.stream import Link, UnreachableError, unreachable
 from megalfs.net.sockets import CONNECT_S_MAX, dialler
@@ -32,8 +32,9 @@ async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None
     if waiting is not None and key in {None, waiting[1]}:
         return await _by_relay(*waiting, private)
     sock = await _reach(address, key)
+    way = Way(is_proxied=True, again=partial(_open, address)) if socks.is_used_for(address.host) else None
     try:
-        return await Connection.over(sock, private, expected=key)
+        return await Connection.over(sock, private, expected=key, way=way)
     except NotAuthorisedError as error:
         if key is None:
             raise
@@ -71,12 +72,17 @@ async def _by_relay(relay: HostPort, key: NodeKey, private: SigningKey) -> Conne
 async def _reach(address: HostPort, key: NodeKey | None) -> socket.socket:
     try:
         return await _open(address)
+    except socks.SocksError as error:
+        raise UnreachableError(f"cannot reach {address}: {error}") from error
     except (OSError, UnicodeError) as error:
         raise unreachable(key, address, error, protocol="TCP") from error
 
 
 async def _open(address: HostPort) -> socket.socket:
     """A connection to the first address of a host that answers; a name may lead elsewhere each time."""
+    if socks.is_used_for(address.host):
+        reach.check_unresolved(f"http://{address}")
+        return await socks.connect(address.host, address.port)
     loop = asyncio.get_running_loop()
     failure: OSError = OSError(f"no address of {address.host}")
     for family, place in await _resolve(address):

@@ -1,0 +1,208 @@
+"""Personas: separate identities of one user. Each is a root below `ROOT/personas`, with its own key and settings.
+
+persona.toml    its settings; the user's and the system's files do not apply
+gitconfig       its name for commits. git includes it in each repository with a remote at p2p://KEY@...
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from megalfs.config import PERSONA_FILE
+from megalfs.core.node_key import NodeKey
+from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError, UsageError
+from megalfs.formats.hostport import HostPort
+from megalfs.git.gitcmd import git_as_user, parse_git_version, run_git
+from megalfs.net import socks
+from megalfs.store.files import map_os_errors, write_atomic
+from megalfs.store.root import Root
+
+DIRECTORY = "personas"
+ROOT_KEY = "megalfs-persona.root"  # in git's configuration; the agent of git-lfs reads it too
+GIT_MIN = (2, 36)  # an older git ignores includeIf.hasconfig, and would commit under the user's own name
+_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_-]{0,62})")
+_OWN_KEY = re.compile(r"(?:megalfs::)?(?:(?:p2p|mega|megalfs|gittorrent)://)?([\w:]+)@[^/]+/")
+
+
+class Persona(Struct, frozen=True):
+    """One persona, known by its root."""
+
+    path: Path
+
+    @classmethod
+    def at(cls, root: Path) -> Persona | None:
+        """The persona that a root is, if it is one."""
+        return cls(root.absolute()) if os.path.isfile(root / PERSONA_FILE) else None  # noqa: PTH113 - never raises
+
+    @property
+    def name(self) -> str:
+        """Its name, which also stands in its commits and notes."""
+        return self.path.name
+
+    @property
+    def key(self) -> NodeKey:
+        """Its node key."""
+        return Root.open(self.path, create=False).public_key()
+
+    @property
+    def gitconfig(self) -> Path:
+        """The file that its repositories include."""
+        return self.path / "gitconfig"
+
+    def bind(self, git_dir: Path) -> None:
+        """Makes a repository this persona's, whatever its remotes are."""
+        value = str(self.gitconfig)
+        run_git(git_dir, "config", "--local", "--replace-all", "--fixed-value", "include.path", value, value)
+
+    def check_commits(self, git_dir: Path, tips: Iterable[str], public: Iterable[str] = ()) -> None:
+        """Raises PolicyError if new commits or tags have another name, or a time zone other than +0000.
+
+        Args:
+            tips: ids of what is about to be published.
+            public: ids of what is published already. So is what came from a p2p:// remote.
+        """
+        name, email = (_config("--file", str(self.gitconfig), f"user.{each}") for each in ("name", "email"))
+        own = re.compile(rf"{re.escape(f'{name} <{email}>')} \d+ \+0000".encode())
+        tips, known = set(tips), {*public, *_fetched(git_dir)}
+        if not tips:
+            return
+        asked = "".join(f"{line}\n" for line in [*tips, *(f"^{oid}" for oid in known)]).encode()
+        raw = run_git(git_dir, "rev-list", "--ignore-missing", "--header", "--stdin", stdin=asked).split(
+            b"\0"
+        )
+        commits = [each for each in raw if not all(map(own.fullmatch, _signers(each)))]
+        kinds = run_git(
+            git_dir, "cat-file", "--batch-check", stdin="".join(f"{oid}\n" for oid in tips - known).encode()
+        )
+        annotated = [line.split()[0] for line in kinds.decode().splitlines() if line.split()[1] == "tag"]
+        tags = [
+            oid
+            for oid in annotated
+            if not all(map(own.fullmatch, _signers(run_git(git_dir, "cat-file", "tag", oid))))
+        ]
+        for found, noun, hint in (
+            (
+                commits,
+                "commit",
+                "TZ=UTC git rebase BASE --exec 'git commit --amend --no-edit --reset-author';"
+                " BASE is the last public commit, or --root",
+            ),
+            (tags, "tag", "TZ=UTC git tag --force --annotate NAME NAME^{}"),
+        ):
+            if found:
+                count = f"1 {noun} has" if len(found) == 1 else f"{len(found)} {noun}s have"
+                raise PolicyError(
+                    f"{count} a name other than {name} <{email}>, or a time zone other than +0000", hint=hint
+                )
+
+
+def _signers(raw: bytes) -> list[bytes]:
+    """Name, address and time of the author, committer or tagger of a raw object."""
+    return re.findall(rb"^(?:author|committer|tagger) (.*)$", raw.partition(b"\n\n")[0], re.MULTILINE)
+
+
+def _fetched(git_dir: Path) -> list[str]:
+    """The tips of the branches that came from p2p:// remotes."""
+    with suppress(StoreError):  # there is no such remote
+        keys = run_git(
+            git_dir, "config", "--name-only", "--get-regexp", r"^remote\..*\.url$", "^(p2p|mega|megalfs):"
+        )
+        refs = [
+            f"refs/remotes/{key.removeprefix('remote.').removesuffix('.url')}"
+            for key in os.fsdecode(keys).split()
+        ]
+        return run_git(git_dir, "for-each-ref", "--format=%(objectname)", *refs).decode().split()
+    return []
+
+
+def _config(*argv: str) -> str:
+    with suppress(StoreError, NotFoundError):
+        return os.fsdecode(git_as_user("config", *argv)).rstrip("\n")
+    return ""
+
+
+def _directory(home: Path) -> Path:
+    return home.absolute().parent if Persona.at(home) else home.absolute() / DIRECTORY
+
+
+def all_personas(home: Path) -> list[Persona]:
+    """The personas of a root, by name."""
+    return [Persona(file.parent) for file in sorted(_directory(home).glob(f"*/{PERSONA_FILE}"))]
+
+
+def persona_named(home: Path, name: str) -> Persona:
+    """Raises NotFoundError if there is none."""
+    found = next((each for each in all_personas(home) if each.name == name), None)
+    if found is None:
+        raise NotFoundError(f"there is no persona {name[:80]!r}", hint="megalfs persona list")
+    return found
+
+
+def choose_persona(home: Path, words: Sequence[str]) -> Persona | None:
+    """The persona that a URL among `words` names before its `@`; else the root's own; else that of the repository here.
+
+    Raises:
+        NotFoundError: git is too old.
+    """
+    for found in filter(None, map(_OWN_KEY.match, words)):
+        with suppress(UsageError):
+            key = NodeKey.parse(found[1])
+            for persona in all_personas(home):
+                if persona.key == key:
+                    _check_git()
+                    return persona
+    return Persona.at(home) or (Persona.at(Path(root)) if (root := _config(ROOT_KEY)) else None)
+
+
+def _check_git() -> None:
+    if (found := parse_git_version(git_as_user("version"))) < GIT_MIN:
+        raise NotFoundError(
+            f"personas need git 2.36 or newer: git {found[0]}.{found[1]} would commit under your own name",
+            hint="install a newer git",
+        )
+
+
+def create_persona(home: Path, name: str, server: HostPort | None) -> Persona:
+    """Makes a root with a key, and has the user's git commit under the persona's name in its clones.
+
+    Raises:
+        UsageError: the name is invalid.
+        BusyError: the persona exists.
+    """
+    if not _NAME.fullmatch(name):
+        raise UsageError(
+            f"not a name for a persona: {name[:80]!r}", hint="up to 63 letters, digits, '_' and '-'"
+        )
+    _check_git()
+    Root.open(home, create=True)
+    persona = Persona(_directory(home) / name)
+    if Persona.at(persona.path):
+        raise BusyError(f"the persona {name} exists", hint="a key is never replaced; choose another name")
+    user = secrets.token_hex(8)
+    with map_os_errors(f"cannot write {str(persona.path)!r}"):
+        persona.path.parent.mkdir(mode=0o700, exist_ok=True)
+        key = Root.open(persona.path, create=True).load_or_create_key().public
+        write_atomic(persona.path / socks.USER_FILE, f"{user}\n".encode())
+        settings = {ROOT_KEY: str(persona.path)}
+        for role in ("user", "author", "committer"):
+            settings |= {f"{role}.name": name, f"{role}.email": f"{name}@persona.invalid"}
+        settings |= {f"{command}.gpgSign": "false" for command in ("commit", "tag", "push")}
+        settings |= socks.git_settings(socks.proxy_url(server, user)) if server else {}
+        for pair in settings.items():
+            git_as_user("config", "--file", str(persona.gitconfig), *pair)
+        for section in _includes(key):
+            git_as_user("config", "--global", f"{section}.path", str(persona.gitconfig))
+        text = f'# The settings of this persona. No other file applies.\nsocks = "{server or ""}"\ndiscover = false\n'
+        write_atomic(persona.path / PERSONA_FILE, text.encode(), durable=True)
+    return persona
+
+
+def _includes(key: NodeKey) -> list[str]:
+    return [f"includeIf.hasconfig:remote.*.url:p2p://{spelling}@*/**" for spelling in (key.peer_id, key.did)]

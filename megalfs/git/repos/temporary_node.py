@@ -1,0 +1,70 @@
+"""A node for one command that needs the DHT while no node runs. It publishes nothing and keeps no copy."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from megalfs.config import Settings
+from megalfs.core.signing import SigningKey
+from megalfs.formats.hostport import HostPort
+from megalfs.git.repos.helper_protocol import SOCKET_NAME
+from megalfs.git.repos.service import RepoLayer
+from megalfs.node.api import http_server
+from megalfs.node.node import Node
+from megalfs.node.p2p import P2pOptions
+from megalfs.store.blobs import Store
+from megalfs.store.repos import Repos
+from megalfs.store.root import Root
+
+_LOOPBACK = HostPort("127.0.0.1", 0)
+
+
+@contextmanager
+def temporary_node(home: Path, settings: Settings) -> Iterator[Path]:
+    """Runs a node in a thread, on a temporary root, and yields the path of its socket.
+
+    Args:
+        home: the user's root. The node uses its key and names, and records there the addresses that it finds.
+    """
+    logging.getLogger("megalfs").addHandler(logging.NullHandler())
+    root = Root.open(home, create=True)
+    key = root.load_key() or SigningKey(secrets.token_bytes(32))
+    own = Settings(
+        dht=settings.dht, discover=False, durable=False, sync_lfs_bytes_max=0, limit_down=settings.limit_down
+    )
+    started, stopped = Future[None](), Future[None]()
+
+    async def run(store: Store, repos: Repos) -> None:
+        try:
+            layer = partial(RepoLayer, options=P2pOptions(addr=_LOOPBACK), home=repos)
+            node = Node(store, own, key, services=[layer])
+            await node.start(_LOOPBACK, http=http_server)
+        except Exception as error:  # noqa: BLE001 - raised in the calling thread
+            started.set_exception(error)
+            return
+        started.set_result(None)
+        await asyncio.wrap_future(stopped)
+        await node.close()
+
+    with (
+        TemporaryDirectory(prefix="megalfs-", ignore_cleanup_errors=True) as directory,
+        Store(Root.open(Path(directory).resolve(), create=True)) as store,
+        closing(Repos(root)) as repos,
+    ):
+        thread = threading.Thread(target=asyncio.run, args=(run(store, repos),), daemon=True)
+        thread.start()
+        try:
+            started.result()
+            yield store.root.local / SOCKET_NAME
+        finally:
+            stopped.set_result(None)
+            thread.join()
