@@ -155,7 +155,8 @@ int sha256_file_segments(const sha256_kernel *kernel, int fd, uint64_t size, con
 {
     size_t width = sha256_lanes_for(kernel, count);
     size_t slice_bytes = width > 2 ? SLICE_BYTES : PAIR_SLICE_BYTES, stride = slice_bytes + SLICE_GAP;
-    uint8_t *buffer = malloc(width * stride);
+    /* malloc may return 16 bytes past a page boundary. On Zen 3, pread is four times slower at that offset.  */
+    uint8_t *buffer = aligned_alloc(SLICE_GAP, width * stride);
     if (!buffer) {
         return ENOMEM;
     }

@@ -35,7 +35,7 @@ class Window(Struct, frozen=True):
     ends: array[int]  # bytes from the start of the view
     blake3: bytes
     base: int  # where the view starts in the file
-    slot: bytearray
+    slot: memoryview
 
     def lengths(self) -> list[int]:
         """The chunks' lengths in bytes."""
@@ -76,7 +76,7 @@ def cut_windows(
     size: int,
     layout: Layout | Plain,
     profile: Profile,
-    take_slot: Callable[[], bytearray],
+    take_slot: Callable[[], memoryview],
     arrived: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Window]:
     """Reads `size` bytes once, in order; windows grow to the slots' size, so that whoever gets them starts soon.
@@ -95,17 +95,16 @@ def cut_windows(
     rest = memoryview(b"")
     while offset < size:
         slot = take_slot()
-        view = memoryview(slot)
         start = head - len(rest)
-        view[start:head] = rest
+        slot[start:head] = rest
         wanted = min(len(slot) - head, size - offset, step)
         arrived(offset + wanted)
-        filled = pread_into(fd, view[head : head + wanted], offset)
+        filled = pread_into(fd, slot[head : head + wanted], offset)
         step *= 2
         base, offset = offset - len(rest), offset + filled
         if not filled or (not head and filled < size):
             raise ChangedError(f"the file shrank to {offset} bytes while it was read")
-        window = view[start : head + filled]
+        window = slot[start : head + filled]
         ends = array("Q", [end - base for end in chunker.push(window, base, is_final=offset == size)])
         decided = chunker.position - base
         rest = window[decided:]

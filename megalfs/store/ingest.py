@@ -26,6 +26,7 @@ from msgspec.structs import replace
 import megalfs_ext
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.ids import ManifestId, Oid
+from megalfs.store.buffers import read_buffer
 from megalfs.store.files import check_regular, map_os_errors, write_atomic, write_new
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 
@@ -348,12 +349,12 @@ class ChainThread:
 
         self.hasher = megalfs_ext.ChainHasher()
         self.sha256: list[bytes] = []
-        self._free: queue.SimpleQueue[bytearray | BaseException] = queue.SimpleQueue()
+        self._free: queue.SimpleQueue[memoryview | BaseException] = queue.SimpleQueue()
         self._full: queue.SimpleQueue[tuple[Window, int] | None] = queue.SimpleQueue()  # at most one a slot
         window, slots = (SLOT_BYTES, SLOTS) if self.hasher.chunk_share == 1 else (LANES_BYTES, LANES_SLOTS)
         is_one_window = size <= SLOT_BYTES
         for _ in range(1 if is_one_window else slots):
-            self._free.put(bytearray(size if is_one_window else slot_bytes(profile, min(window, size))))
+            self._free.put(read_buffer(size if is_one_window else slot_bytes(profile, min(window, size))))
         self._thread = None
         if size > INLINE_BYTES:
             self._thread = threading.Thread(target=self._run, name="megalfs-sha256", daemon=True)
@@ -371,7 +372,7 @@ class ChainThread:
             self._full.put(None)
             self._thread.join()
 
-    def take_slot(self) -> bytearray:
+    def take_slot(self) -> memoryview:
         """A slot that was hashed; waits for one."""
         slot = self._free.get()
         if isinstance(slot, BaseException):

@@ -19,6 +19,7 @@ from megalfs.core.bitfield import Bitfield, Run
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats.digests import Digests, SortedDigests, digests_from_bytes
 from megalfs.formats.profile import DEFAULT_PROFILE, Profile
+from megalfs.store.buffers import read_buffer
 from megalfs.store.cutting import cut_windows, read_file_layout, slot_bytes
 from megalfs.store.stamp import ChangedError, open_regular
 from megalfs.store.verify import ChunkReader, split, windows
@@ -171,9 +172,9 @@ def chunk_file(
     digests = bytearray()
     try:
         size = os.fstat(fd).st_size
-        slots = [bytearray(min(slot_bytes(profile), profile.max + max(size, 1))) for _ in range(2)]
+        slots = [read_buffer(min(slot_bytes(profile), profile.max + max(size, 1))) for _ in range(2)]
 
-        def take_slot() -> bytearray:
+        def take_slot() -> memoryview:
             slots.reverse()
             return slots[0]
 

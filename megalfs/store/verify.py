@@ -17,6 +17,7 @@ import numpy as np
 import megalfs_ext
 from megalfs.core.bitfield import Run
 from megalfs.errors import CancelledByUserError
+from megalfs.store.buffers import read_buffer
 from megalfs.store.files import pread_into
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 
@@ -49,7 +50,7 @@ class ChunkReader:
     def __init__(self, fd: int, manifest: Manifest) -> None:
         self._fd, self._manifest = fd, manifest
         largest = int(manifest.lengths.max(initial=1))
-        self._buffer = memoryview(bytearray(min(max(WINDOW_BYTES, largest), max(manifest.size, 1))))
+        self._buffer = read_buffer(min(max(WINDOW_BYTES, largest), max(manifest.size, 1)))
 
     def read(self, run: Run, *, offset: int | None = None) -> tuple[memoryview, list[int]]:
         """The bytes of one window, and the indices (from `run.first`) of chunks that do not fit.
@@ -106,7 +107,7 @@ def sample_runs(manifest: Manifest) -> list[Run]:
 def sha256_of_fd(fd: int, *, progress: Callable[[int], None] | None = None) -> tuple[bytes, int]:
     """SHA-256 and size of everything in a file, serially: for blobs without a manifest."""
     hasher, offset = hashlib.sha256(), 0
-    buffer = memoryview(bytearray(WINDOW_BYTES))
+    buffer = read_buffer(WINDOW_BYTES)
     while filled := pread_into(fd, buffer, offset):
         hasher.update(buffer[:filled])
         offset += filled

@@ -20,6 +20,7 @@ from megalfs.core.manifest import Manifest
 from megalfs.core.proof import Proof, Segment, SerialProof, open_proof
 from megalfs.errors import StoreError
 from megalfs.formats.manifest_fields import SEGMENT_BYTES
+from megalfs.store.buffers import read_buffer
 
 # Segments checked in one call: sixteen lanes of AVX-512 want sixteen, two lanes of SHA-NI fewer wake-ups.
 BATCH_SEGMENTS = 16
@@ -109,12 +110,12 @@ class Prover:
     def _hash_all(self, proof: SerialProof) -> bool:
         """One SHA-256 in order; False when the pull has ended before."""
         hasher = hashlib.sha256()
-        buffer = bytearray(min(SEGMENT_BYTES, self._manifest.size))
+        buffer = read_buffer(min(SEGMENT_BYTES, self._manifest.size))
         while not proof.is_all_taken:
             if not self._gather():
                 return False
             for segment in proof.take(BATCH_SEGMENTS):
-                view = memoryview(buffer)[: segment.length]
+                view = buffer[: segment.length]
                 if os.preadv(self._fileno(), [view], segment.offset) != segment.length:
                     raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))
                 hasher.update(view)

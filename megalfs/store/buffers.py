@@ -1,0 +1,16 @@
+"""Buffers for reading large files."""
+
+import mmap
+
+MAPPED_BYTES_MIN = 128 << 10  # from this size on, glibc's malloc may map an allocation too
+
+
+def read_buffer(size: int) -> memoryview:
+    """A writable buffer of `size` bytes. A large one starts at a page boundary.
+
+    A large bytearray starts 16 bytes after one. On Zen 3, the kernel copies at a quarter of its speed or less when
+    the destination's offset in its page is 1 to 31 bytes above the source's.
+    """
+    if size < MAPPED_BYTES_MIN:
+        return memoryview(bytearray(size))
+    return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))

@@ -1,0 +1,19 @@
+"""Read buffers have the requested size, and large ones are page aligned."""
+
+import ctypes
+import mmap
+
+import pytest
+
+from megalfs.store.buffers import MAPPED_BYTES_MIN, read_buffer
+
+
+@pytest.mark.parametrize("size", [0, 1, MAPPED_BYTES_MIN - 1, MAPPED_BYTES_MIN + 1])
+def test_a_buffer_is_writable_and_has_its_size(size):
+    buffer = read_buffer(size)
+    buffer[:] = b"x" * size
+    assert buffer == b"x" * size
+
+
+def test_a_large_buffer_starts_at_a_page_boundary():
+    assert ctypes.addressof(ctypes.c_char.from_buffer(read_buffer(3 << 20))) % mmap.PAGESIZE == 0
