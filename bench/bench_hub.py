@@ -1,23 +1,22 @@
-"""A model from the Hugging Face Hub on cold machines at once: its own clients, alone and through megalfs.
+"""The Hugging Face Hub's own clients on cold machines, with and without megalfs.
 
     sudo .venv/bin/python bench/bench_hub.py [--machines 4 8] [--mib 128] [--mbit 100] [--rounds 1]
+    sudo .venv/bin/python bench/bench_hub.py --single download from_pretrained --mib 1024 --mbit 1000
 
-The Hub is tests/stand_in_hub.py on a machine of its own. Each machine is a network namespace with a link of `--mbit`.
-Clients are `hf download`, as PyPI has it; each has a node on its machine, and the nodes trust each other and tell one
-tracker. Nodes run already; the time is from the first client's start to the last one's end.
+The first command starts `hf download` on many machines at once. The second measures what a node costs one client.
+The Hub is tests/stand_in_hub.py, by http. Each machine is a network namespace with a link of `--mbit`. Nodes run
+already, and share a `cluster_secret` and a tracker. The time runs from the first client's start to the last one's end.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -25,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from common import machine, make_model, table
-from hf_clients import hf_client
+from common import machine, make_model, table, touch_free_memory
+from hf_clients import TRANSFORMERS, hf_client
 from netns import Host, Network, why_not
 from stand_in_hub import StandInHub
 
@@ -34,12 +33,30 @@ PORT, TRACKER_PORT, NODE_PORT = 8000, 7400, 7427
 MODEL = "acme/model"
 FILES = 4  # shards
 MEGALFS = [sys.executable, "-m", "megalfs"]
+NODE = f"http://127.0.0.1:{NODE_PORT}"
+CLIENTS = {
+    "download": ("2.x", ["hf", "download", MODEL]),
+    "from_pretrained": (
+        TRANSFORMERS,
+        ["python", "-c", f"from transformers import AutoModel; AutoModel.from_pretrained('{MODEL}')"],
+    ),
+}
+BERT_LAYER_MIB = 24
+MAKE_BERT = """
+import sys, transformers
+config = transformers.BertConfig(
+    vocab_size=8, hidden_size=1024, num_attention_heads=16, intermediate_size=4096, num_hidden_layers=int(sys.argv[2])
+)
+transformers.BertModel(config).bfloat16().save_pretrained(sys.argv[1])
+"""
 
 
 def serve(address: str, directory: Path) -> None:
-    """Is the Hub; for each line on stdin, prints how many bytes of files it has sent since the last one."""
+    """Runs the Hub; for each line on stdin, prints how many bytes of files it has sent since the last one."""
     hub = StandInHub(host=address, cdn=address, port=PORT)
-    hub.add(MODEL, {path.name: path.read_bytes() for path in directory.iterdir()})
+    repository = hub.add(MODEL, {path.name: path.read_bytes() for path in directory.iterdir()})
+    for path, file in repository.files.items():
+        file.entry(path)  # computes the hashes before the clock runs
     with hub.running():
         print("ready", flush=True)
         for _ in sys.stdin:
@@ -82,33 +99,35 @@ class Machines:
             assert line, f"{argv} ended"
         return process
 
-    def start_nodes(self) -> None:
-        """A node on each machine, and a tracker."""
-        places = [self._directory / f"machine-{number}" for number in range(1, len(self._hosts))]
-        keys = []
-        for place in places:
-            init = [*MEGALFS, "--root", str(place / "root"), "auth", "init", "--json"]
-            keys.append(json.loads(subprocess.run(init, capture_output=True, check=True).stdout)["key"])
-        tracker = f"{self._hosts[0].address}:{TRACKER_PORT}"
-        argv = ["--root", str(self._directory / "tracker"), "tracker", "--listen", tracker, "--json"]
-        self._start(self._hosts[0], MEGALFS + argv, dict(os.environ), ready='"ready"')
-        settings = {
-            "MEGALFS_HUB_UPSTREAM": self.hub,
-            "MEGALFS_TRACKERS": f"http://{tracker}",
-            "MEGALFS_TRUSTED_KEYS": " ".join(keys),
-            "MEGALFS_DISCOVER": "false",
-        }
-        for host, place in zip(self._hosts[1:], places, strict=True):
-            argv = ["--root", str(place / "root"), "node", "start", "--json"]
-            self._start(host, MEGALFS + argv, {**os.environ, **settings, "HOME": str(place)}, ready='"ready"')
+    def _home(self, number: int) -> Path:
+        return self._directory / f"machine-{number}"
 
-    def download(self, endpoint: str) -> tuple[float, int]:
-        """Every machine at once; returns the seconds until the last has it, and the bytes that the Hub sent."""
+    def start_tracker(self) -> dict[str, str]:
+        """Starts a tracker; returns the settings that make a node a member of its cluster."""
+        secret, address = str(self._directory / "secret"), f"{self._hosts[0].address}:{TRACKER_PORT}"
+        command = [*MEGALFS, "--root", str(self._directory / "tracker")]
+        subprocess.run([*command, "auth", "new-cluster", secret], capture_output=True, check=True)
+        settings = {"MEGALFS_CLUSTER_SECRET": secret}
+        argv = [*command, "tracker", "--listen", address, "--json"]
+        self._start(self._hosts[0], argv, {**os.environ, **settings}, ready='"ready"')
+        return settings | {"MEGALFS_TRACKERS": f"http://{address}"}
+
+    def start_node(self, number: int, settings: dict[str, str]) -> int:
+        """Starts the node of one machine; returns its process id."""
+        home = self._home(number)
+        own = {"MEGALFS_HUB_UPSTREAM": self.hub, "MEGALFS_DISCOVER": "false", "HOME": str(home)}
+        own["HF_HUB_CACHE"] = str(home / ".cache/huggingface/hub")
+        argv = [*MEGALFS, "--root", str(home / "root"), "node", "start", "--json"]
+        return self._start(self._hosts[number], argv, {**os.environ, **own, **settings}, ready='"ready"').pid
+
+    def download(self, endpoint: str, numbers: Iterable[int], name: str = "download") -> tuple[float, int]:
+        """Runs a client on these machines at once; returns the seconds and the bytes that the Hub sent."""
+        version, (program, *arguments) = CLIENTS[name]
+        plain = {"HF_HUB_DISABLE_XET": "1"}  # the stand-in has no Xet store
+        clients = {each: hf_client(self._home(each), endpoint, version, environ=plain) for each in numbers}
         running, started = [], time.perf_counter()
-        for number, host in enumerate(self._hosts[1:], start=1):
-            plain = {"HF_HUB_DISABLE_XET": "1"}  # the stand-in has no such store
-            client = hf_client(self._directory / f"machine-{number}", endpoint, environ=plain)
-            argv = host.command([str(client.bin / "hf"), "download", MODEL])
+        for number, client in clients.items():
+            argv = self._hosts[number].command([str(client.bin / program), *arguments])
             running.append(subprocess.Popen(argv, env=dict(client.environ), stdout=subprocess.DEVNULL))
         codes = [each.wait() for each in running]
         assert not any(codes), f"clients ended with {codes}"
@@ -133,9 +152,76 @@ def machines(model: Path, count: int, mbit: float) -> Iterator[Machines]:
 def measure(model: Path, count: int, mbit: float, *, has_nodes: bool) -> tuple[float, int]:
     """One cold round."""
     with machines(model, count, mbit) as made:
+        numbers = range(1, count + 1)
         if has_nodes:
-            made.start_nodes()
-        return made.download(f"http://127.0.0.1:{NODE_PORT}" if has_nodes else made.hub)
+            settings = made.start_tracker()
+            for number in numbers:
+                made.start_node(number, settings)
+        return made.download(NODE if has_nodes else made.hub, numbers)
+
+
+def cpu_s(pid: int) -> float:
+    """User and system time of a process."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def size_of(model: Path) -> int:
+    """In bytes."""
+    return sum(path.stat().st_size for path in model.iterdir())
+
+
+def single_round(model: Path, client: str, mbit: float) -> dict[str, tuple[float, int, float]]:
+    """Seconds, bytes from the Hub and the node's CPU seconds for each route, on one cold machine each."""
+    found = {}
+    with machines(model, 4, mbit) as made:
+        cluster = made.start_tracker()
+        routes = {
+            "plain": None,
+            "a lone node": {},
+            "the first node of a cluster": cluster,
+            "from a neighbour": cluster,
+        }
+        for number, (route, settings) in enumerate(routes.items(), start=1):
+            pid = None if settings is None else made.start_node(number, settings)
+            os.sync()
+            touch_free_memory(model, 2 * size_of(model))
+            before = cpu_s(pid) if pid else 0.0
+            seconds, sent = made.download(NODE if pid else made.hub, [number], client)
+            found[route] = seconds, sent, cpu_s(pid) - before if pid else 0.0
+    return found
+
+
+def single(model: Path, options: argparse.Namespace) -> str:
+    """The table of what a node costs one client."""
+    if "from_pretrained" in options.single:
+        with tempfile.TemporaryDirectory() as home:
+            maker = hf_client(Path(home), NODE, TRANSFORMERS)
+            maker.ok("python", "-c", MAKE_BERT, model, max(1, round(options.mib / BERT_LAYER_MIB)))
+    else:
+        make_model(model / "model.safetensors", options.mib)
+    size, rows = size_of(model), []
+    for client in options.single:
+        rounds = [single_round(model, client, options.mbit) for _ in range(options.rounds)]
+        best = {route: min(each[route] for each in rounds) for route in rounds[0]}
+        for route, (seconds, sent, cpu) in best.items():
+            figures = seconds, seconds / best["plain"][0], sent / size, cpu * 2**30 / size
+            rows.append([client, route, *(f"{each:.2f}" for each in figures)])
+    return table(["client", "route", "seconds", "x plain", "copies from the Hub", "node's CPU s/GiB"], rows)
+
+
+def many(model: Path, options: argparse.Namespace) -> str:
+    """The table of many machines that start together."""
+    for number in range(FILES):
+        make_model(model / f"model-{number + 1}.safetensors", options.mib // FILES, seed=number)
+    rows = []
+    for count in options.machines:
+        for name, has_nodes in (("hf download", False), ("through megalfs", True)):
+            seconds, sent = min(
+                measure(model, count, options.mbit, has_nodes=has_nodes) for _ in range(options.rounds)
+            )
+            rows.append([str(count), name, f"{sent / size_of(model):.2f}", f"{seconds:.1f}"])
+    return table(["machines", "", "copies from the Hub", "seconds to the last"], rows)
 
 
 def main() -> None:
@@ -144,6 +230,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--machines", type=int, nargs="+", default=[4, 8])
+    parser.add_argument(
+        "--single", nargs="+", choices=list(CLIENTS), help="measure these clients on one machine"
+    )
     parser.add_argument("--mib", type=int, default=128)
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--rounds", type=int, default=1)
@@ -155,23 +244,10 @@ def main() -> None:
         return
     if (why := why_not()) is not None:
         raise SystemExit(f"bench_hub: {why}")
-    model = Path(tempfile.mkdtemp(prefix="bench-hub-model-"))
-    try:
-        for number in range(FILES):
-            make_model(model / f"model-{number + 1}.safetensors", options.mib // FILES, seed=number)
-        size = sum(path.stat().st_size for path in model.iterdir())
-        rows = []
-        for count in options.machines:
-            for name, has_nodes in (("hf download", False), ("through megalfs", True)):
-                found = [
-                    measure(model, count, options.mbit, has_nodes=has_nodes) for _ in range(options.rounds)
-                ]
-                seconds, sent = min(found)
-                rows.append([str(count), name, f"{sent / size:.2f}", f"{seconds:.1f}"])
-    finally:
-        shutil.rmtree(model)
-    print(f"{size / 2**20:.0f} MiB in {FILES} files, links of {options.mbit:.0f} Mbit/s; {machine()}")
-    print(table(["machines", "", "copies from the Hub", "seconds to the last"], rows))
+    with tempfile.TemporaryDirectory(prefix="bench-hub-model-") as model:
+        figures = (single if options.single else many)(Path(model), options)
+        print(f"{size_of(Path(model)) / 2**20:.0f} MiB, links of {options.mbit:.0f} Mbit/s; {machine()}")
+    print(figures)
 
 
 if __name__ == "__main__":
