@@ -21,6 +21,7 @@ class MegalfsError(Exception):
 
     def __init__(self, message: str, *, hint: str | None = None) -> None:
         super().__init__(message)
+        self._hint: str | None = None
         self.hint = hint
         self.rejected: dict[str, int] = {}
         self.files: list[dict[str, object]] = []
@@ -33,8 +34,9 @@ class MegalfsError(Exception):
 
     @hint.setter
     def hint(self, hint: str | None) -> None:
+        others = [note for note in getattr(self, "__notes__", ()) if note != f"hint: {self._hint}"]
         self._hint = hint
-        self.__notes__ = [f"hint: {hint}"] if hint else []
+        self.__notes__ = [f"hint: {hint}", *others] if hint else others
 
     def __reduce__(self) -> tuple[object, ...]:
         return _unpickled, (type(self), self.args, self.__dict__)

@@ -12,11 +12,11 @@ import glob
 import importlib
 import logging
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, TypedDict, Unpack, cast
+from typing import Any, TypedDict, Unpack
 from urllib.parse import quote
 
 from msgspec import Struct
@@ -61,6 +61,8 @@ class HubOptions(TypedDict, total=False):
     etag_timeout: float
     force_download: bool  # what is in the cache is checked, and comes again where it is wrong
     max_workers: int
+    resume_download: bool | None  # huggingface_hub 0.x; downloads always resume
+    local_dir_use_symlinks: bool | str  # huggingface_hub 0.x, which ignores it too
 
 
 class DryRunFileInfo(Struct, frozen=True):
@@ -244,7 +246,7 @@ class _Wanted(Struct, frozen=True):
                 raise failure from None
             raise
         if failure is not None:
-            log.warning("%s; what is here already will do", failure)
+            log.warning("%s; using the files on this disk", failure)
         return str(found)
 
     def _place(self, commit: str) -> Path:
@@ -283,10 +285,13 @@ def _bar(tqdm_class: type | None, name: str, on_progress: Progress | None) -> It
         yield on_progress
         return
     bar = make(total=0, initial=0, unit="B", unit_scale=True, desc=name)
+    shown = 0  # a disabled bar does not count
 
     def tell(snapshot: Snapshot) -> None:
+        nonlocal shown
         bar.total = snapshot.bytes_total
-        if (more := snapshot.bytes_verified - bar.n) > 0:
+        if (more := snapshot.bytes_verified - shown) > 0:
+            shown += more
             bar.update(more)
         if on_progress is not None:
             on_progress(snapshot)
@@ -298,12 +303,12 @@ def _bar(tqdm_class: type | None, name: str, on_progress: Progress | None) -> It
 
 
 def _own_bar() -> Callable[..., Any] | None:
-    """The bar of who named none; it is not shown where stderr is no terminal, or the environment says so."""
-    if is_set(os.environ, "HF_HUB_DISABLE_PROGRESS_BARS") or not sys.stderr.isatty():
+    """The default bar. tqdm shows it in terminals and notebooks."""
+    if is_set(os.environ, "HF_HUB_DISABLE_PROGRESS_BARS"):
         return None
     for module in ("huggingface_hub.utils", "tqdm.auto"):
         with suppress(ImportError):
-            return cast("Callable[..., Any]", importlib.import_module(module).tqdm)
+            return partial(importlib.import_module(module).tqdm, disable=None)
     return None
 
 
@@ -322,8 +327,8 @@ def safe_open(filename: str | os.PathLike[str], framework: str = "np", device: s
     Raises:
         MegalfsError: the Hub refuses or is not well, or has no safetensors files there.
     """
-    text, load = os.fspath(filename), loader(framework)
-    assert load is not None
+    text = os.fspath(filename)
+    loader(framework)  # fails early for an unknown framework
     if not text.startswith(HF_SCHEME):
         return importlib.import_module("safetensors").safe_open(text, framework, device)
     settings = settings_with()

@@ -69,7 +69,7 @@ class Tensors:
             KeyError: there is none of this name.
             MegalfsError: nobody gives it.
         """
-        return self._read(name, self._found[name][1])
+        return self._read(name, self._tensor(name))
 
     def get_slice(self, name: str) -> TensorSlice:
         """One tensor, of which only the rows are fetched that are asked for.
@@ -77,7 +77,13 @@ class Tensors:
         Raises:
             KeyError: there is none of this name.
         """
-        return TensorSlice(self._found[name][1], lambda part: self._read(name, part))
+        return TensorSlice(self._tensor(name), lambda part: self._read(name, part))
+
+    def _tensor(self, name: str) -> Tensor:
+        if name not in self._found:
+            more = f" and {len(self._shards) - 1} more files" if len(self._shards) > 1 else ""
+            raise KeyError(f"no tensor {name!r} in {self._shards[0].file.path}{more}")
+        return self._found[name][1]
 
     def _read(self, name: str, part: Tensor) -> Any:
         shard = self._found[name][0]

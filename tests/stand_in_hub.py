@@ -59,8 +59,12 @@ class StoredFile:
     def xet(self) -> str:
         return hashlib.sha256(b"xet" + self.oid.encode()).hexdigest()
 
-    def entry(self, path: str) -> dict[str, object]:
-        """Its line in the list of a tree."""
+    def entry(self, path: str, *, is_masked: bool = False) -> dict[str, object]:
+        """Its line in the list of a tree.
+
+        Args:
+            is_masked: hashes are asterisks, as for a gated repository; see `is_valid_tree_entries` in huggingface_hub.
+        """
         found: dict[str, object] = {
             "type": "file",
             "oid": self.git_id,
@@ -68,8 +72,9 @@ class StoredFile:
             "path": path,
         }
         if self.is_large:
-            lfs = {"oid": self.oid, "size": self.size, "pointerSize": 134}
-            found |= {"lfs": lfs, "xetHash": self.xet}
+            oid, xet = ("*" * 64,) * 2 if is_masked else (self.oid, self.xet)
+            lfs = {"oid": oid, "size": self.size, "pointerSize": 134}
+            found |= {"lfs": lfs, "xetHash": xet}
         return found
 
 
@@ -190,15 +195,17 @@ class _Handler(BaseHTTPRequestHandler):
         elif parts.path.startswith("/cdn/"):
             self._send_signed(parts.path, parts.query)
         elif found := re.match(
-            r"/api/(models|datasets|spaces|kernels)/([^/]+/[^/]+)(?:/([a-z-]+)(?:/([^/]+))?(?:/(.*))?)?$",
+            r"/api/(models|datasets|spaces|kernels)/(gpt2|[^/]+/[^/]+)(?:/([a-z-]+)(?:/([^/]+))?(?:/(.*))?)?$",
             parts.path,
         ):
             self._answer_api(*found.groups(), query=parse_qs(parts.query), body=body)
         elif found := re.match(
-            r"/(?:(datasets|spaces|kernels)/)?([^/]+/[^/]+)/resolve/([^/]+)/(.+)$", parts.path
+            r"/(?:(datasets|spaces|kernels)/)?(gpt2|[^/]+/[^/]+)/resolve/([^/]+)/(.+)$", parts.path
         ):
             self._resolve(found[1] or "models", found[2], unquote(found[3]), unquote(found[4]))
-        elif found := re.match(r"/api/resolve-cache/([^/]+/[^/]+/[^/]+)/[0-9a-f]{40}/(.+)$", parts.path):
+        elif found := re.match(
+            r"/api/resolve-cache/(models/gpt2|[^/]+/[^/]+/[^/]+)/[0-9a-f]{40}/(.+)$", parts.path
+        ):
             repository = hub.repositories[found[1]]
             self._send_file(repository.files[unquote(found[2])], {"X-Repo-Commit": repository.commit})
         else:
@@ -248,7 +255,8 @@ class _Handler(BaseHTTPRequestHandler):
         if below and not files:
             self._fail(404, "EntryNotFound", f"{below} does not exist")
             return
-        entries = [file.entry(path) for path, file in files.items()]
+        is_masked = repository.is_gated and self._token not in {OWNER, READER}
+        entries = [file.entry(path, is_masked=is_masked) for path, file in files.items()]
         if query.get("recursive", [""])[0].lower() != "true":
             start = len(below) + 1 if below else 0
             folders = sorted({path[:end] for path in files if (end := path.find("/", start)) > 0})
@@ -265,7 +273,7 @@ class _Handler(BaseHTTPRequestHandler):
         if repository is None:
             return
         commit = {"X-Repo-Commit": repository.commit}
-        if repository.is_gated and self._token not in {OWNER, READER}:
+        if repository.is_gated and self._token not in {OWNER, READER} and path != "README.md":
             text = f"Access to model {name} is restricted and you are not in the authorized list"
             self._fail(403 if self._token else 401, "GatedRepo", text)
             return

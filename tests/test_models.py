@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import io
+import pickle
 import re
 import subprocess
 import sys
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 import safetensors.numpy
 from adversaries import MIB, model_bytes
+from hub_nodes import fill_cache
 from processes import REPOSITORY, environment
 from stand_in_hub import READER, StandInHub, example
+from tqdm import tqdm
 
 import megalfs
 
@@ -94,3 +100,106 @@ def test_only_the_tensors_that_are_asked_for(hub: StandInHub, tmp_path: Path) ->
     assert hub.bytes_sent == sent
     with pytest.raises(megalfs.UsageError, match="framework"):
         megalfs.safe_open(place, framework="no")
+
+
+def test_a_model_without_an_owner(hub: StandInHub) -> None:
+    hub.add("gpt2", FILES)
+    path = Path(megalfs.hf_hub_download("gpt2", "config.json", resume_download=True))
+    assert (path.read_bytes(), path.parents[2].name) == (b"{}", "models--gpt2")
+    assert [file.path for file in megalfs.pull("hf://gpt2/config.json").files] == [path]
+
+
+def test_progress_and_dry_run(hub: StandInHub) -> None:
+    counted, shown = [], io.StringIO()
+
+    class Bar(tqdm):  # type: ignore[type-arg]
+        def __init__(self, **options: Any) -> None:
+            super().__init__(file=shown, **options)
+            counted.append(self)
+
+    planned = megalfs.snapshot_download("acme/minilm", dry_run=True)
+    assert {each.filename: each.file_size for each in planned if each.will_download} == {
+        path: len(content) for path, content in FILES.items()
+    }
+    assert hub.bytes_sent == 0
+    megalfs.snapshot_download("acme/minilm", tqdm_class=Bar)
+    assert [bar.n for bar in counted] == [sum(map(len, FILES.values()))]
+    assert "acme/minilm: 100%" in shown.getvalue()
+    assert megalfs.hf_hub_download("acme/minilm", "config.json", dry_run=True).is_cached
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize(
+    ("name", "token", "said"),
+    [
+        ("acme/minilm", None, "'vocab.txt'"),
+        ("acme/minlim", None, "hint: check the name"),
+        ("acme/minlim", READER, "hint: check the name"),
+    ],
+)
+def test_errors_explain_themselves_in_another_process(name: str, token: str | None, said: str) -> None:
+    with pytest.raises(megalfs.MegalfsError) as caught:
+        megalfs.hf_hub_download(name, "vocab.txt", token=token)
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert type(copy) is caught.type
+    assert said in "".join(traceback.format_exception(copy))
+
+
+def test_a_new_hint_keeps_other_notes() -> None:
+    error = megalfs.CancelledByUserError("stopped", exit_code=130)
+    error.add_note("rank 3")
+    for hint in ("first", "second"):
+        error.hint = hint
+    copy = pickle.loads(pickle.dumps(error))
+    assert (copy.exit_code, copy.__notes__) == (130, ["hint: second", "rank 3"])
+
+
+def test_slices_fetch_only_their_rows(hub: StandInHub) -> None:
+    array = np.arange(500_000, dtype=np.float32).reshape(1000, 500)
+    hub.add("acme/one", {"model.safetensors": safetensors.numpy.save({"w": array})})
+    with megalfs.safe_open("hf://acme/one") as model:
+        part = model.get_slice("w")
+        assert (part.get_shape(), part.get_dtype()) == ([1000, 500], "F32")
+        assert np.array_equal(part[900:], array[900:])
+        assert hub.bytes_sent < array.nbytes / 4
+        for index in np.s_[-1, 5:5, 9:2, ::7, ..., 990:2000]:
+            assert np.array_equal(part[index, 3:9], array[index, 3:9])
+        with pytest.raises(KeyError, match=r"'v' in model\.safetensors"):
+            model.get_slice("v")
+
+
+def test_tensors_come_from_the_clients_cache(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    index = {"model.safetensors.index.json": b'{"weight_map": {"w": "model.safetensors"}}'}
+    fill_cache(tmp_path / "hf/hub", "acme/old", hub.add("acme/old", example() | index), is_shared=True)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with megalfs.safe_open("hf://acme/old") as model:
+        assert model.get_tensor("model.norm.weight").shape == (500, 500)
+    assert not hub.requests
+
+
+def test_the_clients_variables_are_read_as_they_read_them(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables = {
+        "SCRATCH": str(tmp_path / "disk"),
+        "HF_HOME": "$SCRATCH/hf",
+        "HF_TOKEN": READER,
+        "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(megalfs.NotAuthorisedError):
+        megalfs.snapshot_download("acme/rows", repo_type="dataset")
+    assert not any(token for *_, token in hub.requests)
+    assert megalfs.snapshot_download("acme/rows", repo_type="dataset", token=True).startswith(
+        f"{tmp_path}/disk/hf/hub/"
+    )
+
+
+def test_a_refused_name_is_reported_and_the_rest_arrives(hub: StandInHub, tmp_path: Path) -> None:
+    hub.add("acme/odd", {"a\u200cb.txt": b"1", "x/.git/config": b"2"})
+    with pytest.raises(megalfs.PartialError, match=r"\.git/config"):
+        megalfs.snapshot_download("acme/odd", local_dir="odd")
+    assert (tmp_path / "odd/a\u200cb.txt").read_bytes() == b"1"

@@ -155,7 +155,7 @@ def _model_line(model: Model, *, is_served: bool) -> str:
 
 def _found_row(model: Model, oid: Oid) -> dict[str, object]:
     """As `_row`, for a file of a model that nobody has wanted yet: it is hashed then."""
-    path = model.path / "blobs" / str(oid)
+    path = model.files[oid]
     return {
         "oid": str(oid),
         "size": path.stat().st_size if path.exists() else 0,
@@ -347,7 +347,9 @@ def _rm(context: Context) -> int:
         for target in args.targets:
             if target.startswith(HF_SCHEME):
                 repo = HfTarget.parse(target).repo
-                raise PolicyError(f"{target} is of the Hub's clients", hint=how_to_remove(Path(repo.folder)))
+                raise PolicyError(
+                    f"{target} belongs to the Hub's clients", hint=how_to_remove(Path(repo.folder))
+                )
             report = remove(store, to_remove(store, target), is_forced=args.force, is_dry=args.dry_run)
             for path in (*report.places, *report.partials):
                 ui.answer({"path": str(path), "dry_run": args.dry_run}, str(path))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterable
 from typing import Literal, Self, get_args
 from urllib.parse import quote
 
@@ -19,6 +20,8 @@ from megalfs.formats.ids import Oid
 
 Kind = Literal["models", "datasets", "spaces", "kernels"]
 
+MASK = "*" * 64
+"""Replaces a hash that the Hub hides from this reader. Clients do not cache a list that has it as a Xet hash."""
 _NAME = re.compile(r"[\w.-]{1,96}(?:/[\w.-]{1,96})?\Z", re.ASCII)
 _COMMIT = re.compile(r"[0-9a-f]{40}\Z")
 
@@ -42,7 +45,7 @@ class HfRepo(Struct, frozen=True, order=True):
             UsageError: anything else.
         """
         head, _, rest = text.partition("/")
-        kind = next((each for each in get_args(Kind) if each == head and "/" in rest), None)
+        kind = next((each for each in get_args(Kind) if each == head and rest), None)
         name = text if kind is None else rest
         if not _NAME.match(name) or any(part in {".", ".."} for part in name.split("/")) or "--" in name:
             raise UsageError(f"no repository of the Hub: {text[:200]!r}", hint="org/name is expected")
@@ -90,7 +93,7 @@ class HfFile(Struct, frozen=True):
         size: in bytes.
         git_id: SHA-1 of the git blob: of a large file, of its pointer.
         oid: SHA-256 of its bytes, which the Hub tells of large files only.
-        xet_hash: the name of a large file in the Hub's own store; "" where it has none.
+        xet_hash: the name of a large file in the Hub's Xet store; "" if it has none, `MASK` in a provisional list.
     """
 
     path: str
@@ -114,3 +117,20 @@ class HfFile(Struct, frozen=True):
             return hashlib.sha256(content).digest() == self.oid.raw
         header = b"blob %d\0" % len(content)
         return hashlib.sha1(header + content, usedforsecurity=False).hexdigest() == self.git_id
+
+
+class CachedCommit(Struct, frozen=True):
+    """What a cache knows of a commit.
+
+    Attributes:
+        is_closed: the Hub has said that the repository is gated or private.
+    """
+
+    id: str
+    files: list[HfFile]
+    is_closed: bool = False
+
+
+def is_provisional(files: Iterable[HfFile]) -> bool:
+    """Whether a list may lack files or hashes, and so must not be kept as the list of its commit."""
+    return any(file.xet_hash == MASK for file in files)

@@ -19,7 +19,7 @@ from urllib.parse import quote, urlsplit, urlunsplit
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from megalfs.core.hf import Commit, HfFile, HfRepo, is_commit
+from megalfs.core.hf import MASK, Commit, HfFile, HfRepo, is_commit
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -38,6 +38,7 @@ TRIES_MAX = 3
 PAGES_MAX = 1000  # of a list, each of a thousand files
 INFO_BYTES_MAX = 64 << 20  # the Hub tells the names of all files with a revision
 SMALL_BYTES_MAX = 64 << 20  # what is no large file on the Hub has 10 MB at most
+FROM_CACHE = "cache"  # the `url` of a reply that was rebuilt from a cache
 _RESET = re.compile(r"\bt=([0-9]{1,6})\b")
 _NEXT = re.compile(r'<([^>]+)>; *rel="next"')
 
@@ -110,10 +111,11 @@ class Hub(Struct, frozen=True):
 
     def _commit(self, repo: HfRepo, revision: str) -> Commit:
         path = f"/api/{repo.kind}/{repo.name}/revision/{quote(revision, safe='')}"
-        info = self.ask(path).read(_Info)
+        reply = self.ask(path)
+        info = reply.read(_Info)
         if not is_commit(info.sha):
             raise RemoteProtocolError(f"{self.url} says that {revision!r} is {info.sha[:80]!r}")
-        return Commit(info.sha, info.private or bool(info.gated))
+        return Commit(info.sha, info.private or bool(info.gated), is_current=reply.url != FROM_CACHE)
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile]:
         """All files of a commit; `HfFile.fault` says which of them cannot be on a disk."""
@@ -195,7 +197,9 @@ def list_path(repo: HfRepo, commit: str) -> str:
 
 def _file_of(entry: _Entry) -> HfFile:
     if entry.lfs is None:
-        return HfFile(entry.path, entry.size, entry.oid)
+        return HfFile(entry.path, entry.size, entry.oid, xet_hash=entry.xetHash)
+    if entry.lfs.oid == MASK:
+        return HfFile(entry.path, entry.lfs.size, entry.oid, xet_hash=MASK)
     return HfFile(entry.path, entry.lfs.size, entry.oid, Oid.parse(entry.lfs.oid), entry.xetHash)
 
 
@@ -210,12 +214,14 @@ def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
     said = reply.header("X-Error-Message") or f"status {reply.status}"
     line = f"{url}: {said[:300]}"
     if reply.status in {401, 403}:
-        hint = "whose token this is has no access yet" if has_token else "HF_TOKEN=hf_... says who asks"
-        if reply.header("X-Error-Code") == "RepoNotFound":  # so the Hub hides what is private
+        hint = "ask for access on its page" if has_token else "set HF_TOKEN, or run hf auth login"
+        # The Hub answers alike for private and missing repositories, and may send no error code.
+        if reply.status == 401 and reply.header("X-Error-Code") != "GatedRepo":
             hint = f"check the name; if it is private, {hint}"
         return HubClosedError(line, reply, hint=hint)
     if reply.status in {404, 410}:
-        return HubAbsentError(line, reply)
+        is_repository = reply.header("X-Error-Code") == "RepoNotFound"
+        return HubAbsentError(line, reply, hint="check the name" if is_repository else None)
     if reply.status == 429:
         return HubLimitError(line, reply)
     try:

@@ -16,15 +16,17 @@ import hashlib
 import os
 import re
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
-from megalfs.core.hf import HfFile, is_commit
+from megalfs.core.hf import MASK, CachedCommit, HfFile, is_commit, is_provisional
+from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors, write_atomic
@@ -77,7 +79,7 @@ class HfCache(Struct, frozen=True):
     def find(self, repo: HfRepo, commit: str, file: HfFile) -> Path | None:
         """The regular file that seems to hold a file's bytes, wherever links lead; nobody has hashed it."""
         blob = self.blob(repo, file)
-        places = [blob, self.snapshot(repo, commit) / file.path]
+        places = [blob] if file.fault() else [blob, self.snapshot(repo, commit) / file.path]
         with suppress(OSError):  # the model was moved to another disk, and what it shares with others was not
             places.append(Path(os.path.normpath(blob.parent / blob.readlink())))
         for place in places:
@@ -127,6 +129,8 @@ class HfCache(Struct, frozen=True):
         """What a branch or tag was when its files last came."""
         if is_commit(revision):
             return revision
+        if path_fault(revision) is not None:
+            return None
         try:
             found = (self.directory / repo.folder / "refs" / revision).read_text(encoding="ascii").strip()
         except (OSError, UnicodeDecodeError):
@@ -149,7 +153,16 @@ class HfCache(Struct, frozen=True):
         except (OSError, msgspec.MsgspecError, MegalfsError):
             return None
 
-    def shown(self, repo: HfRepo, commit: str) -> list[HfFile]:
+    def listing(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """The commit of a revision, with its stored list or else the files of its snapshot."""
+        if (commit := self.commit(repo, revision)) is None:
+            return None
+        files = self.files(repo, commit) or [
+            replace(each, xet_hash=MASK) for each in self._shown(repo, commit)
+        ]
+        return CachedCommit(commit, files) if files else None
+
+    def _shown(self, repo: HfRepo, commit: str) -> list[HfFile]:
         """The files of a commit that its snapshot shows: maybe not all that it has."""
         snapshot, found = self.snapshot(repo, commit), []
         for directory, _, names in os.walk(snapshot):
@@ -158,9 +171,9 @@ class HfCache(Struct, frozen=True):
                     found.append(_shown_file(path, path.relative_to(snapshot).as_posix()))
         return found
 
-    def set_files(self, repo: HfRepo, commit: str, files: Iterable[HfFile]) -> None:
+    def set_files(self, repo: HfRepo, commit: str, files: Sequence[HfFile]) -> None:
         """Notes all files of a commit: so clients that are offline know whether one is missing."""
-        if self._tree(repo, commit).exists():
+        if is_provisional(files) or self._tree(repo, commit).exists():
             return
         noted = {
             file.path: _TreeFile(file.size, file.git_id)

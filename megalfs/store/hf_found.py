@@ -10,10 +10,10 @@ through a node or named in a command, and that the Hub shows to everybody.
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import re
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,10 +21,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.hf import HfRepo
+from megalfs.core.hf import CachedCommit, HfFile, HfRepo
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
+from megalfs.store.hf_cache import HfCache
 from megalfs.store.ingest import take_up
 from megalfs.store.repos import REPOS_NAME, Repos
 from megalfs.store.stamp import Stamp
@@ -33,10 +34,11 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
     from megalfs.store.root import Root
 
-LOOK_S = 5.0  # a look at 100 models takes some milliseconds
+log = logging.getLogger(__name__)
+
 METADATA_BYTES_MAX = 4096
 KEPT_SUFFIX = ".megalfs"  # of a second name that a node gives a file while a client may cover it
-LEFT_S = 60.0
+_NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
 SHARED_MARKER = ".huggingface-shared-blobs"  # of huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
@@ -45,44 +47,48 @@ OWN = Oid(hashlib.sha256(b"megalfs:found:v1").digest())
 
 
 class FoundFile(Struct, frozen=True):
-    """A large file of a model; `folder` is the model's directory in the cache, or the one that it was copied to."""
+    """A large file, and the directory of its model."""
 
     path: Path
-    folder: str
+    model: Path
 
 
 class Model(Struct, frozen=True):
-    """What a cache has of one repository."""
+    """One repository in a cache, or one directory that `hf download --local-dir` filled."""
 
-    name: str  # as `megalfs pull hf://` takes it
+    name: str  # `hf://org/name`, or the name of the directory
     path: Path
     size: int  # of its large files, in bytes
-    files: tuple[Oid, ...]
-    at_s: int  # when something last came, in seconds since 1970
+    files: Mapping[Oid, Path]
+    at_s: int  # the time of its newest file, in seconds since 1970
 
 
 def models_in(places: Iterable[Path]) -> list[Model]:
-    """The models of some caches, the oldest first."""
+    """The models in these directories, the oldest first."""
     found: dict[Path, dict[Oid, Path]] = {}
-    for place in dict.fromkeys(places):
+    for place in places:
         for oid, file in files_in(place):
-            if repo_of(file.folder) is not None:
-                found.setdefault(file.path.parent.parent, {})[oid] = file.path
+            found.setdefault(file.model, {})[oid] = file.path
     models = []
     for path, files in found.items():
-        repo = repo_of(path.name)
         stats = []
         for blob in files.values():
             with suppress(OSError):
                 stats.append(blob.stat())
-        if repo is not None and stats:
+        if stats:
             size, at_s = sum(each.st_size for each in stats), max(int(each.st_mtime) for each in stats)
-            models.append(Model(f"hf://{repo.path}", path, size, tuple(files), at_s))
+            name = path.name if (repo := repo_of(path.name)) is None else f"hf://{repo.path}"
+            models.append(Model(name, path, size, files, at_s))
     return sorted(models, key=lambda model: model.at_s)
 
 
+def cached_id(folder: str) -> Oid:
+    """The id under which a node tells its cluster's trackers that it has a repository in a cache."""
+    return Oid(hashlib.sha256(b"megalfs:cached:v1\0" + os.fsencode(folder)).digest())
+
+
 class FoundModels:
-    """Of one store. From any thread."""
+    """The models that one store can use. Thread-safe; methods block unless they use the last scan."""
 
     def __init__(self, store: Store, places: Iterable[Path]) -> None:
         """
@@ -91,52 +97,96 @@ class FoundModels:
         """
         self._store = store
         self._places = tuple(dict.fromkeys(places))
+        self._caches = [HfCache(each) for place in self._places for each in (place, place / "hub")]
         self._lock = threading.Lock()
-        self._files: dict[Oid, FoundFile] = {}
-        self._looked_at = -LOOK_S
+        self._files: dict[Oid, list[FoundFile]] = {}
+        self._located: dict[Oid, FoundFile] = {}  # by `look_for`
+        self._model_ids: set[Oid] = set()
+        self._is_scanned = False
         self._hashing: dict[Oid, threading.Lock] = {}
-        self._wrong: dict[Oid, Stamp] = {}  # files that hold something else than their name says
-        self._shared: set[Oid] | None = None
+        self._wrong: dict[Path, Stamp] = {}  # files whose content does not match their name
+        self._shared: set[Oid] = set()
 
     def models(self) -> list[Model]:
-        """What people know it as."""
+        """The models by name."""
         return models_in(self._places)
 
-    def files(self) -> Mapping[Oid, FoundFile]:
-        """Every large file, hashed or not."""
+    def scan(self) -> set[Oid]:
+        """Lists the directories again. Returns the ids to announce: all large files, and `cached_id` of each model."""
         with self._lock:
-            if time.monotonic() >= self._looked_at + LOOK_S:
-                self._files = {}
-                for place in self._places:
-                    for oid, found in files_in(place):
-                        self._files.setdefault(oid, found)
-                self._looked_at = time.monotonic()
-            return self._files
+            self._located = {
+                oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
+            }
+            files = {oid: [each] for oid, each in self._located.items()}
+            for place in self._places:
+                for oid, found in files_in(place):
+                    files.setdefault(oid, []).append(found)
+            ids = set(map(cached_id, {found.model.name for each in files.values() for found in each}))
+            self._shared |= self._read_shared()
+            # A removed file keeps its key, and so stays private until the announcer has dropped it.
+            self._files, self._is_scanned = {oid: [] for oid in self._files} | files, True
+            self._model_ids |= ids
+            return ids | files.keys()
+
+    def _scan_once(self) -> None:
+        if not self._is_scanned:
+            self.scan()
+
+    def look_for(self, repo: HfRepo, commit: str, file: HfFile) -> None:
+        """Finds a large file that the last scan missed: it is new, or its cache has no symlinks."""
+        self._scan_once()
+        if file.oid is None or self.has(file.oid):
+            return
+        for cache in self._caches:
+            if (path := cache.find(repo, commit, file)) is not None:
+                with self._lock:
+                    self._located[file.oid] = found = FoundFile(path, cache.directory / repo.folder)
+                    self._files.setdefault(file.oid, []).append(found)
+
+    def listing(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """A revision, as the first cache that has it lists it."""
+        return next(filter(None, (cache.listing(repo, revision) for cache in self._caches)), None)
+
+    def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:
+        """The verified content of a small file, if a cache has it."""
+        for cache in self._caches:
+            with suppress(OSError):
+                path = cache.find(repo, commit, file)
+                if path is not None and file.has_content(content := path.read_bytes()):
+                    return content
+        return None
+
+    def read_blob(self, repo: HfRepo, git_id: str, *, bytes_max: int) -> bytes | None:
+        """As `read_small`, for a file that is known only by its git id."""
+        for cache in self._caches:
+            with suppress(OSError):
+                size = (cache.directory / repo.folder / "blobs" / git_id).stat().st_size
+                if size <= bytes_max:
+                    return self.read_small(repo, "", HfFile("", size, git_id))
+        return None
 
     def sweep(self) -> None:
-        """Takes away what killed nodes left."""
+        """Removes the links that killed nodes left."""
         for place in self._places:
             for path in left_in(place):
                 with suppress(OSError):
                     path.unlink()
 
-    def find(self, oid: Oid) -> Path | None:
-        """The regular file that is said to hold a blob."""
-        if (found := self.files().get(oid)) is None:
-            return None
-        path = Path(os.path.realpath(found.path))
-        with suppress(OSError):
-            if path.is_file() and self._wrong.get(oid) != Stamp.of(path.stat()):
-                return path
-        return None
+    def _candidates(self, oid: Oid) -> Iterator[tuple[Path, Stamp]]:
+        """The regular files that may hold a blob."""
+        for found in self._files.get(oid, ()):
+            path = Path(os.path.realpath(found.path))
+            with suppress(OSError):
+                if path.is_file() and self._wrong.get(path) != (stamp := Stamp.of(path.stat())):
+                    yield path, stamp
 
-    def has_model(self, folder: str) -> bool:
-        """Whether a model has large files here, as far as the last look told."""
-        return any(found.folder == folder for found in self._files.values())
+    def has_model(self, repo: HfRepo) -> bool:
+        """Whether a cache has a directory for the repository."""
+        return any(_is_directory(cache.directory / repo.folder) for cache in self._caches)
 
     def has(self, oid: Oid) -> bool:
-        """As `find`, as far as the last look told."""
-        return oid in self._files and self.find(oid) is not None
+        """Whether a file from the last scan may hold the blob."""
+        return any(self._candidates(oid))
 
     def take_up(self, oid: Oid, progress: Callable[[int], None] | None = None) -> bool:
         """Hashes the file of a blob, which is served from then on; False when there is none that holds it. Blocks.
@@ -144,47 +194,51 @@ class FoundModels:
         Args:
             progress: called with bytes hashed; what it raises ends the hashing.
         """
+        self._scan_once()
+        if oid not in self._files:
+            return False
         with self._lock:
             turn = self._hashing.setdefault(oid, threading.Lock())
         with turn:
             if self._store.holds(oid) and (blob := self._store.find(oid)) is not None and blob.manifests:
                 return True
-            if (path := self.find(oid)) is None:
-                return False
-            if take_up_found(self._store, path, oid, progress=progress, is_shared=self.is_shared(oid)):
-                return True
-            with suppress(OSError):
-                self._wrong[oid] = Stamp.of(path.stat())
+            for path, stamp in self._candidates(oid):
+                if take_up_found(self._store, path, oid, progress=progress, is_shared=oid in self._shared):
+                    return True
+                log.warning("%s is damaged or unreadable, and is not used", path)
+                self._wrong[path] = stamp
             return False
 
-    def is_shared(self, oid: Oid) -> bool:
-        """Whether everybody gets a file, by what `share` was told."""
-        return oid in self._known()
-
     def is_private(self, oid: Oid) -> bool:
-        """Whether a file lies here that nobody but our own machines gets, and that is not hashed yet."""
-        return oid in self._files and not self.is_shared(oid) and self._store.find(oid) is None
+        """Whether an id from `scan` is for the cluster only. For a hashed file, the table of readers decides."""
+        if oid in self._model_ids:
+            return True
+        return oid in self._files and oid not in self._shared and self._store.find(oid) is None
+
+    def is_unshared(self, oid: Oid) -> bool:
+        """Whether a file was here before megalfs, and `share` has not named it."""
+        is_theirs = any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
+        return self.is_private(oid) or (is_theirs and oid not in self._shared)
 
     def share(self, oids: Iterable[Oid]) -> list[Oid]:
-        """Everybody gets these from now on; returns those of them that lie here and were not shared before."""
-        known = self._known()
-        fresh = [oid for oid in oids if oid in self.files() and oid not in known]
-        if fresh:
-            known |= set(fresh)
-            with suppress(MegalfsError, OSError):
-                write_atomic(self._list, "".join(f"{oid}\n" for oid in sorted(known, key=str)).encode())
+        """Makes found files public. Returns those that were not public before."""
+        self._scan_once()
+        with self._lock:
+            fresh = [oid for oid in oids if oid in self._files and oid not in self._shared]
+            if fresh:
+                self._shared |= {*fresh, *self._read_shared()}  # commands write the list too
+                with suppress(MegalfsError, OSError):
+                    write_atomic(self._list, "".join(sorted(f"{oid}\n" for oid in self._shared)).encode())
         return fresh
 
     @property
     def _list(self) -> Path:
         return self._store.root.host / "shared-models"
 
-    def _known(self) -> set[Oid]:
-        if self._shared is None:
-            self._shared = set()
-            with suppress(OSError, UsageError, UnicodeDecodeError):
-                self._shared = {Oid.parse(line) for line in self._list.read_text("ascii").split()}
-        return self._shared
+    def _read_shared(self) -> set[Oid]:
+        with suppress(OSError, UsageError, UnicodeDecodeError):
+            return {Oid.parse(line) for line in self._list.read_text("ascii").split()}
+        return set()
 
 
 def take_up_found(
@@ -233,27 +287,20 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
 
 def files_in(place: Path) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a cache, or of a directory that models were copied to."""
-    if (place / "hub").is_dir():
-        yield from files_in(place / "hub")
-    if (place / ".cache" / "huggingface" / "download").is_dir():
-        yield from _copied(place)
-    for folder in _directories(place):
-        if _FOLDER.match(folder.name):
-            yield from _blobs(folder)
-        elif (folder / ".cache" / "huggingface" / "download").is_dir():
-            yield from _copied(folder)
+    for folder in (place, *_directories(place), *_directories(place / "hub")):
+        yield from _blobs(folder) if _FOLDER.match(folder.name) else _copied(folder)
 
 
 def _blobs(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
     with suppress(OSError), os.scandir(folder / "blobs") as entries:
         for entry in entries:
             if _SHA256.match(entry.name):
-                yield Oid.parse(entry.name), FoundFile(Path(entry.path), folder.name)
+                yield Oid.parse(entry.name), FoundFile(Path(entry.path), folder)
 
 
 def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
     """Of `hf download --local-dir`, which notes commit, ETag and date of each file."""
-    notes = directory / ".cache" / "huggingface" / "download"
+    notes = directory / _NOTES
     for folder, _, names in os.walk(notes):
         for name in names:
             if not name.endswith(".metadata"):
@@ -263,14 +310,18 @@ def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
                 etag = file.read(METADATA_BYTES_MAX).splitlines()[1].strip()
                 if _SHA256.match(etag):
                     relative = path.relative_to(notes).as_posix().removesuffix(".metadata")
-                    yield Oid.parse(etag), FoundFile(directory / relative, directory.name)
+                    yield Oid.parse(etag), FoundFile(directory / relative, directory)
 
 
 def _directories(place: Path) -> list[Path]:
     try:
-        return sorted(each for each in place.iterdir() if each.is_dir())
+        return sorted(filter(_is_directory, place.iterdir()))
     except OSError:
         return []
+
+
+def _is_directory(path: Path) -> bool:
+    return os.path.isdir(path)  # noqa: PTH112 - `Path.is_dir` raises without permission
 
 
 def repo_of(folder: str) -> HfRepo | None:
@@ -282,13 +333,11 @@ def repo_of(folder: str) -> HfRepo | None:
 
 
 def left_in(place: Path) -> Iterator[Path]:
-    """Second names of files that killed nodes left in a cache; running ones have theirs for a few seconds."""
+    """The second links that killed nodes left in a cache. Removing one of a running node only costs a rehash."""
     for folder in _directories(place):
         if _FOLDER.match(folder.name):
-            for path in folder.glob(f"blobs/.*{KEPT_SUFFIX}"):
-                with suppress(OSError):
-                    if time.time() - path.lstat().st_ctime > LEFT_S:  # noqa: TID251 - a date of the disk
-                        yield path
+            with suppress(OSError):
+                yield from folder.glob(f"blobs/.{'[0-9a-f]' * 64}{KEPT_SUFFIX}")
 
 
 def is_in_cache(path: Path) -> bool:

@@ -19,8 +19,9 @@ from megalfs.formats.ids import ManifestId
 GATHER_S = 0.5
 # Neighbours on a LAN answer one after another, within this time.
 LAN_S = 3.0
-# A peer hashes a GB or more in this time. Waiting for it saves a copy from the origin.
+# A peer that hashes its file gets this long, plus the time for the file's size. That saves a copy from the origin.
 HASHING_S = 3.0
+HASHING_BYTES_PER_S = 100 << 20
 # An attempt that has received nothing for this long looks for other sources.
 IDLE_S = 1.0
 # After this many failed range requests, one resumable stream does better.
@@ -46,6 +47,7 @@ class PullView(Struct, frozen=True, kw_only=True):
         growing: the swarm in which one node reads the origin for all.
         has_failed: a manifest or a bucket has failed.
         is_read: a client reads the file while it arrives.
+        size: of the blob in bytes; 0 if it is unknown.
     """
 
     wait_peers_s: float
@@ -67,6 +69,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     is_asking_buckets: bool = False
     has_failed: bool = False
     is_read: bool = False
+    size: int = 0
 
     @property
     def is_asking(self) -> bool:
@@ -156,8 +159,11 @@ def next_step(view: PullView) -> Try | Compare | StreamBlob | Wait | GiveUp:
         return _choose(view)
     if view.local is not None:
         return _try_untrusted(view, view.local)
-    is_hashing = PeerAnswer.NOT_YET in view.answers.values() and view.age_s < HASHING_S
-    needs_origin = view.has_origins and not view.is_asking and not is_hashing
+    hashing_s = HASHING_S + view.size / HASHING_BYTES_PER_S
+    is_hashing = PeerAnswer.NOT_YET in view.answers.values() and view.age_s < hashing_s
+    if is_hashing and view.has_origins:
+        return Wait()
+    needs_origin = view.has_origins and not view.is_asking
     may_get_offer = view.idle_s < view.wait_peers_s and _may_find_peer(view, usable=frozenset())
     if view.is_asking_buckets or (may_get_offer and not needs_origin):
         return Wait()
@@ -168,7 +174,7 @@ def next_step(view: PullView) -> Try | Compare | StreamBlob | Wait | GiveUp:
 
 def _choose(view: PullView) -> Try | Compare | Wait:
     best = view.ranked[0]
-    if best.trusted_by is not None:
+    if best.trusted_by is not None or (view.is_read and best.is_vouched):
         return Try(best)
     if view.is_asking and view.offered_s < GATHER_S:
         return Wait()

@@ -7,7 +7,7 @@ from the end. A manifest without states needs a serial proof, and comes last. Mo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 
 from msgspec import Struct
@@ -37,6 +37,7 @@ class Offer(Struct, frozen=True):
     signatures: tuple[ManifestSignature, ...]
     has_states: bool
     is_complete: bool
+    key: NodeKey | None = None  # of the peer, proven by its session
 
 
 class Candidate(Struct, frozen=True):
@@ -47,6 +48,7 @@ class Candidate(Struct, frozen=True):
     size: int
     trusted_by: NodeKey | None
     has_states: bool
+    is_vouched: bool = False  # a cluster member has the whole blob under this manifest
 
 
 def rank(
@@ -56,6 +58,7 @@ def rank(
     named: ManifestId | None,
     trusted_keys: frozenset[NodeKey],
     size: int | None,
+    is_member: Callable[[NodeKey | None], bool] = lambda _: False,
 ) -> list[Candidate]:
     """The manifests worth trying, best first; offers of another size than the pointer says are left out."""
     by_id: dict[ManifestId, list[Offer]] = {}
@@ -64,7 +67,9 @@ def rank(
             by_id.setdefault(offer.manifest_id, []).append(offer)
     for manifest_id in refuted:
         by_id.pop(manifest_id, None)
-    candidates = [_candidate(manifest_id, group, trusted_keys) for manifest_id, group in by_id.items()]
+    candidates = [
+        _candidate(manifest_id, group, trusted_keys, is_member) for manifest_id, group in by_id.items()
+    ]
     return sorted(
         candidates,
         key=lambda each: (
@@ -77,13 +82,19 @@ def rank(
     )
 
 
-def _candidate(manifest_id: ManifestId, offers: Sequence[Offer], trusted: frozenset[NodeKey]) -> Candidate:
+def _candidate(
+    manifest_id: ManifestId,
+    offers: Sequence[Offer],
+    trusted: frozenset[NodeKey],
+    is_member: Callable[[NodeKey | None], bool],
+) -> Candidate:
     return Candidate(
         manifest_id,
         tuple(dict.fromkeys(offer.peer for offer in offers)),
         offers[0].size,
         next(filter(None, (_signer(offer, trusted) for offer in offers)), None),
         any(offer.has_states for offer in offers),
+        any(offer.is_complete and is_member(offer.key) for offer in offers),
     )
 
 

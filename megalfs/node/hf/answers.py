@@ -23,9 +23,17 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import HfRepo
+from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo
 from megalfs.errors import MegalfsError, TemporaryError
-from megalfs.net.hf import INFO_BYTES_MAX, Hub, HubAbsentError, HubLimitError, HubRefusalError, list_path
+from megalfs.net.hf import (
+    FROM_CACHE,
+    INFO_BYTES_MAX,
+    Hub,
+    HubAbsentError,
+    HubLimitError,
+    HubRefusalError,
+    list_path,
+)
 from megalfs.net.http import Reply, shown_url
 from megalfs.store.files import write_atomic
 
@@ -88,7 +96,9 @@ class Answers:
         if hub.token and not _OF_REPOSITORY.match(path):  # a list has what its reader may see
             return self._known(hub, path)
         try:
-            return self._known(replace(hub, token=""), path)
+            reply = self._known(replace(hub, token=""), path)
+            if not hub.token or not _is_masked(reply):
+                return reply
         except (HubRefusalError, TemporaryError):
             if not hub.token:
                 raise
@@ -132,6 +142,8 @@ class Answers:
         except HubRefusalError as error:
             answer = error
         said = _Said(answer, now)
+        if hub.token and isinstance(answer, Reply) and _is_masked(answer):
+            return said  # the user may get access at any moment
         for each in (path, *_same_as(path, answer)):
             with self._lock:
                 self._said[key[0], each] = said
@@ -183,6 +195,28 @@ def revision_of(path: str) -> tuple[HfRepo, str] | None:
     return None
 
 
+def _is_masked(reply: Reply) -> bool:
+    """Whether the Hub hides hashes, as it does in the list of a gated repository."""
+    return f'"{MASK}"'.encode() in reply.body
+
+
+def _from_cache(found: CachedCommit, repo: HfRepo, path: str, url: str) -> Reply:
+    """The Hub's answer about a revision or its files, rebuilt from a cache. The repository counts as private."""
+    if listed := _LIST.match(path):
+        entries, folder = list(map(_entry_of, found.files)), unquote(listed[4]).strip("/")
+        return _listed(entries, folder, is_deep="recursive=true" in path.lower(), url=url)
+    siblings = [{"rfilename": file.path, "size": file.size} for file in found.files]
+    info = {"id": repo.name, "sha": found.id, "private": True, "siblings": siblings}
+    return Reply(200, {}, msgspec.json.encode(info), FROM_CACHE)
+
+
+def _entry_of(file: HfFile) -> dict[str, object]:
+    entry: dict[str, object] = {"type": "file", "path": file.path, "size": file.size, "oid": file.git_id}
+    if file.oid is not None:
+        entry["lfs"] = {"oid": str(file.oid), "size": file.size, "pointerSize": 0}
+    return entry | {"xetHash": MASK} if file.xet_hash == MASK else entry
+
+
 def _answer(reply: Reply | None) -> Reply | HubRefusalError | None:
     """What was kept, as it was said: that there is no such file is an answer as well."""
     if reply is None or reply.status < 400:
@@ -212,7 +246,10 @@ def _listed(entries: list[dict[str, object]], folder: str, *, is_deep: bool, url
         return Reply(404, {"X-Error-Code": "EntryNotFound"}, b'{"error":"Entry not found"}', url)
     if not is_deep:
         names = dict.fromkeys(start + path[len(start) :].partition("/")[0] for path in below)
-        below = {path: below.get(path) or {"type": "directory", "path": path, "size": 0} for path in names}
+        below = {
+            path: below.get(path) or {"type": "directory", "path": path, "size": 0, "oid": ""}
+            for path in names
+        }
     return Reply(200, {}, msgspec.json.encode(list(below.values())), url)
 
 
@@ -227,15 +264,29 @@ def _same_as(path: str, answer: Reply | HubRefusalError) -> list[str]:
 
 
 class KnownHub(Hub, frozen=True, kw_only=True):
-    """A Hub whose answers about repositories are remembered; files are not among them."""
+    """A Hub whose answers about repositories are remembered.
+
+    Attributes:
+        cached: finds a revision in caches. It is asked while the Hub is away and no answer was kept.
+    """
 
     answers: Answers
+    cached: Callable[[HfRepo, str], CachedCommit | None] | None = None
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:
         """As `Hub.ask`."""
-        if path.startswith("/api/"):
+        if not path.startswith("/api/"):
+            return super().ask(path, bytes_max=bytes_max)
+        try:
             return self.answers.get(Hub(self.url, self.token, self.proxies), path)
-        return super().ask(path, bytes_max=bytes_max)
+        except TemporaryError:
+            asked = revision_of(path)
+            if self.cached is None or asked is None or (found := self.cached(*asked)) is None:
+                raise
+        reply = _from_cache(found, asked[0], path, self.url + path)
+        if isinstance(refusal := _answer(reply), HubRefusalError):
+            raise refusal
+        return reply
 
     def check_here(self) -> None:
         """As `Hub.check_here`."""

@@ -1,18 +1,18 @@
-"""Bytes of the Hub's files: in the cache of its clients on this machine, or on their way there.
+"""Supplies the bytes of the Hub's large files: from this disk, from a running download, or passed through.
 
-The cache is the store. A large file is brought to where clients look for it, and served to other nodes from there.
-Meanwhile its readers get what is proven, or was read by a node that is trusted. A client that was sent the file puts
-its own copy over ours, since it knows of no other way. Then ours, which is proven, takes its place again.
-
-Where this node cannot keep a file, the client gets it from the Hub through the node, as it would without one.
+The clients' cache is the store: a file is downloaded to where clients look for it, and served to peers from there.
+A client that receives the file renames its own copy over the node's. The node then puts its proven copy back.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
+import math
 import os
+import shutil
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
@@ -21,12 +21,10 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from megalfs.core.topology import Tier
-from megalfs.errors import IntegrityError, MegalfsError, TemporaryError, UsageError
+from megalfs.errors import IntegrityError, MegalfsError, SpaceError, TemporaryError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import HubRefusalError
 from megalfs.net.tasks import Tasks
-from megalfs.net.webseed import Origin
-from megalfs.node.hf.hashing import Hashing
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
 from megalfs.node.hf.stream import HubStream
@@ -34,8 +32,8 @@ from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.http.sending import open_whole
 from megalfs.node.pull.reading import Reading
 from megalfs.node.pull.request import Located, PullRequest
-from megalfs.node.threads import for_asker, in_daemon_thread
-from megalfs.store.files import write_atomic
+from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
+from megalfs.store.files import sync
 from megalfs.store.hf_found import KEPT_SUFFIX, is_in_cache
 from megalfs.store.link_file import link_file
 
@@ -43,223 +41,299 @@ if TYPE_CHECKING:
     from megalfs.node.hf.upstream import Upstream
     from megalfs.node.node import Node
     from megalfs.store.hf_cache import HfCache
+    from megalfs.store.hf_found import FoundModels
     from megalfs.store.open_blob import OpenBlob
 
 log = logging.getLogger(__name__)
 
-LINGER_S = 60.0  # a client that lost its connection is back by then
-SETTLE_S = 20.0  # within which a client puts a file that it has into its cache
-LOOK_S = 0.01  # meanwhile the file is taken for a changed one
-PEEK_BYTES_MAX = 8 << 20  # who looks at a header, or by fsspec at a block, may not want the file
-HELD_BYTES = 1 << 20
+LINGER_S = 60.0  # a download goes on this long after its last client has left
+SETTLE_S = 20.0  # a client renames its copy into the cache within this time
+LOOK_S = 0.01
+PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may not want the file
+BLOCK_BYTES = 4 << 20
+GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
 FIRST_S = 0.3
-SILENCE_S = 4.0  # clients give up after 10 without a byte
-PEERS_S = 8.0  # at the beginning, while the Hub is away: others may have the file
+SILENCE_S = 4.0  # clients give up after 10 s without a byte
+PEERS_S = 8.0  # the wait for a first peer while the Hub is away
 AHEAD_S = 60.0
+_NOT_OF_THE_DISK = (TemporaryError, IntegrityError, HubRefusalError)
 
 
 class Coming(Protocol):
-    """A file on its way to this disk, which is read meanwhile."""
+    """A file that clients read while it is downloaded."""
 
     @property
     def is_alone(self) -> bool:
-        """Whether nobody but the Hub can bring it."""
+        """Whether the Hub is the only source."""
+
+    @property
+    def refutations(self) -> int:
+        """How often bytes that were readable have turned out to be wrong."""
 
     async def wait(self, offset: int) -> int:
-        """How many bytes may be read from there on, once there are any."""
+        """Waits until bytes at `offset` are readable, and returns their number."""
 
-    def read(self, offset: int, size: int) -> bytes:
-        """Bytes that `wait` has promised."""
+    def fileno(self) -> int:
+        """The descriptor of the file, valid after `wait` until `close`."""
 
     async def ended(self) -> None:
-        """Returns when it is here, or cannot be."""
+        """Waits until the download has succeeded or failed."""
 
     async def close(self) -> None:
-        """Nobody reads any more."""
+        """Stops the download."""
 
 
-class _Coming(Struct, eq=False):
-    """A file that comes, and how many read along."""
+class FileBlock(Struct, frozen=True):
+    """Bytes of an open file, which `sendfile` can send without a copy."""
 
+    fd: int
+    offset: int
+    size: int
+
+    def __len__(self) -> int:
+        return self.size
+
+    def __bytes__(self) -> bytes:
+        return os.pread(self.fd, self.size, self.offset)
+
+
+class _Download(Struct, eq=False):
     reading: Coming
+    size: int
     readers: int = 0
+    refutations: int = 0  # those that were noticed
 
 
 class HubFiles:
-    """Of one node. Owned by the event loop, except what says that it blocks."""
+    """One for each node. Owned by the event loop, except for methods that block."""
 
-    def __init__(self, node: Node, cache: HfCache, others: Others) -> None:
+    def __init__(self, node: Node, cache: HfCache, found: FoundModels, others: Others) -> None:
         self._node = node
         self._others = others
         self._cache = cache
-        self._coming: dict[Oid, _Coming] = {}
+        self._found = found
+        self._coming: dict[Oid, _Download] = {}
+        self._spoiled_at: dict[Oid, float] = {}
         self._tasks = Tasks()
         self._passing = Passing(node)
+        self._stop = StopSignal()
 
-    async def held(self, oid: Oid) -> OpenBlob | None:
-        """A file that is whole here, open; None for one that is not, or not yet."""
-        return None if oid in self._coming else await for_asker(open_whole, self._node.store, oid)
+    async def held(self, wanted: WantedFile) -> OpenBlob | None:
+        """Opens a file that is whole on this disk. A file from a cache is hashed first, which may take long."""
+        oid, store = wanted.oid, self._node.store
+        if oid in self._coming:
+            return None
+        opened = await for_asker(open_whole, store, oid)
+        if opened is None and await in_daemon_thread(self._take_up, wanted):
+            return await for_asker(open_whole, store, oid)
+        return opened
+
+    def _take_up(self, wanted: WantedFile) -> bool:
+        self._note_found(wanted)
+        try:
+            return self._found.take_up(wanted.oid, self._stop.go_on)
+        except MegalfsError as error:
+            log.warning("cannot use the cached %s: %s", wanted.file.path, error.line)
+            return False
+
+    def _note_found(self, wanted: WantedFile) -> None:
+        self._found.look_for(wanted.repo, wanted.commit.id, wanted.file)
+        if not wanted.commit.is_restricted:
+            self._node.give_out([wanted.oid])
+
+    def is_spoiled(self, oid: Oid, *, since: float = -math.inf) -> bool:
+        """Whether a client may have received wrong bytes of a file. Its download must then start again."""
+        download = self._coming.get(oid)
+        if download is not None and download.refutations != download.reading.refutations:
+            download.refutations, self._spoiled_at[oid] = download.reading.refutations, self._node.now()
+        return self._spoiled_at.get(oid, -math.inf) > since
 
     async def close(self) -> None:
-        """Ends every pull; what came is kept."""
+        """Stops all downloads, and keeps their partials."""
+        self._stop.set()
         await self._tasks.close()
-        for coming in self._coming.values():
-            await coming.reading.close()
-
-    # --- small ones ------------------------------------------------------------------------------------------
-
-    def read_small(self, wanted: WantedFile) -> bytes:
-        """A file that the Hub knows by its git id: from the cache, from another node, or from the Hub. Blocks."""
-        repo, file = wanted.repo, wanted.file
-        with contextlib.suppress(OSError):
-            content = self._cache.blob(repo, file).read_bytes()
-            if file.has_content(content):
-                return content
-        found = None
-        if not wanted.commit.is_restricted:
-            found = self._others.fetch(repo.folder, file.etag, file.has_content)
-        if found is None:
-            found = wanted.hub.read_small(repo, wanted.commit.id, file)
-        # who asked may have another cache, and the next one too
-        with contextlib.suppress(MegalfsError, OSError):
-            write_atomic(self._cache.make_blob(repo, file), found, mode=0o644)
-            self._cache.show(repo, wanted.commit.id, file)
-        return found
-
-    # --- large ones ------------------------------------------------------------------------------------------
+        for download in list(self._coming.values()):
+            await download.reading.close()
 
     def lend(self, wanted: WantedFile) -> None:
-        """Gives a file that is on this disk its place in the cache: clients that find it there ask for nothing. Blocks.
+        """Links a file that is elsewhere on this disk into the cache, so that clients need not download it. Blocks.
 
-        Nothing is copied: where the file system cannot share it, or somebody may write to it, clients are sent it.
+        Nothing is copied. If the file cannot be linked safely, clients download it from the node.
         """
         repo, file, store = wanted.repo, wanted.file, self._node.store
-        if file.oid is None or (blob := store.find(file.oid)) is None:
+        if file.oid is None:
+            return
+        self._note_found(wanted)
+        if (blob := store.find(file.oid)) is None:
             return
         with contextlib.suppress(MegalfsError, OSError):
-            target = self._cache.make_blob(repo, file)
-            if not target.exists():
+            if self._cache.find(repo, wanted.commit.id, file) is None:
+                target = self._cache.make_blob(repo, file)
                 with store.open(file.oid) as opened:
                     source = opened.path
                 try:
                     link_file(source, target, mode="reflink", to_work_tree=True, replace=False)
                 except UsageError:
                     if is_in_cache(source) or not source.stat().st_mode & 0o222:
-                        os.link(source, target)  # nobody edits it, and its mode stays
+                        os.link(source, target)  # no program edits such a file
                 if blob.manifests and target.exists():
                     store.adopt(target, store.load_manifest(blob.manifests[0], file.oid))
-            if target.exists():
+            if self._cache.blob(repo, file).exists():
                 self._cache.show(repo, wanted.commit.id, file)
 
     async def blocks(
         self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool = False
-    ) -> AsyncGenerator[bytes, None]:
-        """Bytes of a large file, as they come.
+    ) -> AsyncGenerator[bytes | FileBlock, None]:
+        """Yields a range of a large file as it arrives.
 
         Args:
-            is_ahead: the client asks for much at once, and waits long for the last of it.
+            is_ahead: the client asks for many ranges at once, and waits long for the later ones.
 
         Raises:
-            MegalfsError: nobody has them, or they are not what the Hub says.
+            MegalfsError: no source has the bytes, or they are wrong.
         """
-        file, offset = wanted.file, start
-        assert file.oid is not None
-        if (held := await self.held(file.oid)) is not None:
+        if (held := await self.held(wanted)) is not None:
             with held:
-                for at in range(start, stop, HELD_BYTES):
-                    yield await asyncio.to_thread(os.pread, held.fileno(), min(HELD_BYTES, stop - at), at)
+                for at in range(start, stop, BLOCK_BYTES):
+                    content = await for_asker(os.pread, held.fileno(), min(BLOCK_BYTES, stop - at), at)
                     held.check()
+                    yield content
             return
-        upstream = wanted.upstream(self._node.limits.down(Tier.ORIGIN))
-        reading: Coming | None = None
+        offset = start
         try:
-            if stop - start <= PEEK_BYTES_MAX and stop < file.size and file.oid not in self._coming:
-                with contextlib.suppress(MegalfsError):  # others may have it
+            async with aclosing(self._stored_blocks(wanted, start, stop, is_ahead=is_ahead)) as stored:
+                async for block in stored:
+                    offset += len(block)
+                    yield block
+        except _NOT_OF_THE_DISK:
+            raise
+        except (MegalfsError, OSError) as error:
+            why = error.line if isinstance(error, MegalfsError) else error
+            log.warning("cannot store %s, so it is passed to its client only: %s", wanted.file.path, why)
+            try:
+                async with aclosing(self._passing.blocks(wanted, offset, stop, is_ahead=is_ahead)) as passed:
+                    async for block in passed:
+                        yield block
+            except IntegrityError:
+                self._spoiled_at[wanted.oid] = self._node.now()
+                raise
+
+    async def _stored_blocks(
+        self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool
+    ) -> AsyncGenerator[bytes | FileBlock, None]:
+        """Yields a range from the download into the cache."""
+        oid, size, offset = wanted.oid, wanted.file.size, start
+        with contextlib.closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
+            if stop - start <= PEEK_BYTES_MAX and stop < size and oid not in self._coming and not is_ahead:
+                with contextlib.suppress(MegalfsError):  # other nodes may have it
                     yield await in_daemon_thread(upstream.range, start, stop - start)
                     return
+            unstored: list[
+                tuple[int, int, bytes]
+            ] = []  # offset, size and SHA-256 of bytes sent past the disk
+            began_at, stored_to = self._node.now(), 0
             async with self._reading(wanted) as reading:
                 while offset < stop:
                     patience_s = AHEAD_S if is_ahead else FIRST_S if offset == start else SILENCE_S
-                    block = await self._next(reading, wanted, upstream, offset, patience_s)
-                    block = block[: stop - offset]
+                    try:
+                        block = await self._next(reading, wanted, upstream, (offset, stop), patience_s)
+                    except (MegalfsError, OSError) as error:
+                        if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
+                            await self._passing.take_over(wanted, reading.fileno(), offset)
+                        raise
+                    if isinstance(block, bytes):
+                        unstored.append((offset, len(block), hashlib.sha256(block).digest()))
+                    else:
+                        stored_to = offset + len(block)
                     offset += len(block)
-                    async with self.one_copy(wanted, is_last=offset == file.size):
+                    if offset == size and not await for_asker(_has_blocks, reading.fileno(), unstored):
+                        self._spoiled_at[oid] = self._node.now()
+                    if self.is_spoiled(oid, since=began_at):
+                        raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
+                    async with self.one_copy(wanted, is_last=offset == size):
                         yield block
-        except (TemporaryError, IntegrityError, HubRefusalError):
-            raise
-        except MegalfsError as error:  # of this disk, or the Hub says the same once more
-            log.warning("%s is not kept here, and goes to its reader only: %s", file.path, error.line)
-            before = None if reading is None else reading.read
-            async with aclosing(self._passing.blocks(wanted, offset, stop, before)) as blocks:
-                async for block in blocks:
-                    yield block
-        finally:
-            upstream.close()
+                    if len(block) < BLOCK_BYTES and offset < stop - 1:
+                        await asyncio.sleep(GATHER_S)
 
     async def _next(
-        self, reading: Coming, wanted: WantedFile, upstream: Upstream, offset: int, patience_s: float
-    ) -> bytes:
-        """What of the pull may be shown; while that is late, a little from the Hub, so that the client stays.
-
-        More would be a second copy. What neighbours send whom nobody believes is shown when the whole is proven.
-        """
-        size = wanted.file.size
-        is_last = offset == size - 1  # it is shown when the whole is proven
+        self,
+        reading: Coming,
+        wanted: WantedFile,
+        upstream: Upstream,
+        span: tuple[int, int],
+        patience_s: float,
+    ) -> bytes | FileBlock:
+        """The next readable bytes. If they are late, a few bytes from the Hub keep the client from giving up."""
+        (offset, stop), last = span, wanted.file.size - 1  # the last byte waits for the proof
         until_s = PEERS_S if patience_s < SILENCE_S else SILENCE_S
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if is_last else patience_s):
-                    return reading.read(offset, await reading.wait(offset))
+                async with asyncio.timeout(None if offset == last else patience_s):
+                    size = min(await reading.wait(offset), stop - offset, BLOCK_BYTES)
+                    return FileBlock(reading.fileno(), offset, size)
             try:
                 wanted.hub.check_here()
-                return await in_daemon_thread(upstream.range, offset, min(LIFE_BYTES, size - 1 - offset))
-            except MegalfsError as error:  # the pull may do without the Hub
+                return await in_daemon_thread(
+                    upstream.range, offset, min(LIFE_BYTES, min(stop, last) - offset)
+                )
+            except MegalfsError as error:  # the download may succeed without the Hub
                 if patience_s == PEERS_S and reading.is_alone:
-                    raise  # while the client still listens
+                    raise
                 log.info("%s", error)
                 patience_s = max(patience_s, until_s)
 
     @contextlib.asynccontextmanager
     async def _reading(self, wanted: WantedFile) -> AsyncIterator[Coming]:
-        """The way of a large file to this disk, which goes on for `LINGER_S` when its last reader has left."""
-        oid = wanted.file.oid
-        assert oid is not None
+        """Joins the download of a file, or starts it."""
+        oid = wanted.oid
         if oid not in self._coming:
             request = await self._request(wanted, oid)
+            free = (await asyncio.to_thread(shutil.disk_usage, request.target.parent)).free
             if oid not in self._coming:
-                self._coming[oid] = _Coming(self._begin(wanted, request))
-        coming = self._coming[oid]
-        coming.readers += 1
+                self._check_room(wanted, free)
+                self._coming[oid] = _Download(self._begin(wanted, request), wanted.file.size)
+        download = self._coming[oid]
+        download.readers += 1
         try:
-            yield coming.reading
+            yield download.reading
         finally:
-            coming.readers -= 1
-            if not coming.readers:
-                self._tasks.start(self._let_go(wanted, oid, coming))
+            download.readers -= 1
+            if not download.readers:
+                self._tasks.start(self._let_go(wanted, download))
 
-    async def _let_go(self, wanted: WantedFile, oid: Oid, coming: _Coming) -> None:
+    def _check_room(self, wanted: WantedFile, free: int) -> None:
+        """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
+        if free < 2 * (wanted.file.size + sum(each.size for each in self._coming.values())):
+            with contextlib.suppress(TemporaryError):  # without the Hub, nothing could be passed through
+                wanted.hub.check_here()
+                raise SpaceError(
+                    f"{self._cache.directory} has no room for both the node's and the client's copy"
+                )
+
+    async def _let_go(self, wanted: WantedFile, download: _Download) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINGER_S):
-                await coming.reading.ended()
-                await asyncio.to_thread(self.lend, wanted)  # so that `hf cache` shows it, whoever asked
-                if isinstance(coming.reading, HubStream):
-                    await asyncio.to_thread(coming.reading.sync)
-        if not coming.readers and self._coming.get(oid) is coming:
-            del self._coming[oid]
-            await coming.reading.close()
+                await download.reading.ended()
+        if not download.readers and self._coming.get(wanted.oid) is download:
+            self.is_spoiled(wanted.oid)  # records a refutation that no client saw
+            del self._coming[wanted.oid]
+            await download.reading.close()
+            await asyncio.to_thread(self._finish, wanted)
+
+    def _finish(self, wanted: WantedFile) -> None:
+        """Links a downloaded file into its snapshot, and flushes it now that no client waits. Blocks."""
+        self.lend(wanted)
+        if self._node.settings.durable:
+            blob = self._cache.blob(wanted.repo, wanted.file)
+            with contextlib.suppress(OSError), blob.open("rb") as file:
+                sync(file.fileno())
 
     def _begin(self, wanted: WantedFile, request: PullRequest) -> Coming:
-        """From the cache, where it lies unhashed; from the Hub alone, where no other node is known; else a pull."""
-        node, oid = self._node, request.oid
-        if node.found is not None and node.found.has(oid):
-            return Hashing(node, node.found, oid)
         if self._others.are_there:
-            return Reading(node, request)
-        hub = wanted.hub
-        origin = Origin(wanted.url, proxies=hub.proxies, headers=hub.headers)
-        limiter = node.limits.down(Tier.ORIGIN)
-        return HubStream(node, origin, oid, request.target, size=wanted.file.size, limiter=limiter)
+            return Reading(self._node, request)
+        upstream = wanted.upstream(self._node.limits.down(Tier.ORIGIN))
+        return HubStream(self._node, upstream, request.oid, request.target)
 
     async def _request(self, wanted: WantedFile, oid: Oid) -> PullRequest:
         node, settings, file = self._node, self._node.settings, wanted.file
@@ -272,15 +346,13 @@ class HubFiles:
             whom=settings.whom,
             located=Located(origins={wanted.url: wanted.hub.headers}),
             uses_lan=settings.discover,
-            may_replace=lambda: True,  # nobody has proven what stands there
-            syncs=False,  # clients wait for no disk
+            may_replace=lambda: True,  # a file at the target has failed its check
+            syncs=False,  # see `_finish`
         )
-
-    # --- one copy --------------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
     async def one_copy(self, wanted: WantedFile, *, is_last: bool) -> AsyncIterator[None]:
-        """While the last bytes of a file are sent: when the client has put its copy over ours, ours takes its place."""
+        """Wraps the sending of a block. After the last one, the node's file replaces the client's copy in the cache."""
         blob = self._cache.blob(wanted.repo, wanted.file)
         kept = await asyncio.to_thread(_keep, blob) if is_last else None
         try:
@@ -295,18 +367,22 @@ class HubFiles:
                 while not await asyncio.to_thread(_is_covered, blob, kept):  # noqa: ASYNC110 - no event tells
                     await asyncio.sleep(LOOK_S)
                 await asyncio.to_thread(kept.replace, blob)
-        except (TimeoutError, OSError):  # it keeps its files elsewhere, or has left
+        except (TimeoutError, OSError):  # the client has another cache, or has left
             pass
         finally:
             with contextlib.suppress(OSError):
                 kept.unlink(missing_ok=True)
 
 
+def _has_blocks(fd: int, blocks: list[tuple[int, int, bytes]]) -> bool:
+    return all(hashlib.sha256(os.pread(fd, size, at)).digest() == digest for at, size, digest in blocks)
+
+
 def _keep(blob: Path) -> Path | None:
-    """A second name for a file of the cache, if it is there."""
+    """Makes a second hard link to a file of the cache."""
     kept = blob.with_name(f".{blob.name}{KEPT_SUFFIX}")
     if blob.is_symlink():
-        return None  # clients put no copy over what they share
+        return None  # clients do not overwrite shared blobs
     try:
         kept.unlink(missing_ok=True)
         os.link(blob, kept, follow_symlinks=False)

@@ -10,34 +10,36 @@ import asyncio
 import hashlib
 import json
 import logging
+import os
 import re
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from ipaddress import ip_address, ip_network
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from msgspec.structs import replace
 
-from megalfs.core.hf import HfRepo
+from megalfs.core.hf import MASK, CachedCommit, HfRepo, is_provisional
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, SpaceError, TemporaryError
 from megalfs.net import reach
 from megalfs.net.hf import HubAbsentError, HubRefusalError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import Answers, KnownHub, revision_of
-from megalfs.node.hf.files import HubFiles
+from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.gguf import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
-from megalfs.node.hf.others import Others
+from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
-from megalfs.node.http.callers import is_from_here
+from megalfs.node.http.callers import is_from_here, may_steer
 from megalfs.node.http.requests import status_of
 from megalfs.node.http.sending import range_of, send_range
 from megalfs.node.threads import for_asker, in_daemon_thread
-from megalfs.store.hf_found import FoundModels
+from megalfs.store.files import write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -53,7 +55,6 @@ log = logging.getLogger(__name__)
 LISTS_MAX = 64
 # "Origin is unreachable", as Cloudflare says it: at a 503 clients wait for half a minute before they use their cache.
 AWAY = 523
-ALONE = "a machine with the same cluster_secret can stand in for the Hub, if it has loaded this"
 LIFE_S = 3.0
 LET_IN_S = 600.0  # before a token is shown to the Hub again
 _TOLD = frozenset({"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"})
@@ -69,17 +70,16 @@ class HubGateway:
         self._url = (node.settings.hub_upstream or "").rstrip("/")
         self._proxies = proxies
         self._networks = [ip_network(each) for each in node.settings.hub_clients]
-        directory = node.store.root.host / "hub"
-        self._others = Others(node, directory, cache)
+        self._cache = cache
+        found = found_models(node, cache)
+        self._others = Others(node, found)
         self._others.serve()
-        self._answers = Answers(directory, self._others.fetch)
-        self._files = HubFiles(node, cache, self._others)
+        self._answers = Answers(self._others.directory, self._others.answer)
+        self._files = HubFiles(node, cache, found, self._others)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
-        self._xet = XetReads(self._files, self._check_access)
-        places = [cache.directory, *map(Path, node.settings.hub_caches)]
-        node.found = FoundModels(node.store, places)
-        self._loaded = LoadedModels(node, node.found, self._others)
-        self._let_in: dict[tuple[bytes, HfRepo], float] = {}  # when, by the SHA-256 of the token
+        self._xet = XetReads(self._files, self._check_access, node.now)
+        self._loaded = LoadedModels(node, found, self._others)
+        self._let_in: dict[tuple[bytes, HfRepo, str], float] = {}  # by token's SHA-256, repository and path
         reach.guide(self._url)
         node.guard.logins.append(self._is_client)
 
@@ -147,7 +147,22 @@ class HubGateway:
         """The Hub, as this client sees it."""
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         token = token.strip() if scheme.lower() == "bearer" else ""
-        return KnownHub(self._url, token, self._proxies, answers=self._answers)
+        cached = partial(self._cached, request)
+        return KnownHub(self._url, token, self._proxies, answers=self._answers, cached=cached)
+
+    def _cached(self, request: web.Request, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """A revision from a cache in the cluster, while the Hub is away. Blocks.
+
+        No token can be checked then. So only users who control the node get it, and never if it is known to be gated.
+        """
+        if self._others.is_closed(repo) or not may_steer(request):
+            return None
+        own = self._cache.listing(repo, revision)  # the client must not get less than its own cache has
+        found = self._others.cached(repo, revision if own is None else own.id)
+        if found is None or found.is_closed:
+            return None
+        files = {file.path: file for file in (*found.files, *(own.files if own else ()))}
+        return CachedCommit(found.id, list(files.values()))
 
     # --- what there is ---------------------------------------------------------------------------------------
 
@@ -156,7 +171,8 @@ class HubGateway:
         if path.startswith("/api/agent-harnesses"):
             return _refusal(404, "no such page")  # each `hf` command asks, and the Hub need not know
         hub = self._hub(request)
-        reply = await in_daemon_thread(hub.ask, path)
+        async with _signs_of_life(request):
+            reply = await in_daemon_thread(hub.ask, path)
         if (asked := revision_of(path)) is not None:
             self._loaded.was_asked_for(hub, *asked)
         return _answer(request, reply)
@@ -176,22 +192,26 @@ class HubGateway:
     async def _file(self, request: web.Request) -> web.StreamResponse:
         hub, asked = self._hub(request), request.match_info
         repo, path = HfRepo.parse(asked["repo"]), asked["path"]
-        commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
+        async with _signs_of_life(request):
+            commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
         headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": "bytes"}
         if file is None:
             told = {"X-Error-Code": "EntryNotFound", "X-Error-Message": "Entry not found"}
-            return _refusal(404, f"no {path!r} in {repo.path}", headers | told)
+            if commit.is_current:  # with the commit, clients remember for good that the file is missing
+                told |= headers
+            return _refusal(404, f"no {path!r} in {repo.path}", told)
         wanted = WantedFile(hub, repo, commit, file)
         self._loaded.was_asked_for(hub, repo, commit.id)
-        if commit.is_restricted:
-            await self._check_access(wanted)
+        await self._check_access(wanted)
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
         if request.method == "HEAD":
             await for_asker(self._files.lend, wanted)
             headers |= {"Content-Length": str(file.size), **self._xet.headers(request, repo, commit, file)}
             return web.Response(headers=headers)
         span = range_of(request, file.size, etag=f'"{file.etag}"')
-        if span is None:
+        is_resuming = request.headers.get("Range", "").endswith("-")
+        # A client that gets 200 in answer to a Range drops the bytes that it has.
+        if span is None or (is_resuming and file.oid is not None and self._files.is_spoiled(file.oid)):
             return await self._send(request, wanted, (0, file.size), headers, 200)
         start, stop = span
         if start >= stop:
@@ -215,19 +235,26 @@ class HubGateway:
     def _look_up(self, hub: KnownHub, repo: HfRepo, revision: str, path: str) -> tuple[Commit, HfFile | None]:
         """What a revision is now, and the file of that path in it. Blocks."""
         commit = hub.commit(repo, revision)  # who may not see it is refused here
-        self._others.note(repo, is_open=not commit.is_restricted)
+        self._others.note(repo, commit)
         files = self._lists.get((repo, commit.id))
         if files is None:
-            files = self._lists[repo, commit.id] = {file.path: file for file in hub.files(repo, commit.id)}
+            files = {file.path: file for file in hub.files(repo, commit.id)}
+            if is_provisional(files.values()):
+                return commit if path in files else replace(commit, is_current=False), files.get(path)
+            self._lists[repo, commit.id] = files
             if len(self._lists) > LISTS_MAX:
                 self._lists.popitem(last=False)
         return commit, files.get(path)
 
     async def _check_access(self, wanted: WantedFile) -> None:
-        """Who may see the list of a repository may not always read its files; while the Hub is away, who did before."""
-        who = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo
-        since_s = self._node.now() - self._let_in.get(who, -LET_IN_S)
-        if since_s < LET_IN_S:
+        """Asks the Hub whether the client may read a file. While the Hub is away, its last answer holds.
+
+        Each file is checked, since a gated repository may show its model card to all.
+        """
+        if not wanted.commit.is_restricted or not wanted.commit.is_current:  # `_cached` checks the latter
+            return
+        who = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
+        if who in self._let_in and self._node.now() - self._let_in[who] < LET_IN_S:
             return
         try:
             await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
@@ -251,9 +278,13 @@ class HubGateway:
         file, (start, stop) = wanted.file, span
         tell("sent", file=f"{wanted.repo.path}/{file.path}", bytes=stop - start, via="hub")
         if file.oid is None:
-            content = await in_daemon_thread(self._files.read_small, wanted)
+            async with _signs_of_life(request):
+                content = await in_daemon_thread(self._read_small, wanted)
             return web.Response(status=status_code, headers=headers, body=content[start:stop])
-        if (held := await self._files.held(file.oid)) is not None:
+        async with _signs_of_life(request):
+            held = await self._files.held(wanted)
+        if held is not None:
+            await for_asker(self._files.lend, wanted)
             async with self._files.one_copy(wanted, is_last=stop == file.size):
                 with held:
                     return await send_range(
@@ -266,15 +297,42 @@ class HubGateway:
             response.content_length = stop - start
             await response.prepare(request)
             try:
-                await response.write(first)
+                await _write(request, response, first)
                 async for block in blocks:
-                    await response.write(block)
+                    await _write(request, response, block)
+            except ConnectionError:  # the client has left
+                return response
             except MegalfsError:
                 if request.transport is not None:
                     request.transport.abort()  # the client asks for the rest again
                 raise
             await response.write_eof()
             return response
+
+    def _read_small(self, wanted: WantedFile) -> bytes:
+        """Reads a small file, and stores it in the cache for later clients. Blocks."""
+        content = self._others.read_small(wanted, prefers_nodes=True)
+        cache, repo, commit, file = self._cache, wanted.repo, wanted.commit.id, wanted.file
+        with suppress(MegalfsError, OSError):
+            if (found := cache.find(repo, commit, file)) is None or found.read_bytes() != content:
+                write_atomic(cache.make_blob(repo, file), content, mode=0o644)
+                cache.show(repo, commit, file)
+        return content
+
+
+async def _write(request: web.Request, response: web.StreamResponse, block: bytes | FileBlock) -> None:
+    transport = request.transport
+    if (
+        isinstance(block, bytes)
+        or transport is None
+        or transport.is_closing()
+        or transport.get_extra_info("sslcontext")
+    ):
+        await response.write(bytes(block))
+        return
+    with os.fdopen(block.fd, "rb", buffering=0, closefd=False) as file:
+        if await asyncio.get_running_loop().sendfile(transport, file, block.offset, block.size) < block.size:
+            raise TemporaryError("the file shrank while it was sent")
 
 
 @asynccontextmanager
@@ -325,7 +383,7 @@ def _told(reply: Reply) -> dict[str, str]:
 
 
 def _without_xet(entry: dict[str, object]) -> dict[str, object]:
-    return {name: value for name, value in entry.items() if name != "xetHash"}
+    return {name: value for name, value in entry.items() if name != "xetHash" or value == MASK}
 
 
 def _refusal(status_code: int, why: str, headers: Mapping[str, str] | None = None) -> web.Response:

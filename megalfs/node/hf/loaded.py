@@ -1,15 +1,15 @@
-"""Models that lie on this machine's disk already, and when others hear of them.
+"""Announces the models in this machine's caches, and makes a public one available to all once it is loaded.
 
-A client that has all of a model asks the node for little more than its newest commit. From then on the model counts as
-pulled. Where the Hub shows it to everybody, other nodes get it from here.
+A client that has a whole model asks the node for little more than its newest commit. That request counts as loading.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import time
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -27,52 +27,63 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 60.0
+SCAN_S = 5.0
+SCAN_SHARE = 0.002  # of one core, at most; large caches are scanned less often
 
 
 class LoadedModels:
-    """Of one node. Owned by the event loop, except what says that it blocks."""
+    """One for each node. Owned by the event loop."""
 
     def __init__(self, node: Node, found: FoundModels, others: Others) -> None:
         self._node = node
         self._found = found
         self._others = others
-        self._seen: set[tuple[HfRepo, str]] = set()
+        self._asked: set[tuple[HfRepo, str]] = set()  # since the last scan
         self._tasks = Tasks()
 
     async def start(self) -> None:
-        """Looks for models now and then."""
-        self._tasks.start(self._look())
+        """Starts scanning the caches."""
+        self._tasks.start(self._watch())
 
     async def close(self) -> None:
-        """Ends that."""
+        """Stops scanning."""
         await self._tasks.close()
 
-    async def _look(self) -> None:
+    async def _watch(self) -> None:
+        await in_daemon_thread(self._found.sweep)
+        for place in self._node.settings.hub_caches:
+            if not await in_daemon_thread(os.access, place, os.R_OK | os.X_OK):
+                log.warning("hub_caches names %s, which is missing or unreadable", place)
         while True:
-            await in_daemon_thread(self._others.restore)  # commands note what they fetched
-            await in_daemon_thread(self._found.sweep)
-            files = await in_daemon_thread(self._found.files)
-            if files.keys() != self._node.announcer.found:
-                self._node.announcer.found = set(files)
-                self._node.announcer.wake()
-            await asyncio.sleep(LOOK_S)
+            cpu_s = await in_daemon_thread(self._scan)
+            self._asked.clear()
+            await asyncio.sleep(max(SCAN_S, cpu_s / SCAN_SHARE))
+
+    def _scan(self) -> float:
+        """Returns the CPU seconds that it took. Blocks."""
+        began = time.thread_time()
+        self._others.restore()  # commands mark the repositories that they pull
+        if (ids := self._found.scan()) != self._node.announcer.found:
+            self._node.announcer.found = ids
+            self._node.announcer.wake()
+        return time.thread_time() - began
 
     def was_asked_for(self, hub: KnownHub, repo: HfRepo, revision: str) -> None:
-        """Somebody loads a revision, who may have all of its files."""
-        if (repo, revision) not in self._seen and self._found.has_model(repo.folder):
-            self._seen.add((repo, revision))
-            self._tasks.start(self._give_out(hub, repo, revision))
+        """A client loads this revision, and may have all its files already."""
+        if (repo, revision) not in self._asked:
+            self._asked.add((repo, revision))
+            anonymous = replace(hub, token="", cached=None)
+            self._tasks.start(in_daemon_thread(self._give_out, anonymous, repo, revision))
 
-    async def _give_out(self, hub: KnownHub, repo: HfRepo, revision: str) -> None:
-        """Everybody gets it, where the Hub shows it to those without a token, with the very same files."""
-        everybody = replace(hub, token="")
+    def _give_out(self, hub: KnownHub, repo: HfRepo, revision: str) -> None:
+        """Shares the found files that the Hub lists for a public repository. Blocks."""
+        if not self._found.has_model(repo):
+            return
         with suppress(MegalfsError):
-            commit = await in_daemon_thread(everybody.commit, repo, revision)
+            commit = hub.commit(repo, revision)
+            self._others.note(repo, commit)
             if not commit.is_restricted:
-                files = await in_daemon_thread(everybody.files, repo, commit.id)
-                oids = [file.oid for file in files if file.oid is not None]
-                await in_daemon_thread(self._node.give_out, oids)
-                await in_daemon_thread(partial(self._others.note, repo, is_open=True))
-                return
-        self._seen.discard((repo, revision))  # it may be open another time, or the Hub be back
+                files = hub.files(repo, commit.id)
+                for file in files:
+                    self._found.look_for(repo, commit.id, file)
+                self._node.give_out([file.oid for file in files if file.oid is not None])

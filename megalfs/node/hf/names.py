@@ -15,10 +15,12 @@ from msgspec.structs import replace
 from megalfs.core.keep import HUB_NAMES
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.tree import Tree, TreeEntry
+from megalfs.errors import TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.net import reach
 from megalfs.node.hf.answers import Answers, KnownHub
-from megalfs.node.hf.others import mark_open
+from megalfs.node.hf.others import Others, found_models
+from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
 from megalfs.node.pull.hf_weights import loaded_files
 from megalfs.node.pull.request import Located
@@ -40,9 +42,11 @@ class HubNames:
         self.located: dict[Oid, Located] = {}
         """Where the Hub has the files of the commits that were asked for."""
         self._node = node
-        hub, answers = access.hub, Answers(node.store.root.host / "hub", lambda *_: None)
+        self._found = found_models(node, access.cache)
+        self._others = Others(node, self._found)
+        hub, answers = access.hub, Answers(self._others.directory, self._others.answer)
         self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=answers))
-        self._newest: dict[str, tuple[str, SignedName]] = {}  # and the commit
+        self._newest: dict[str, tuple[Commit, SignedName]] = {}
         if hub.url:
             reach.guide(hub.url)
 
@@ -54,15 +58,18 @@ class HubNames:
         """
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
         known = self._newest.get(name)
-        if known is not None and known[0] == self._access.hub.commit(target.repo, target.revision).id:
+        if known is not None and known[0] == self._access.hub.commit(target.repo, target.revision):
             return known[1]
         listing = self._access.files(target)
         target, commit, files = listing.target, listing.commit, listing.files
+        if not commit.is_current and self._others.is_closed(target.repo):
+            # An earlier run may have kept a newer commit than the cache has. For a public model, its answer is on disk.
+            raise TemporaryError(f"{self._access.hub.url} did not answer")
+        self._others.note(target.repo, commit)
         entries = each_in_daemon_thread(
             lambda file: self._entry(target, commit, file), loaded_files(files), at_once=READ_AT_ONCE
         )
         if not commit.is_restricted:
-            mark_open(self._node.store.root.host / "hub", target.repo)
             self._node.give_out([file.oid for file in files if file.oid is not None])
         set_readers = self._node.restrict if commit.is_restricted else self._node.open_up
         for entry in entries:
@@ -76,18 +83,21 @@ class HubNames:
             name=name, oid=oid, size=len(content), manifest=None, kind="tree", seq=now, expires=now + VALID_S
         )
         signed = SignedName.sign(self._node.key, record)
-        self._newest[name] = commit.id, signed
+        self._newest[name] = commit, signed
         return signed
 
     def _entry(self, target: HfTarget, commit: Commit, file: HfFile) -> TreeEntry:
         hub, oid = self._access.hub, file.oid
         if oid is None:
-            content = hub.read_small(target.repo, commit.id, file)
+            wanted = WantedFile(hub, target.repo, commit, file)
+            content = self._others.read_small(wanted)
+            self._others.keep_small(wanted, content)
             oid = Oid(hashlib.sha256(content).digest())
             if commit.is_restricted:
                 self._node.restrict(oid)
             publish_bytes(self._node.store, content)
         else:
+            self._found.look_for(target.repo, commit.id, file)
             url = hub.url_of(target.repo, commit.id, file.path)
             self.located[oid] = Located(origins={url: hub.headers})
         return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size)

@@ -1,8 +1,12 @@
-"""What nodes tell each other of the Hub's repositories, so that it need not be asked by all, and may be away.
+"""What nodes tell each other about the Hub's repositories. It saves requests, and replaces the Hub while it is away.
 
-Two things: what it said of a repository that everybody may read, which is believed of who is trusted; and the small
-files of one, which prove themselves. Who knows a repository is found as who has a blob is: trackers are told an id that
-is made from the repository's name.
+| | given to | accepted from |
+|---|---|---|
+| the Hub's answers about a public repository | all nodes | the cluster and trusted keys |
+| the list of a commit, from a cache | the cluster | the cluster |
+| small files | the cluster; all nodes if the repository is public | any node, since the git id proves them |
+
+Nodes find each other through trackers, under ids made from the repository's name.
 """
 
 from __future__ import annotations
@@ -15,165 +19,293 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
-from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError
+from megalfs.core.hf import CachedCommit, is_commit
+from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
+from megalfs.net.hf import HubLimitError
 from megalfs.node.threads import for_asker
+from megalfs.store.files import write_atomic
+from megalfs.store.hf_found import FoundModels, cached_id, repo_of
 
 if TYPE_CHECKING:
-    from megalfs.core.hf import HfRepo
+    from megalfs.core.hf import Commit, HfRepo
     from megalfs.core.node_key import NodeKey
     from megalfs.node.calls import Asker
+    from megalfs.node.hf.wanted import WantedFile
     from megalfs.node.node import Node
     from megalfs.store.hf_cache import HfCache
 
 log = logging.getLogger(__name__)
 
-PART_BYTES = 512 << 10
+ALONE = "a machine with the same cluster_secret can stand in for the Hub, if it has this model"
+PART_BYTES = 128 << 10
 FILE_BYTES_MAX = 64 << 20
-ASKED_MAX = 8  # nodes, for one thing
-ASKING_S_MAX = 3.0  # then the Hub is asked
-PLACES_S = 10.0  # that are remembered
-_OPEN = "open"  # a file of this name beside what the Hub said: everybody may read the repository
+ASKED_MAX = 32  # nodes, for one file
+DIAL_S = 2.5
+SOON_S = 3.0  # for a file that the Hub could send instead
+PLACES_S = 10.0  # how long a list of nodes is reused
+SILENT_S = 10.0  # how long a silent node is skipped
+# Empty files beside the kept answers. They record whether the Hub shows the repository without a token.
+_OPEN, _CLOSED = "open", "closed"
 
 
-class _Wanted(Struct):
-    """`hub`: bytes of a small file, by its git id, or of an answer, by the SHA-256 of its path; from an offset on."""
+class _Wanted(Struct, frozen=True, omit_defaults=True):
+    """The call `hub`. `name` is the git id of a small file, or the SHA-256 of an answer's path.
+
+    With `revision`, the call asks for a `CachedCommit` instead.
+    """
 
     folder: Annotated[str, Meta(pattern=r"^(models|datasets|spaces|kernels)--[A-Za-z0-9_.-]{1,200}$")]
     name: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})$")]
     offset: Annotated[int, Meta(ge=0)]
+    revision: Annotated[str, Meta(max_length=255)] = ""
 
 
 class _Part(Struct):
-    """As many as are sent at a time, and how many there are in all."""
+    """The bytes at the offset, and the total size."""
 
     octets: bytes
     size: int
 
 
 class Others:
-    """Of one node. Owned by the event loop, except what says that it blocks."""
+    """One for each node. Public methods block, and must not run in a pool.
 
-    def __init__(self, node: Node, directory: Path, cache: HfCache, *, more: Sequence[HostPort] = ()) -> None:
+    Attributes:
+        directory: holds the kept answers, in a folder for each repository.
+    """
+
+    def __init__(self, node: Node, found: FoundModels, *, more: Sequence[HostPort] = ()) -> None:
         """
         Args:
-            directory: where the answers lie, in a folder for each repository.
-            more: whom to ask beside those that the settings name.
+            more: nodes to ask beside those of the settings.
         """
+        self.directory = node.store.root.host / "hub"
         self._more = more
         self._node = node
-        self._directory = directory
-        self._cache = cache
-        self._places: dict[str, tuple[float, list[HostPort]]] = {}
+        self._found = found
+        self._places: dict[Oid, tuple[float, list[HostPort]]] = {}
+        self._silent_until: dict[HostPort, float] = {}
+        self._last: tuple[_Wanted, bytes] | None = None  # saves reading a file again for each part
 
     def serve(self) -> None:
-        """Answers other nodes from now on."""
+        """Starts answering other nodes. Does not block."""
         self._node.calls.serve("hub", _Wanted, self._tell)
 
     @property
     def are_there(self) -> bool:
-        """Whether another node is known: in the settings, or on this network."""
+        """Whether the settings or the LAN name another node."""
         return bool(self._node.settings.whom.places or self._node.neighbours.places())
 
     def restore(self) -> None:
-        """Says to trackers which repositories are known from before. Blocks."""
+        """Announces the repositories that are marked as public."""
         with suppress(OSError):
-            for path in self._directory.glob(f"*/{_OPEN}"):
-                self._node.announcer.also.add(_id_of(path.parent.name))
+            for path in self.directory.glob(f"*/{_OPEN}"):
+                self._announce(path.parent.name)
 
-    def note(self, repo: HfRepo, *, is_open: bool) -> None:
-        """Whether others may hear of a repository. Blocks."""
-        marker, known = _id_of(repo.folder), self._node.announcer.also
-        if is_open == (marker in known):
+    def note(self, repo: HfRepo, commit: Commit) -> None:
+        """Records whether the Hub says that a repository is public."""
+        if not commit.is_current:
             return
-        if is_open:
-            mark_open(self._directory, repo)
-            known.add(marker)
-            self._node.announcer.wake()
+        folder = self.directory / repo.folder
+        right, wrong = (_CLOSED, _OPEN) if commit.is_restricted else (_OPEN, _CLOSED)
+        with suppress(OSError):
+            if not (folder / right).exists():
+                (folder / wrong).unlink(missing_ok=True)
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                (folder / right).touch()
+        if commit.is_restricted:
+            self._node.announcer.also.discard(_id_of(repo.folder))
         else:
-            known.discard(marker)
-            with suppress(OSError):
-                (self._directory / repo.folder / _OPEN).unlink(missing_ok=True)
+            self._announce(repo.folder)
 
-    def fetch(self, folder: str, name: str, is_right: Callable[[bytes], bool] | None = None) -> bytes | None:
-        """A small file or an answer, from whoever has it soon; None when nobody does. Blocks.
+    def _announce(self, folder: str) -> None:
+        if (marker := _id_of(folder)) not in self._node.announcer.also:
+            self._node.announcer.also.add(marker)
+            self._node.announcer.wake()
 
-        Args:
-            is_right: proves the bytes; None: only who is trusted is believed.
-        """
-        return self._node.calls.from_thread(self._fetch(folder, name, is_right))
+    def is_closed(self, repo: HfRepo) -> bool:
+        """Whether the Hub has told this machine that a repository is gated or private."""
+        return (self.directory / repo.folder / _CLOSED).exists()
 
-    async def _fetch(self, folder: str, name: str, is_right: Callable[[bytes], bool] | None) -> bytes | None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(ASKING_S_MAX):
-                for place in await self._who_knows(folder):
-                    with suppress(MegalfsError):
-                        session = await self._node.hub.connect(place.host, place.port)
-                        if is_right is None and not self._believes(session.key):
-                            continue
-                        content = await self._read(place, folder, name)
-                        if is_right is None or is_right(content):
-                            return content
-                        log.warning("%s has other bytes of a small file than the Hub says", place)
+    def answer(self, folder: str, name: str) -> bytes | None:
+        """An answer of the Hub that a trusted node has kept."""
+        trusted, cluster = self._node.settings.trusted_keys, self._node.cluster
+        return self._fetch(_Wanted(folder, name, 0), asks=lambda key: key in trusted or cluster.has(key))
+
+    def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """A revision, as a cache in the cluster lists it."""
+        if self._node.cluster.is_alone:
+            return None
+        wanted = _Wanted(repo.folder, "0" * 64, 0, revision)
+        with suppress(msgspec.MsgspecError, MegalfsError):
+            content = self._fetch(wanted, asks=self._node.cluster.has, is_private=True)
+            found = msgspec.msgpack.decode(content or b"", type=CachedCommit)
+            if is_commit(found.id):
+                return found
         return None
 
-    def _believes(self, key: NodeKey) -> bool:
-        return key in self._node.settings.trusted_keys or self._node.cluster.has(key)
+    def read_small(self, wanted: WantedFile, *, prefers_nodes: bool = False) -> bytes:
+        """A small file: from a cache, else from the Hub, else from another node.
 
-    async def _read(self, place: HostPort, folder: str, name: str) -> bytes:
-        content, size = b"", 1
-        while len(content) < size:
-            wanted = _Wanted(folder, name, len(content))
-            part = await self._node.calls.ask(place, "hub", wanted, _Part)
-            if part.size > FILE_BYTES_MAX or (part.size and not part.octets):
-                raise RemoteProtocolError(f"{place} tells of {part.size} bytes, and sends none")
-            content, size = content + part.octets, part.size
-        return content
+        Args:
+            prefers_nodes: other nodes get a short try before the Hub.
+        """
+        repo, commit, file = wanted.repo, wanted.commit, wanted.file
 
-    async def _who_knows(self, folder: str) -> list[HostPort]:
-        """Those that may know a repository: whom the settings name, the LAN, and who told a tracker."""
-        now = self._node.now()
-        at, found = self._places.get(folder, (0.0, []))
-        if found and now - at < PLACES_S:
-            return found
-        found = [*self._more, *self._node.settings.peers, *self._node.neighbours.places()]
-        for tracker in self._node.settings.trackers:
-            with suppress(MegalfsError):
-                found += await self._node.announcer.ask(tracker, _id_of(folder))
-        found = list(dict.fromkeys(found))[:ASKED_MAX]
-        self._places[folder] = now, found
-        return found
+        def from_nodes(within_s: float | None) -> bytes | None:
+            return self._fetch(
+                _Wanted(repo.folder, file.etag, 0),
+                asks=self._node.cluster.has if commit.is_restricted else lambda _: True,
+                is_private=commit.is_restricted,
+                is_right=file.has_content,
+                within_s=within_s,
+            )
 
-    async def _tell(self, _: Asker, wanted: _Wanted) -> _Part:
-        return await for_asker(self._part, wanted)
-
-    def _part(self, wanted: _Wanted) -> _Part:
-        """Only of repositories that everybody may read."""
-        if not (self._directory / wanted.folder / _OPEN).exists():
-            raise NotFoundError(f"no {wanted.folder} here")
-        is_answer = len(wanted.name) == 64
-        base = (
-            self._directory / wanted.folder if is_answer else self._cache.directory / wanted.folder / "blobs"
-        )
+        content = self._found.read_small(repo, commit.id, file)
+        if content is None and is_commit(file.etag):
+            with suppress(OSError):
+                kept = (self.directory / repo.folder / file.etag).read_bytes()
+                content = kept if file.has_content(kept) else None
+        if content is None and prefers_nodes and not commit.is_restricted:
+            content = from_nodes(SOON_S)
+        if content is not None:
+            return content
         try:
-            with (base / wanted.name).open("rb") as file:
-                file.seek(wanted.offset)
-                return _Part(file.read(PART_BYTES), (base / wanted.name).stat().st_size)
-        except OSError as error:
-            raise NotFoundError(f"no {wanted.name} here") from error
+            wanted.hub.check_here()
+            return wanted.hub.read_small(repo, commit.id, file)
+        except (TemporaryError, HubLimitError):
+            if (content := from_nodes(None)) is None:
+                raise
+            return content
+
+    def _fetch(
+        self,
+        wanted: _Wanted,
+        *,
+        asks: Callable[[NodeKey], bool],
+        is_private: bool = False,
+        is_right: Callable[[bytes], bool] = lambda _: True,
+        within_s: float | None = None,
+    ) -> bytes | None:
+        """Dials all candidates at once, and asks those with a suitable key in the order in which they answer."""
+
+        async def ask_all() -> bytes | None:
+            places = await self._candidates((cached_id if is_private else _id_of)(wanted.folder))
+            dials = [asyncio.create_task(self._dial(place)) for place in places]
+            try:
+                for dial in asyncio.as_completed(dials):
+                    if (reached := await dial) is not None and asks(reached[1]):
+                        with suppress(MegalfsError):
+                            if is_right(content := await self._read(*reached, wanted)):
+                                return content
+                            log.warning("%s sent a small file that does not match its git id", reached[0])
+            finally:
+                for dial in dials:
+                    dial.cancel()
+            return None
+
+        async def in_time() -> bytes | None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(within_s):
+                    return await ask_all()
+            return None
+
+        return self._node.calls.from_thread(in_time())
+
+    async def _dial(self, place: HostPort) -> tuple[HostPort, NodeKey] | None:
+        if self._node.now() < self._silent_until.get(place, 0.0):
+            return None
+        try:
+            async with asyncio.timeout(DIAL_S):
+                return place, (await self._node.hub.connect(place.host, place.port)).key
+        except TimeoutError:
+            self._silent_until[place] = self._node.now() + SILENT_S
+        except MegalfsError as error:
+            log.info("peer %s: %s", place, error)
+        return None
+
+    async def _read(self, place: HostPort, key: NodeKey, wanted: _Wanted) -> bytes:
+        content, size = bytearray(), 1
+        while len(content) < size:
+            rest = replace(wanted, offset=len(content))
+            sender, part = await self._node.calls.ask_with_key(place, "hub", rest, _Part)
+            if sender != key:
+                raise RemoteProtocolError(f"another node answers at {place} now")
+            if part.size > FILE_BYTES_MAX or len(part.octets) < min(PART_BYTES, part.size - len(content)):
+                raise RemoteProtocolError(f"{place} announces {part.size} bytes, and does not send them")
+            content += part.octets
+            size = part.size
+        return bytes(content)
+
+    async def _candidates(self, marker: Oid) -> list[HostPort]:
+        """The nodes that may know a repository: from trackers, the settings and the LAN."""
+        node = self._node
+        at, told = self._places.get(marker, (0.0, []))
+        if not told or node.now() - at > PLACES_S:
+            told = []
+            for tracker in node.settings.trackers:
+                with suppress(MegalfsError, TimeoutError):
+                    async with asyncio.timeout(DIAL_S):
+                        told += await node.announcer.ask(tracker, marker)
+            self._places[marker] = node.now(), told
+        places = [*self._more, *node.settings.peers, *told, *node.neighbours.places()]
+        return list(dict.fromkeys(places))[:ASKED_MAX]
+
+    async def _tell(self, asker: Asker, wanted: _Wanted) -> _Part:
+        return await for_asker(self._part, wanted, is_ours=self._node.cluster.has(asker.key))
+
+    def _part(self, wanted: _Wanted, *, is_ours: bool) -> _Part:
+        repo, is_open = repo_of(wanted.folder), (self.directory / wanted.folder / _OPEN).exists()
+        may_read = is_ours if wanted.revision else is_open or (is_ours and is_commit(wanted.name))
+        whole, last, content = replace(wanted, offset=0), self._last, None
+        if repo is not None and may_read:
+            content = last[1] if wanted.offset and last and last[0] == whole else self._content(repo, wanted)
+        if content is None:
+            raise NotFoundError(f"no {wanted.name} of {wanted.folder} here")
+        stop = wanted.offset + PART_BYTES
+        if stop < len(content):
+            self._last = whole, content
+        return _Part(content[wanted.offset : stop], len(content))
+
+    def _content(self, repo: HfRepo, wanted: _Wanted) -> bytes | None:
+        if wanted.revision:
+            if (found := self._found.listing(repo, wanted.revision)) is None:
+                return None
+            for file in found.files:
+                self._found.look_for(repo, found.id, file)
+            return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
+        with suppress(OSError):
+            return (self.directory / wanted.folder / wanted.name).read_bytes()
+        return (
+            self._found.read_blob(repo, wanted.name, bytes_max=FILE_BYTES_MAX)
+            if is_commit(wanted.name)
+            else None
+        )
+
+    def keep_small(self, wanted: WantedFile, content: bytes) -> None:
+        """Keeps a small file that is in no cache beside the answers, where other nodes get it."""
+        if (
+            wanted.commit.is_restricted
+            or self._found.read_blob(wanted.repo, wanted.file.etag, bytes_max=FILE_BYTES_MAX) is not None
+        ):
+            return
+        with suppress(OSError, MegalfsError):
+            write_atomic(self.directory / wanted.repo.folder / wanted.file.etag, content)
 
 
-def mark_open(directory: Path, repo: HfRepo) -> None:
-    """Notes that the Hub shows a repository to everybody. Blocks."""
-    path = directory / repo.folder / _OPEN
-    with suppress(OSError):
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path.touch()
+def found_models(node: Node, cache: HfCache) -> FoundModels:
+    """The node's `found`; the first service that needs it creates it."""
+    if node.found is None:
+        node.found = FoundModels(node.store, [cache.directory, *map(Path, node.settings.hub_caches)])
+    return node.found
 
 
 def _id_of(folder: str) -> Oid:
-    """What trackers are told of who knows a repository."""
+    """The id under which a node tells trackers that it knows a public repository."""
     return Oid(hashlib.sha256(b"megalfs:hub:v1\0" + folder.encode()).digest())

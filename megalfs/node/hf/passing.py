@@ -1,131 +1,114 @@
-"""Bytes of the Hub for one client, where this node cannot keep the file: no room, no right to write, foreign files.
+"""Passes the Hub's bytes to one client when the node cannot store the file.
 
-They are fetched with that client's own token and hashed on their way. The last ones are sent when the SHA-256 is right.
+The bytes are fetched with the client's own token and hashed on their way. The last block is sent only if the SHA-256 is
+right. Hash states are kept between requests, since clients resume downloads and Xet clients fetch a file in ranges.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-import threading
+import logging
+import os
 from collections import OrderedDict, deque
-from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import TYPE_CHECKING
-
-from msgspec import Struct, field
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING, NamedTuple
 
 from megalfs.core.topology import Tier
-from megalfs.errors import IntegrityError, TemporaryError
-from megalfs.net.webseed import Origin
+from megalfs.errors import IntegrityError
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
-    from megalfs.net.limiter import Limiter
     from megalfs.node.hf.wanted import WantedFile
     from megalfs.node.node import Node
 
+
+log = logging.getLogger(__name__)
+
 BLOCK_BYTES = 1 << 20
-BROKEN_OFF_MAX = 64  # downloads whose clients may come back for the rest
-STATES_MAX = 64  # of half a megabyte each: more than sockets hold that a client has not read
+DOWNLOADS_MAX = 64
+STATES_MAX = 64  # one for each block; they cover more than a socket buffers
+TURN_S = 10.0  # a range waits for earlier ranges until they have stalled this long
+POLL_S = 0.02
 
 
-class _Sent(Struct):
-    """Hashes of what a client was sent, by offset. `is_wrong`: it has wrong bytes, and must begin again."""
-
-    states: deque[tuple[int, hashlib._Hash]] = field(default_factory=lambda: deque(maxlen=STATES_MAX))
-    is_wrong: bool = False
-
-    def before(self, offset: int) -> tuple[int, hashlib._Hash] | None:
-        """The last known hash of a beginning that is no longer than this."""
-        found = [(at, hasher) for at, hasher in self.states if at <= offset]
-        return (found[-1][0], found[-1][1].copy()) if found else None
+class _State(NamedTuple):
+    offset: int
+    hasher: hashlib._Hash  # of all bytes before the offset
 
 
 class Passing:
-    """Of one node. Owned by the event loop."""
+    """One for each node. Owned by the event loop."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._sent: OrderedDict[tuple[str, str], _Sent] = OrderedDict()
+        self._states: OrderedDict[tuple[bytes, str], deque[_State]] = OrderedDict()
+
+    async def take_over(self, wanted: WantedFile, fd: int, offset: int) -> None:
+        """Hashes the start of a file, which the client got from the disk before the disk failed."""
+        self._states_of(wanted).append(_State(offset, await in_daemon_thread(_hash_start, fd, offset)))
 
     async def blocks(
-        self, wanted: WantedFile, start: int, stop: int, kept: Callable[[int, int], bytes] | None
+        self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool
     ) -> AsyncGenerator[bytes, None]:
-        """A range of a file, as the Hub sends it. What does not begin where the client left off cannot be proven.
+        """Yields a range of a file.
 
         Args:
-            kept: reads what the client was sent from this disk, which has no room for the rest.
+            is_ahead: the client fetches earlier ranges at the same time.
 
         Raises:
-            MegalfsError: the Hub fails, or has other bytes than it says.
+            IntegrityError: the file's SHA-256 is wrong.
+            MegalfsError: the Hub has failed.
         """
-        file, hub = wanted.file, wanted.hub
-        assert file.oid is not None
-        who = hashlib.sha256(hub.token.encode()).hexdigest(), file.etag
-        sent = self._sent[who] = _Sent() if not start else self._sent.get(who, _Sent())
-        self._sent.move_to_end(who)
-        if len(self._sent) > BROKEN_OFF_MAX:
-            self._sent.popitem(last=False)
-        wrong = IntegrityError(f"{hub.url} has other bytes of {file.path!r} than it says: begin again")
-        if sent.is_wrong:
-            raise wrong
-        offset, hasher = await in_daemon_thread(_begin, sent, start, kept)
-        origin, ended = Origin(wanted.url, proxies=hub.proxies, headers=hub.headers), threading.Event()
-        stream = _stream(
-            origin, offset, file.size, limiter=self._node.limits.down(Tier.ORIGIN), ended=ended, hasher=hasher
-        )
-        try:
-            while offset < stop:
-                block = await in_daemon_thread(next, stream, b"")
-                if not block:
-                    raise TemporaryError(f"{hub.url} ended after {offset} of {file.size} bytes")
+        file, states = wanted.file, self._states_of(wanted)
+        if not start:
+            states.clear()
+            states.append(_State(0, hashlib.sha256()))
+        elif is_ahead:
+            await self._wait_for_turn(states, start)
+        known = next((each for each in reversed(states) if 0 <= start - each.offset <= BLOCK_BYTES), None)
+        offset, hasher = (start, None) if known is None else (known.offset, known.hasher.copy())
+        if hasher is None:
+            log.warning("%s cannot be verified: its client asks only for bytes from %d on", file.path, start)
+        with closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
+            stream = _hashed(upstream.blocks(offset, stop), hasher)
+            while block := await in_daemon_thread(next, stream, b""):
                 begun, offset = offset, offset + len(block)
                 if hasher is not None:
-                    sent.states.append((offset, hasher.copy()))
-                    if offset == file.size and hasher.digest() != file.oid.raw:
-                        sent.is_wrong = True
-                        raise wrong
+                    states.append(_State(offset, hasher.copy()))
+                    if offset == file.size and hasher.hexdigest() != file.etag:
+                        raise IntegrityError(f"{upstream.name} has other bytes than {file.oid}")
                 if offset > start:
-                    yield block[max(0, start - begun) : stop - begun]
-        finally:
-            ended.set()
-            origin.cut()
-            origin.close()
+                    yield block[max(0, start - begun) :]
+
+    def _states_of(self, wanted: WantedFile) -> deque[_State]:
+        key = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.file.etag
+        states = self._states.setdefault(key, deque(maxlen=STATES_MAX))
+        self._states.move_to_end(key)
+        if len(self._states) > DOWNLOADS_MAX:
+            self._states.popitem(last=False)
+        return states
+
+    async def _wait_for_turn(self, states: deque[_State], start: int) -> None:
+        reached, moved_at = 0, self._node.now()
+        while self._node.now() - moved_at < TURN_S:
+            if states and states[-1].offset != reached:
+                reached, moved_at = states[-1].offset, self._node.now()
+            if reached >= start:
+                return
+            await asyncio.sleep(POLL_S)
 
 
-def _begin(
-    sent: _Sent, start: int, kept: Callable[[int, int], bytes] | None
-) -> tuple[int, hashlib._Hash | None]:
-    """Where to read on, and the hash of all before; None where nobody knows that. Blocks."""
-    if not start:
-        return 0, hashlib.sha256()
-    if (found := sent.before(start)) is not None:
-        return found
-    if kept is None:
-        return start, None
+def _hash_start(fd: int, size: int) -> hashlib._Hash:
     hasher = hashlib.sha256()
-    try:
-        for at in range(0, start, BLOCK_BYTES):
-            hasher.update(kept(at, min(BLOCK_BYTES, start - at)))
-    except (OSError, AssertionError):  # its file is closed already
-        return start, None
-    return start, hasher
+    for at in range(0, size, BLOCK_BYTES):
+        hasher.update(os.pread(fd, min(BLOCK_BYTES, size - at), at))
+    return hasher
 
 
-def _stream(
-    origin: Origin,
-    start: int,
-    size: int,
-    *,
-    limiter: Limiter,
-    ended: threading.Event,
-    hasher: hashlib._Hash | None,
-) -> Iterator[bytes]:
-    """The blocks from an offset on, hashed. Blocks."""
-    offset = start
-    for at, block in origin.stream(start, size):
-        limiter.wait(len(block), ended)
-        if fresh := block[offset - at :]:  # a server that ignores Range begins at 0
-            offset += len(fresh)
-            if hasher is not None:
-                hasher.update(fresh)
-            yield fresh
+def _hashed(blocks: Iterator[memoryview], hasher: hashlib._Hash | None) -> Iterator[bytes]:
+    for block in blocks:
+        if hasher is not None:
+            hasher.update(block)
+        yield bytes(block)

@@ -1,37 +1,74 @@
-"""A few bytes straight from the Hub, for a client that looks at them, or would not wait for the pull."""
+"""Reads one large file straight from the Hub, without verifying it."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing
 
+from megalfs.errors import TemporaryError
 from megalfs.net.limiter import Limiter
-from megalfs.net.webseed import Origin
+from megalfs.net.webseed import Origin, fill_from
+
+# Each block wakes other threads, so blocks grow until one takes about `BLOCK_S`.
+BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 8 << 10, 1 << 20
+BLOCK_S = 0.1
+TRIES_MAX = 4  # requests in a row that bring nothing
+RETRY_S = 0.5
 
 
 class Upstream:
-    """One file at the Hub. Methods block; one thread at a time."""
+    """One file at the Hub. Methods block, and only `close` may be called from a second thread."""
 
     def __init__(
         self, url: str, *, headers: Mapping[str, str], proxies: Mapping[str, str], size: int, limiter: Limiter
     ) -> None:
-        """
-        Args:
-            size: of the file, in bytes.
-        """
         self._origin = Origin(url, proxies=proxies, headers=headers)
-        self._size = size
         self._limiter = limiter
         self._stop = threading.Event()
+        self.name = self._origin.name
+        self.size = size
 
     def range(self, offset: int, size: int) -> bytes:
-        """So many bytes from an offset on."""
+        """Reads `size` bytes at `offset`."""
         content = bytearray(size)
         self._limiter.wait(size, self._stop)
-        self._origin.fill_range(offset, size, self._size)(memoryview(content), lambda _: None)
+        with closing(self._origin):
+            self._origin.fill_range(offset, size, self.size)(memoryview(content), lambda _: None)
         return bytes(content)
 
+    def blocks(self, offset: int, stop: int) -> Iterator[memoryview]:
+        """Reads a range, and reconnects after a break. Each block is overwritten by the next."""
+        failures = 0
+        while offset < stop:
+            try:
+                for block in self._one_request(offset, stop):
+                    offset, failures = offset + len(block), 0
+                    yield block
+            except TemporaryError:
+                if failures + 1 == TRIES_MAX or self._stop.wait(RETRY_S * failures):
+                    raise
+                failures += 1
+            finally:
+                self._origin.close()
+
+    def _one_request(self, offset: int, stop: int) -> Iterator[memoryview]:
+        response, at = self._origin.fetch_from(offset, total=self.size)  # at 0 if the server ignores Range
+        fill, buffer, size = fill_from(response, self.name), bytearray(BLOCK_BYTES_MAX), BLOCK_BYTES_MIN
+        while at < stop:
+            block, began = memoryview(buffer)[: min(size, stop - at)], time.monotonic()
+            self._limiter.wait(len(block), self._stop)
+            if self._stop.is_set():
+                raise TemporaryError("stopped")
+            fill(block, lambda _: None)
+            is_slow = time.monotonic() - began > BLOCK_S
+            size = max(size // 2, BLOCK_BYTES_MIN) if is_slow else min(2 * size, BLOCK_BYTES_MAX)
+            if at + len(block) > offset:
+                yield block[max(0, offset - at) :]
+            at += len(block)
+
     def close(self) -> None:
-        """Ends the connection, also under a thread that waits for it."""
+        """Cuts the connection, even while another thread reads it."""
         self._stop.set()
         self._origin.cut()

@@ -10,17 +10,24 @@ from megalfs.node.hf.upstream import Upstream
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile, HfRepo
+    from megalfs.formats.ids import Oid
     from megalfs.net.hf import Hub
     from megalfs.net.limiter import Limiter
 
 
 class WantedFile(Struct, frozen=True):
-    """A file of a commit, and the Hub as whoever wants it sees it."""
+    """A file of a commit, and the Hub with the client's token."""
 
     hub: Hub
     repo: HfRepo
     commit: Commit
     file: HfFile
+
+    @property
+    def oid(self) -> Oid:
+        """The SHA-256, which only large files have."""
+        assert self.file.oid is not None
+        return self.file.oid
 
     @property
     def url(self) -> str:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from msgspec import Struct
 
-from megalfs.core.hf import HfRepo
+from megalfs.core.hf import MASK, HfRepo
 from megalfs.errors import MegalfsError
 from megalfs.node.events import tell
 from megalfs.node.hf.files import HubFiles
@@ -49,25 +49,23 @@ class _Grant(Struct, frozen=True):
     hub: Hub
     repo: HfRepo
     commit: Commit
-
-    def file(self, name: str) -> WantedFile:
-        """The file that a client knows by this Xet hash; raises HTTPNotFound. Blocks."""
-        for file in self.hub.files(self.repo, self.commit.id):
-            if xet_name(file) == name:
-                return WantedFile(self.hub, self.repo, self.commit, file)
-        raise web.HTTPNotFound
+    at: float
+    files: dict[str, HfFile]  # by Xet hash
 
 
 class XetReads:
     """Of one node."""
 
-    def __init__(self, files: HubFiles, admit: Callable[[WantedFile], Awaitable[None]]) -> None:
+    def __init__(
+        self, files: HubFiles, admit: Callable[[WantedFile], Awaitable[None]], now: Callable[[], float]
+    ) -> None:
         """
         Args:
             admit: raises where whoever asks may not read a file.
         """
         self._files = files
         self._admit = admit
+        self._now = now
         self._grants: OrderedDict[str, _Grant] = OrderedDict()
 
     @staticmethod
@@ -83,10 +81,11 @@ class XetReads:
         repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
         commit = await in_daemon_thread(hub.commit, repo, request.match_info["revision"])
         files = await in_daemon_thread(hub.files, repo, commit.id)
-        if commit.is_restricted and files:
-            await self._admit(WantedFile(hub, repo, commit, files[0]))
+        if files:
+            await self._admit(WantedFile(hub, repo, commit, max(files, key=lambda file: file.size)))
+        named = {xet_name(file): file for file in files if file.oid is not None}
         grant, expires = secrets.token_urlsafe(24), int(time.time()) + GRANT_S  # noqa: TID251 - for the client
-        self._grants[grant] = _Grant(hub, repo, commit)
+        self._grants[grant] = _Grant(hub, repo, commit, self._now(), named)
         if len(self._grants) > GRANTS_MAX:
             self._grants.popitem(last=False)
         url = f"{request.scheme}://{request.host}"
@@ -147,7 +146,7 @@ class XetReads:
             await response.prepare(request)
             try:
                 async for block in blocks:
-                    left += block
+                    left += bytes(block)
                     even = len(left) // CHUNK_BYTES * CHUNK_BYTES
                     await response.write(b"".join(_framed(left[:even])))
                     left = left[even:]
@@ -161,12 +160,19 @@ class XetReads:
     async def _wanted(self, grant: str, name: str) -> WantedFile:
         if grant not in self._grants:
             raise web.HTTPUnauthorized
-        return await in_daemon_thread(self._grants[grant].file, name)
+        found = self._grants[grant]
+        if name not in found.files:
+            raise web.HTTPNotFound
+        wanted = WantedFile(found.hub, found.repo, found.commit, found.files[name])
+        await self._admit(wanted)
+        if self._files.is_spoiled(wanted.oid, since=found.at):
+            raise web.HTTPConflict(text="a source sent wrong bytes of this file; download it again")
+        return wanted
 
 
 def xet_name(file: HfFile) -> str:
     """The id by which clients ask for a large file: that of the Hub's own store, where it has one."""
-    return file.xet_hash or str(file.oid or "")
+    return str(file.oid) if file.xet_hash in {"", MASK} else file.xet_hash
 
 
 def _units(start: int, stop: int) -> Iterator[tuple[int, int, int]]:

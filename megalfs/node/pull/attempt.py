@@ -32,6 +32,7 @@ from megalfs.errors import BusyError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.http import shown_url
 from megalfs.node.driver import SwarmDriver
+from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.prover import Prover
 from megalfs.store.bases import similar
 from megalfs.store.open_blob import OpenBlob
@@ -55,6 +56,8 @@ ORIGIN_PATIENCE_S = 1.0
 # Where one node is to read it for all, they first have to find each other: for as long as it matters what is read twice
 # meanwhile, at some hundred MB/s.
 FIND_BYTES_PER_S = 64 << 20
+FIND_READ_S = 0.25  # the limit while a client waits for the bytes
+SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
 EXCHANGED_MAX = 200
 READABLE_CHUNKS_MAX = 64  # looked at for one answer
 RECONNECT_S_MIN = 0.5
@@ -161,8 +164,14 @@ class Attempt:
         self._origins: set[str] = set()
         self._flusher: asyncio.Task[None] | None = None
         self._started_at = self._progress_at = self._loop.time()
+        self._find_s = min(ORIGIN_PATIENCE_S, manifest.size / FIND_BYTES_PER_S)
+        self._spare_origin_s = 0.0
         is_trusted = candidate.trusted_by is not None and node.settings.proof == "auto"
-        self.prover = None if is_trusted else Prover(manifest, self.source.fileno, self._settled)
+        self.prover: Prover | GrowingProver | None = None
+        if isinstance(manifest, Growing):
+            self.prover = GrowingProver(manifest, self.source.fileno, self._settled)
+        elif not is_trusted:
+            self.prover = Prover(manifest, self.source.fileno, self._settled)
         self.driver = SwarmDriver(
             node.hub,
             manifest,
@@ -180,6 +189,13 @@ class Attempt:
             withdrawn=node.swarms.withdrawn,
             exchanges=node.settings.discover,
         )
+
+    def read_along(self) -> None:
+        """A client reads the file while it arrives: pieces are fetched in order, and the origin is asked sooner."""
+        self.driver.swarm.read_along(True)
+        self._find_s = min(self._find_s, FIND_READ_S)
+        self._spare_origin_s = SPARE_ORIGIN_S if self.candidate.is_vouched else 0.0
+        self._loop.call_later(self._find_s, self._changed)
 
     async def start(self, extra_paths: Sequence[Path]) -> None:
         """Looks what this disk has, reserves it, and takes part in the swarm."""
@@ -268,7 +284,9 @@ class Attempt:
         first = chunk = manifest.chunks_covering(offset, 1)[0]
         is_growing = isinstance(manifest, Growing)
         is_proven = self.prover is not None and self.prover.proof.proven_from <= offset
-        if not (is_growing or is_proven or self.candidate.trusted_by is not None):
+        if not (
+            is_growing or is_proven or self.candidate.is_vouched or self.candidate.trusted_by is not None
+        ):
             return 0
         while chunk < manifest.chunk_count and have.has(chunk) and chunk < first + READABLE_CHUNKS_MAX:
             if isinstance(manifest, Growing) and not is_proven:
@@ -344,7 +362,7 @@ class Attempt:
         if isinstance(self.manifest, Growing):
             if not is_alone and not self._has_met_peers(now):
                 return
-        elif peers and not self._has_heard_peers(now):
+        elif peers and (self.idle_s < self._spare_origin_s or not self._has_heard_peers(now)):
             return
         for url, headers in origins.items():
             if url not in self._origins:
@@ -378,10 +396,9 @@ class Attempt:
 
     def _has_met_peers(self, now: float) -> bool:
         """Whether those who pull the same growing blob had the time to find each other, or cannot come any more."""
-        find_s = min(ORIGIN_PATIENCE_S, self.manifest.size / FIND_BYTES_PER_S)
         dialling = sum(dial.task is not None for dial in self._dials.values())
         is_met = bool(self.driver.session_count) and dialling <= self.driver.session_count
-        return is_met or now - self._started_at >= find_s
+        return is_met or now - self._started_at >= self._find_s
 
     async def _join(self, address: HostPort, dial: _Dial) -> None:
         """Keeps one peer: dials, joins, and waits until it takes part no longer before it tries again."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
 from megalfs.core.pull import plan
-from megalfs.core.pull.ranking import Candidate
+from megalfs.core.pull.ranking import Candidate, PeerAnswer
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.core.topology import Tier
 from megalfs.errors import (
@@ -34,6 +34,7 @@ from megalfs.store.partial import Partial
 
 if TYPE_CHECKING:
     from megalfs.core.signing import ManifestSignature
+    from megalfs.formats.ids import ManifestId
     from megalfs.node.node import Node
 
 log = logging.getLogger(__name__)
@@ -70,6 +71,7 @@ class Pull:
         self._latest = Snapshot(name=request.name, bytes_total=request.size or 0)
         self._progress_at = self._sources.started_at
         self.notes = self._manifests.notes
+        self.refuted = self._manifests.refuted
         self.bytes_kept = 0  # left beside the target by a failed pull
 
     def tally(self) -> Tally:
@@ -112,13 +114,15 @@ class Pull:
 
     @property
     def has_peers(self) -> bool:
-        """Whether other nodes take part."""
-        return self._attempt is not None and self._attempt.driver.session_count > 0
+        """Whether other nodes take part, offer the blob, or are hashing it."""
+        answers = self._sources.offers.answers().values()
+        is_offered = PeerAnswer.NOT_YET in answers or PeerAnswer.OFFERS in answers
+        return is_offered if self._attempt is None else self._attempt.driver.session_count > 0
 
-    def fileno(self) -> int:
-        """Of the file that the bytes come into, while it is `readable`."""
+    def read_from(self) -> tuple[ManifestId, int]:
+        """The manifest and the file descriptor of the bytes that `readable` has just counted."""
         assert self._attempt is not None
-        return self._attempt.source.fileno()
+        return self._attempt.manifest.id, self._attempt.source.fileno()
 
     async def run(self) -> Path:
         """Returns the target once it holds the blob.
@@ -166,6 +170,7 @@ class Pull:
             is_asking_buckets=sources.is_asking_buckets,
             has_failed=bool(manifests.refuted or manifests.starved or sources.bucket_error),
             is_read=self._is_read,
+            size=request.size or 0,
         )
 
     async def _step(self) -> bool:
@@ -218,7 +223,8 @@ class Pull:
             changed=self._wake.set,
             came=self.came.set,
         )
-        attempt.driver.swarm.read_along(self._is_read)
+        if self._is_read:
+            attempt.read_along()
         self._attempt = attempt
         self._node.peer_listeners[manifest.id] = attempt.told
         outcome = None

@@ -30,7 +30,7 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.files import map_os_errors, mode_with_x, one_spelling
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_found import is_in_cache, take_up_found
+from megalfs.store.hf_found import is_found, is_in_cache, take_up_found
 from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
 from megalfs.store.publish_tree import shard_notes
@@ -391,16 +391,21 @@ class PullSet:
             return False  # it was here when somebody last looked
         # Outside the root somebody may write into the file: it must not be one inode with what is published.
         is_ours = target.is_relative_to(store.root.path)
+        is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
         unedited = self._options.unedited
         if unedited is not None:
-            is_unedited = source.is_relative_to(unedited) or is_in_cache(source)
+            is_unedited = (
+                source.is_relative_to(unedited) or is_in_cache(source) or is_found(store.root, source)
+            )
             is_ours = target.is_relative_to(unedited) and is_unedited
+        # `link = "hard"` would make the source read-only.
+        keeps_mode = self._node.settings.link == "hard" and is_found(store.root, source)
         with held_target(target, job.below) as place:
             link_file(
                 source,
                 place,
-                mode="auto" if unedited is not None else self._node.settings.link,
-                to_work_tree=not is_ours,
+                mode="auto" if unedited is not None or keeps_mode else self._node.settings.link,
+                to_work_tree=not (is_ours or is_cached),
                 replace=stands,
                 durable=self._node.settings.durable,
                 progress=self._stop.go_on,

@@ -12,15 +12,18 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
 from megalfs.core.hf import is_commit
 from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
+from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.node.hf.answers import Answers, KnownHub
-from megalfs.node.hf.others import Others, mark_open
+from megalfs.node.hf.others import ALONE, Others, found_models
+from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.pull.hf_share import HfShare
 from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.request import Located
@@ -30,7 +33,7 @@ from megalfs.store.ingest import publish_many
 from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:
-    from megalfs.core.hf import Commit, HfFile
+    from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo
     from megalfs.node.node import Node
     from megalfs.node.pull.hf_target import HfListing, HfTarget
     from megalfs.node.pull.request import PullOptions
@@ -52,14 +55,13 @@ class HfPull:
         self._node = node
         self._options = options
         self._access = options.hf
-        self._others: Others | None = None
-        self._answers = node.store.root.host / "hub"
+        self._found = found_models(node, options.hf.cache)
+        self._others = Others(node, self._found, more=options.whom.peers)
         hub = options.hf.hub
-        if hub.url and hub.url == (node.settings.hub_upstream or "").rstrip("/"):
-            # What this Hub said is kept for when it is away, and then asked of other nodes.
-            self._others = Others(node, self._answers, options.hf.cache, more=options.whom.peers)
-            answers = Answers(self._answers, self._others.fetch)
-            known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers)
+        self._is_upstream = bool(hub.url) and hub.url == (node.settings.hub_upstream or "").rstrip("/")
+        if self._is_upstream:  # kept answers are those of `hub_upstream` only
+            answers = Answers(self._others.directory, self._others.answer)
+            known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=self._cached)
             self._access = replace(options.hf, hub=known)
         self._target = target
         self._directory = directory
@@ -67,15 +69,29 @@ class HfPull:
         self._jobs: list[tuple[HfFile, Job]] = []
         self.notes: list[str] = []
 
+    def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """A revision from this machine's caches, else from the cluster's."""
+        own = self._found.listing(repo, revision)
+        return own or self._others.cached(repo, revision)
+
     def begin(self) -> list[Job]:
         """Asks the Hub, and reads the small files; the large ones are left to be pulled.
 
         Raises:
             MegalfsError: the Hub refuses or is not well, there is no such file, or a target is not to be replaced.
         """
-        self._listing = listing = self._access.files(self._target)
+        try:
+            self._listing = listing = self._access.files(self._target)
+        except TemporaryError as error:
+            if self._node.cluster.is_alone:
+                error.hint = error.hint or ALONE
+            raise
         self._target, commit = listing.target, listing.commit
         files = list(self._allowed(listing.files))
+        if self._is_upstream:
+            self._others.note(self._target.repo, commit)
+        for file in files:
+            self._found.look_for(self._target.repo, commit.id, file)
         made: list[Job] = []
         if self._options.share:
             assert self._directory is not None
@@ -84,10 +100,8 @@ class HfPull:
         self._jobs = list(
             zip(files, each_in_daemon_thread(self._job_or_fault, files, at_once=READ_AT_ONCE), strict=True)
         )
-        if not commit.is_restricted:
+        if not commit.is_restricted and (self._is_upstream or self._is_own_node()):
             self._node.give_out([file.oid for file in files if file.oid is not None])
-            if self._others is not None:
-                mark_open(self._answers, self._target.repo)
         jobs = [job for _, job in self._jobs]
         for job in jobs:
             if job.error is None:
@@ -106,27 +120,37 @@ class HfPull:
         for file, job in self._jobs:
             if job.error is None:
                 cache.show(repo, commit.id, file)
-        if not commit.is_current:
-            return
         try:
-            cache.set_files(repo, commit.id, self._listing.all_files)
-            if not is_commit(self._target.revision) and self._is_newest():
+            if not is_commit(self._target.revision) and self._is_newest(commit):
                 cache.set_ref(repo, self._target.revision, commit.id)
         except MegalfsError as error:  # the files are there all the same
             log.warning("%s: programs that are offline may not find %s", error, repo.path)
+        with suppress(MegalfsError):  # a read-only cache works without the list
+            cache.set_files(repo, commit.id, self._listing.all_files)
 
-    def _is_newest(self) -> bool:
+    def _is_own_node(self) -> bool:
+        """Whether `HF_ENDPOINT` names the node of this root, which speaks for `hub_upstream`."""
+        url, running = urlsplit(self._access.hub.url), self._node.store.root.read_node()
+        is_here = url.hostname == "localhost" or is_loopback(url.hostname or "")
+        return is_here and running is not None and url.port == running.http_port
+
+    def _is_newest(self, commit: Commit) -> bool:
         """Whether the Hub has just said what the branch is; while it is away, the cache may know better."""
         if self._access.cache.commit(self._target.repo, self._target.revision) is None:
             return True
         with suppress(TemporaryError):
             self._access.hub.check_here()
-            return True
+            return commit.is_current
         return False
 
     def _set_readers(self, commit: Commit, oid: Oid) -> None:
         """For whom a file is, by the Hub's word; while that is away, what was for everybody stays so."""
-        if not commit.is_restricted:
+        if not commit.is_restricted and self._found.is_unshared(
+            oid
+        ):  # another endpoint cannot make it public
+            if self._node.store.find(oid) is None:
+                self._node.restrict(oid)
+        elif not commit.is_restricted:
             self._node.open_up(oid)
         elif commit.is_current or self._node.store.find(oid) is None:
             self._node.restrict(oid)
@@ -152,7 +176,7 @@ class HfPull:
             error: MegalfsError = PolicyError(f"the name '{shown}' is refused: {fault}")
         elif self._access.is_offline and not self._is_here(file):
             text = f"'{shown}' of {self._target.repo.path} is not on this disk"
-            error = NotFoundError(text, hint="HF_HUB_OFFLINE is set, so nobody else is asked")
+            error = NotFoundError(text, hint="HF_HUB_OFFLINE is set, so only this disk is used")
         else:
             return self._job(file)
         job = Job(Wanted(oid=file.oid or Oid(bytes(32)), name=shown), Path(shown), is_pointer=False)
@@ -183,7 +207,7 @@ class HfPull:
         if file.oid is None:
             job = small_job(
                 target,
-                lambda: self._read_small(file, found),
+                lambda: self._read_small(file),
                 file.has_content,
                 may_replace=lambda: (
                     self._directory is None or self._options.force or self._node.store.may_replace(target)
@@ -197,19 +221,10 @@ class HfPull:
         wanted = Wanted(oid=file.oid, name=Path(file.path).name, size=file.size, located=located)
         return Job(wanted, target, is_pointer=self._directory is None, shown=shown, found=found)
 
-    def _read_small(self, file: HfFile, found: Path | None) -> bytes:
-        """From the cache, where a directory is filled; else from the Hub, or while that is away from another node."""
+    def _read_small(self, file: HfFile) -> bytes:
         assert self._listing is not None
-        if found is not None and file.has_content(content := found.read_bytes()):
-            return content
-        repo = self._target.repo
-        try:
-            self._access.hub.check_here()
-            return self._access.hub.read_small(repo, self._listing.commit.id, file)
-        except TemporaryError:
-            told = (
-                None if self._others is None else self._others.fetch(repo.folder, file.etag, file.has_content)
-            )
-            if told is None:
-                raise
-            return told
+        wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
+        content = self._others.read_small(wanted)
+        if self._directory is not None and self._is_upstream:
+            self._others.keep_small(wanted, content)
+        return content

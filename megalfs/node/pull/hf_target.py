@@ -17,8 +17,9 @@ from urllib.parse import unquote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import Commit, HfFile, HfRepo
+from megalfs.core.hf import Commit, HfFile, HfRepo, is_provisional
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError, UsageError
+from megalfs.net import reach
 from megalfs.net.hf import Hub, HubRefusalError
 from megalfs.store.hf_cache import HfCache, hf_token, is_offline
 
@@ -122,6 +123,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         """
         if not self.hub.url and not self.is_offline:
             raise ConfigError("no Hub is set", hint="hub_upstream in the settings names one, or HF_ENDPOINT")
+        reach.guide(self.hub.url)
         try:
             return self._listing(target)
         except HubRefusalError as error:
@@ -141,7 +143,10 @@ class HfAccess(Struct, frozen=True, kw_only=True):
             what = repr(target.pattern) if target.pattern else "such file"
             raise NotFoundError(f"{repo.path} has no {what} at {commit.id[:12]}")
         if commit.is_restricted and commit.is_current:
-            self.hub.check_access(repo, commit.id, found[0].path)
+            try:
+                self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
+            except TemporaryError:  # the commit came from a kept answer; the files may be on this disk
+                commit = replace(commit, is_current=False)
         return HfListing(target, commit, found, all_files)
 
     def chosen(self, files: list[HfFile]) -> list[HfFile]:
@@ -158,20 +163,21 @@ class HfAccess(Struct, frozen=True, kw_only=True):
             if self.is_offline:
                 raise NotFoundError(
                     f"{repo.path} is not on this disk at {target.revision!r}",
-                    hint="HF_HUB_OFFLINE is set, so nobody else is asked",
+                    hint="HF_HUB_OFFLINE is set, so only this disk is used",
                 )
             commit = self.hub.commit(repo, target.revision)
-            return commit, self.hub.files(repo, commit.id)
+            files = self.hub.files(repo, commit.id)
+            if is_provisional(files) and (stored := self.cache.files(repo, commit.id)):
+                return commit, stored
+            return commit, files
         except (NotFoundError, TemporaryError) as error:
             if isinstance(error, HubRefusalError):
                 raise
-            known = self.cache.commit(repo, target.revision)
-            files = self.cache.files(repo, known) or self.cache.shown(repo, known) if known else []
-            if not known or not files:
+            if (known := self.cache.listing(repo, target.revision)) is None:
                 raise
             if not self.is_offline:
-                log.warning("%s; what this disk knows will do", error)
-            return Commit(known, is_restricted=True, is_current=False), files
+                log.warning("%s; using the cache", error)
+            return Commit(known.id, is_restricted=True, is_current=False), known.files
 
 
 def _fits(path: str, patterns: Iterable[str]) -> bool:

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.errors import UsageError
+from megalfs.errors import NotFoundError, UsageError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import Layout, NeedMore, Refused
+from megalfs.node.hf.others import Others, found_models
+from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.pull.ranges import Ranges, find_ranges
 from megalfs.node.threads import each_in_daemon_thread
 
@@ -69,9 +71,17 @@ class HfWeights(Struct, frozen=True):
         is_of_use = whom.keys or not node.cluster.is_alone
         neighbours = node.calls.from_thread(node.neighbours.wait()) if is_of_use else []
 
+        found, is_offline = found_models(node, options.hf.cache), options.hf.is_offline
+
         def open_shard(file: HfFile) -> Shard:
             assert file.oid is not None
+            found.look_for(repo, commit.id, file)
+            found.take_up(file.oid)
             origins = {hub.url_of(repo, commit.id, file.path): hub.headers}
+            if is_offline and not node.store.holds(file.oid):
+                raise NotFoundError(
+                    f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"
+                )
             finding = find_ranges(node, file.oid, file.size, origins, whom, neighbours)
             ranges = node.calls.from_thread(finding)
             return Shard(file, ranges, *_read_header(ranges, file.path))
@@ -82,7 +92,8 @@ class HfWeights(Struct, frozen=True):
             (file for file in files if file.path.endswith(INDEX) and folder_of(file) == folder), None
         )
         if index is not None:  # beside the shards that it names there may be the same weights once more
-            named = json.loads(hub.read_small(repo, commit.id, index)).get("weight_map", {}).values()
+            content = Others(node, found).read_small(WantedFile(hub, repo, commit, index))
+            named = json.loads(content).get("weight_map", {}).values()
             here = [file for file in here if Path(file.path).name in named]
         return cls(index, each_in_daemon_thread(open_shard, here, at_once=HEADERS_AT_ONCE))
 

@@ -70,6 +70,7 @@ class Manifests:
             named=self._request.manifest,
             trusted_keys=self._request.whom.keys,
             size=self._request.size,
+            is_member=self._node.cluster.has,
         )
 
     def growing(self) -> Candidate | None:

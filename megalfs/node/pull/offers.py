@@ -144,10 +144,10 @@ class Offers:
         await asyncio.sleep(delay_s)
         async with self._slots:
             try:
-                held = await _ask_held(self._calls, peer.address, self.oid)
+                key, held = await _ask_held(self._calls, peer.address, self.oid)
                 if held.readers is not None:
                     await self._restricted(peer.address, list(map(NodeKey, held.readers)))
-                peer.offers = _offers_of(peer.address, held)
+                peer.offers = _offers_of(peer.address, key, held)
                 peer.answer, peer.error = PeerAnswer.OFFERS, None
             except NotFoundError as error:
                 peer.answer, peer.error, peer.offers = PeerAnswer.NOT_FOUND, error, []
@@ -232,18 +232,18 @@ async def ask_offers(calls: Calls, peer: HostPort, oid: Oid) -> list[Offer]:
         NotYetError: it may have it once it has hashed it.
         TemporaryError, RemoteProtocolError: it did not answer, or with nonsense.
     """
-    return _offers_of(peer, await _ask_held(calls, peer, oid))
+    return _offers_of(peer, *await _ask_held(calls, peer, oid))
 
 
-async def _ask_held(calls: Calls, peer: HostPort, oid: Oid) -> Held:
-    held = await calls.ask(peer, "offers", WantedBlob(oid.raw), Held)
+async def _ask_held(calls: Calls, peer: HostPort, oid: Oid) -> tuple[NodeKey, Held]:
+    key, held = await calls.ask_with_key(peer, "offers", WantedBlob(oid.raw), Held)
     if held.ready_s:
         retry_s = min(max(held.ready_s, RETRY_S_MIN), NOT_YET_S_MAX)
         raise NotYetError(f"{peer} is still hashing what it has", retry_s=retry_s)
-    return held
+    return key, held
 
 
-def _offers_of(peer: HostPort, held: Held) -> list[Offer]:
+def _offers_of(peer: HostPort, key: NodeKey, held: Held) -> list[Offer]:
     return [
         Offer(
             ManifestId.parse(each.manifest),
@@ -252,6 +252,7 @@ def _offers_of(peer: HostPort, held: Held) -> list[Offer]:
             tuple(map(ManifestSignature.parse, each.signatures[:SIGNATURES_MAX])),
             each.has_states,
             each.is_complete,
+            key,
         )
         for each in held.manifests[:OFFERS_PER_PEER_MAX]
     ]

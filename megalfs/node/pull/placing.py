@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from megalfs.core.bitfield import Bitfield
-from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import (
@@ -20,6 +19,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import ManifestId
 from megalfs.node.pull.attempt import Attempt
+from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainPull
 from megalfs.node.threads import StopSignal
@@ -102,8 +102,9 @@ class Placement:
         stamp = self._give_name(attempt.partial)
         own = Stamp.of_fd(attempt.source.fileno())
         attempt.source.settle(stamp if own.ino == stamp.ino else own)
-        if isinstance(attempt.manifest, Growing):
-            publish(store, target, progress=self.stop.go_on)
+        if isinstance(attempt.prover, GrowingProver):
+            assert attempt.prover.computed is not None
+            store.adopt(target, attempt.prover.computed, stamp=stamp, is_computed=True)
         else:
             store.adopt(target, attempt.manifest, stamp=stamp, signatures=signatures)
         self.partial = None

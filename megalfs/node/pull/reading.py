@@ -1,16 +1,8 @@
-"""Reading a file while it comes: what a server needs that answers its own clients from a pull that still runs.
+"""Reads a file while its pull runs, for a server that passes the bytes to its own clients.
 
-    reading = Reading(node, request)        # a `PullRequest`: oid, size, target, and where to ask (`whom`, `located`)
-    while (size := await reading.wait(offset)):
-        block = reading.read(offset, size)
-        offset += len(block)
-    await reading.close()                   # with the file at its target, or as a pull that a later one goes on with
-
-Pieces are then fetched in the order of the file. **Whose bytes may be shown before the proof**: a client that checks no
-hash would keep a wrong byte for good, so `wait` counts only what is proven already, what fits a manifest that a trusted
-key signed, and of a growing blob what a machine of ours or a trusted key has read from the origin. Everything else, and
-always the last byte, is shown once the whole has its SHA-256. A pull to disk may believe anybody meanwhile: nothing of
-it is visible before.
+Such a pull fetches pieces in the order of the file. Clients check no hash, so `wait` counts only three kinds of bytes:
+proven ones, those that match the manifest of a trusted key or a cluster member, and pieces of a growing blob that such
+a node signed. All other bytes, and always the last one, become readable once the file's SHA-256 is right.
 """
 
 from __future__ import annotations
@@ -22,6 +14,7 @@ from typing import TYPE_CHECKING
 from megalfs.node.pull.blob import Pull
 
 if TYPE_CHECKING:
+    from megalfs.formats.ids import ManifestId
     from megalfs.node.node import Node
     from megalfs.node.pull.request import PullRequest
 
@@ -29,14 +22,15 @@ BLOCK_BYTES_MAX = 4 << 20
 
 
 class Reading:
-    """One pull and somebody who reads along. Owned by the event loop; several may read at their own offsets."""
+    """One pull and its readers. Owned by the event loop; several may read at their own offsets."""
 
     def __init__(self, node: Node, request: PullRequest) -> None:
         self._pull = Pull(node, request, is_read=True)
         self._task = asyncio.create_task(self._pull.run())
         self._task.add_done_callback(lambda _: self._pull.came.set())
         self._size = request.size
-        self._fd = -1  # of the whole file
+        self._fds: dict[ManifestId | None, int] = {}  # by attempt; None: the finished file
+        self._fd = -1
 
     async def wait(self, offset: int) -> int:
         """How many bytes may be read from `offset` on, as soon as there are any; 0 at the end of the file.
@@ -50,15 +44,29 @@ class Reading:
             if self._size is not None:
                 size = min(size, self._size - 1 - offset)
             if size > 0:
+                manifest, fd = self._pull.read_from()
+                if manifest not in self._fds:
+                    self._fds[manifest] = os.dup(fd)  # the attempt may end while a client reads
+                self._fd = self._fds[manifest]
                 return min(size, BLOCK_BYTES_MAX)
             await self._pull.came.wait()
-        if self._fd < 0:
-            self._fd = os.open(self._task.result(), os.O_RDONLY | os.O_CLOEXEC)
+        if None not in self._fds:
+            self._fds[None] = os.open(self._task.result(), os.O_RDONLY | os.O_CLOEXEC)
+        self._fd = self._fds[None]
         return min(max(0, os.fstat(self._fd).st_size - offset), BLOCK_BYTES_MAX)
 
     def read(self, offset: int, size: int) -> bytes:
         """Bytes that `wait` has promised; they are in the page cache."""
-        return os.pread(self._fd if self._fd >= 0 else self._pull.fileno(), size, offset)
+        return os.pread(self._fd, size, offset)
+
+    def fileno(self) -> int:
+        """The descriptor that holds the bytes of the last `wait`. It stays open until `close`."""
+        return self._fd
+
+    @property
+    def refutations(self) -> int:
+        """How many attempts gave bytes to readers, and then failed the proof."""
+        return len(self._fds.keys() & self._pull.refuted)
 
     @property
     def is_alone(self) -> bool:
@@ -70,9 +78,8 @@ class Reading:
         await asyncio.wait({self._task})
 
     async def close(self) -> None:
-        """Nobody reads any more: a pull that still runs is stopped, and what it has is kept."""
+        """Stops a running pull, and keeps its partial."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        while self._fds:
+            os.close(self._fds.popitem()[1])

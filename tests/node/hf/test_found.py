@@ -13,8 +13,11 @@ import pytest
 from hub_nodes import fill_cache, get, has, hub_node, oid_of, state_of
 from stand_in_hub import OWNER, READER, StandInHub
 
+from megalfs.formats.hostport import HostPort
+from megalfs.node.hf import gateway
 from megalfs.node.node import Node
 from megalfs.store.gc import collect
+from megalfs.store.hf_found import models_in
 
 WEIGHTS = Random(5).randbytes(700_000)
 FILES = {"config.json": b"{}", "model.safetensors": WEIGHTS}
@@ -22,7 +25,8 @@ INFO = "/api/models/acme/minilm/revision/main"
 
 
 @pytest.fixture
-def upstream() -> Iterator[StandInHub]:
+def upstream(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
+    monkeypatch.setattr("megalfs.net.hf.BUSY_S_MIN", 0.001)
     with StandInHub().running() as hub:
         yield hub
 
@@ -118,8 +122,79 @@ def test_another_user_of_the_machine_gets_it_without_a_second_download(
         assert found.body == WEIGHTS
         assert upstream.bytes_sent == 0
         found = await get(node, "/acme/wrong/resolve/main/w.bin")
-        if found.status != 200:
-            found = await get(node, "/acme/wrong/resolve/main/w.bin")
         assert found.body == WEIGHTS[::-1]
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+@pytest.mark.parametrize("place", ["hub", "srv/hub"])
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_model_downloaded_while_the_node_runs_is_found(
+    tmp_path: Path, upstream: StandInHub, place: str, *, has_links: bool
+) -> None:
+    async def run() -> None:
+        async with hub_node(tmp_path, upstream.url, hub_caches=(str(tmp_path / "srv"),)) as node:
+            repository = upstream.add("gpt2", FILES)
+            await get(node, "/gpt2/resolve/main/model.safetensors", method="HEAD")
+            snapshot = fill_cache(tmp_path / place, "gpt2", repository)
+            for path, content in FILES.items():
+                if not has_links:
+                    (snapshot / path).resolve().replace(snapshot / path)
+                assert (await get(node, f"/gpt2/resolve/main/{path}")).body == content
+            assert node.may_read(None, oid_of(WEIGHTS))
+
+    asyncio.run(run())
+    assert upstream.bytes_sent == 0
+
+
+def test_models_are_listed_by_name(tmp_path: Path) -> None:
+    hub = StandInHub()
+    for name in ("gpt2", "datasets/squad", "kernels/acme/rot"):
+        fill_cache(tmp_path / "hub", name, hub.add(name, FILES))
+    notes = tmp_path / "llama/.cache/huggingface/download"
+    notes.mkdir(parents=True)
+    (notes / "w.bin.metadata").write_text(f"{'0' * 40}\r\n{oid_of(WEIGHTS)}\r\n1.0\r\n")
+    (tmp_path / "llama/w.bin").write_bytes(WEIGHTS)
+    assert {model.name for model in models_in([tmp_path])} == {
+        "hf://gpt2",
+        "hf://datasets/squad",
+        "hf://kernels/acme/rot",
+        "llama",
+    }
+
+
+def test_a_node_removes_the_links_of_a_killed_one(tmp_path: Path, upstream: StandInHub, secret: str) -> None:
+    snapshot = fill_cache(tmp_path / "hub", "acme/minilm", upstream.add("acme/minilm", FILES))
+    before, blob = state_of(tmp_path / "hub"), (snapshot / "model.safetensors").resolve()
+    os.link(blob, blob.with_name(f".{blob.name}.megalfs"))
+    play(tmp_path, upstream.url, secret, lambda *_: asyncio.sleep(0))
+    assert state_of(tmp_path / "hub") == before
+
+
+@pytest.mark.parametrize("case", ["member", "stranger", "another user", "gated"])
+def test_a_cache_in_the_cluster_stands_in_for_the_hub(
+    tmp_path: Path, upstream: StandInHub, secret: str, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    """The neighbour has had the model all along, and has never loaded it through its node."""
+    files = FILES | {"tokenizer.json": WEIGHTS[::-1]}
+    fill_cache(tmp_path / "hub", "acme/minilm", upstream.add("acme/minilm", files, is_gated=case == "gated"))
+    if case == "another user":
+        monkeypatch.setattr(gateway, "may_steer", lambda _: False)
+
+    async def scene(ann: Node, _ours: Node, stranger: Node) -> None:
+        if case == "gated":
+            await get(ann, "/acme/minilm/resolve/main/config.json", token=READER)
+        upstream.is_down = True
+        peers, own = (HostPort("127.0.0.1", ann.port),), None if case == "stranger" else secret
+        async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=own, peers=peers) as bob:
+            replies = {path: await get(bob, f"/acme/minilm/resolve/main/{path}") for path in files}
+            if case != "member":
+                assert {reply.status for reply in replies.values()} == {523}
+                assert (b"cluster_secret" in replies["config.json"].body) == (case == "stranger")
+                return
+            assert {path: reply.body for path, reply in replies.items()} == files
+            assert not await has(stranger, bob, WEIGHTS)
+            missing = await get(bob, "/acme/minilm/resolve/main/vocab.txt")
+            assert (missing.status, "x-repo-commit" in missing.headers) == (404, False)
 
     play(tmp_path, upstream.url, secret, scene)

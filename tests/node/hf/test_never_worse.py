@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
@@ -17,7 +19,9 @@ from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import SpaceError
-from megalfs.node.hf.passing import Passing
+from megalfs.formats.hostport import HostPort
+from megalfs.net.limiter import RateLimiter
+from megalfs.node.hf import xet
 from megalfs.node.node import Node
 from megalfs.store.partial import Partial
 
@@ -54,9 +58,8 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) ->
         upstream.flips = 2 << 20
         with pytest.raises(Exception, match="IncompleteRead"):
             await get(node, FILE)
-        assert (await get(node, FILE, Range=f"bytes={len(WEIGHTS) - 9}-")).status >= 400, (
-            "it must begin again"
-        )
+        resumed = await get(node, FILE, Range=f"bytes={len(WEIGHTS) - 9}-")
+        assert (resumed.status, resumed.body) == (200, WEIGHTS), "it must begin again"
         assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)
@@ -76,7 +79,10 @@ def test_a_disk_that_fills_in_the_middle(
 
     async def scene(node: Node) -> None:
         assert (await get(node, FILE)).body == WEIGHTS
-        assert isinstance(node.services[0]._files._passing, Passing)  # type: ignore[attr-defined]
+        stored = upstream.repositories["models/acme/minilm"].files["model.safetensors"]
+        vars(stored)["content"] = WEIGHTS[:-9] + bytes(9)  # under the same hashes
+        with pytest.raises(Exception, match="IncompleteRead"):
+            await get(node, FILE)
 
     play(tmp_path, upstream, scene)
 
@@ -158,3 +164,90 @@ def test_the_list_that_is_kept(tmp_path: Path, upstream: StandInHub) -> None:
         assert (await get(node, path)).status == 200
 
     play(tmp_path, upstream, scene)
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+def test_a_client_with_wrong_bytes_starts_again(
+    tmp_path: Path, upstream: StandInHub, *, has_peer: bool
+) -> None:
+    """Clients resume a broken download and check only its size."""
+    content = WEIGHTS + WEIGHTS[::-1]
+    upstream.add("acme/minilm", {"model.safetensors": content})
+    upstream.flips, upstream.limiter = 1000, RateLimiter(20 << 20)
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "bob") as bob:
+            peers = (HostPort("127.0.0.1", bob.port),) if has_peer else ()
+            async with hub_node(tmp_path / "ann", upstream.url, peers=peers) as node:
+                with pytest.raises(Exception, match="IncompleteRead"):
+                    await get(node, FILE)
+                resumed = await get(node, FILE, Range=f"bytes={len(content) - 1}-")
+                assert (resumed.status, resumed.body == content) == (200, True)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_passed_xet_ranges_are_hashed_in_order(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, *, is_wrong: bool
+) -> None:
+    monkeypatch.setattr(xet, "UNIT_BYTES", 1 << 20)
+    (tmp_path / "ann").mkdir()
+    (tmp_path / "ann" / "hub").write_text("a file")
+    upstream.flips = 1000 if is_wrong else None
+    name = upstream.repositories["models/acme/minilm"].files["model.safetensors"].xet
+
+    async def scene(node: Node) -> None:
+        grant = (await get(node, "/api/models/acme/minilm/xet-read-token/main")).json()["accessToken"]
+        units = [f"/api/xet/{grant}/{name}/{unit}" for unit in (2, 1, 0)]
+        replies = await asyncio.gather(
+            *(get(node, unit, Range="bytes=0-9999999") for unit in units), return_exceptions=True
+        )
+        assert [isinstance(each, Exception) for each in replies] == [is_wrong, False, False]
+        assert (await get(node, units[0], Range="bytes=0-9999999")).status == (409 if is_wrong else 206)
+
+    play(tmp_path, upstream, scene)
+
+
+def test_the_card_of_a_gated_model_does_not_open_its_other_files(
+    tmp_path: Path, upstream: StandInHub
+) -> None:
+    upstream.add("acme/minilm", {"README.md": b"card", "model.safetensors": WEIGHTS}, is_gated=True)
+
+    async def scene(node: Node) -> None:
+        assert (await get(node, "/acme/minilm/resolve/main/README.md")).body == b"card"
+        assert (await get(node, FILE, token=READER)).body == WEIGHTS
+        assert (await get(node, FILE)).status == 401
+
+    play(tmp_path, upstream, scene)
+
+
+def test_many_shards_do_not_stall_the_node(tmp_path: Path, upstream: StandInHub) -> None:
+    """More downloads run at once than the event loop's pool has threads."""
+    shards = {f"{number}.safetensors": WEIGHTS[number:] for number in range(3)}
+    upstream.add("acme/minilm", shards)
+    upstream.limiter = RateLimiter(200_000)
+
+    async def scene(node: Node) -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
+        for name in shards:
+            reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+            writer.write(f"GET /acme/minilm/resolve/main/{name} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+            assert b" 200 " in await reader.readline()
+            writer.close()
+        assert upstream.bytes_sent < len(WEIGHTS)
+
+    play(tmp_path, upstream, scene)
+
+
+def test_room_for_one_copy_is_left_to_the_client(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)._replace(free=len(WEIGHTS) * 3 // 2)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+
+    async def scene(node: Node) -> None:
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(tmp_path, upstream, scene)
+    assert not list(tmp_path.glob("ann/hub/*/blobs/*"))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from adversaries import MIB, model_bytes
-from hub_nodes import fill_cache, state_of
+from hub_nodes import fill_cache, hub_node, oid_of, state_of
 from processes import Megalfs
 from stand_in_hub import READER, StandInHub
 
@@ -228,7 +229,31 @@ def test_a_damaged_file_that_models_share_is_not_written_to(tmp_path: Path, hub:
     assert payload.read_bytes() == bytes(len(WEIGHTS))
 
 
-def pull(root: Path, target: str, options: PullOptions) -> PullSummary:
+@pytest.mark.parametrize("is_upstream", [True, False])
+def test_only_the_upstream_hub_makes_a_found_model_public(
+    tmp_path: Path, hub: StandInHub, *, is_upstream: bool
+) -> None:
+    """The model lies in a second cache, and is linked into the user's own."""
+    found = fill_cache(tmp_path / "srv", "acme/minilm", hub.repositories["models/acme/minilm"])
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
+    before = state_of(tmp_path / "srv")
+    pull(
+        tmp_path / "root",
+        "hf://acme/minilm",
+        PullOptions(hf=access),
+        hub_upstream=hub.url if is_upstream else None,
+        hub_caches=(str(found.parents[2]),),
+    )
+    assert (hub.bytes_sent, state_of(tmp_path / "srv")) == (0, before)
+
+    async def is_public() -> bool:
+        async with hub_node(tmp_path) as node:
+            return node.may_read(None, oid_of(WEIGHTS))
+
+    assert asyncio.run(is_public()) == is_upstream
+
+
+def pull(root: Path, target: str, options: PullOptions, **settings: Any) -> PullSummary:
     """In this process."""
 
     async def work(store: Store) -> PullSummary:
@@ -236,7 +261,7 @@ def pull(root: Path, target: str, options: PullOptions) -> PullSummary:
             [target],
             options,
             store=store,
-            settings=Settings(discover=False, share=False),
+            settings=Settings(discover=False, share=False, **settings),
             cwd=root.parent,
             on_progress=lambda _: None,
             stop=asyncio.Event(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -98,3 +99,23 @@ def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -
         wait_until(lambda: not place.exists(), "it is gone")
     finally:
         machine.close()
+
+
+@pytest.mark.parametrize("version", ["2.x", "0.36"])
+def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandInHub, version: str) -> None:
+    home, copied = tmp_path / "ann", tmp_path / "disk" / "minilm"
+    hf_client(home, upstream.url, version).ok(
+        "hf", "download", "acme/minilm", "--local-dir", copied, HF_HUB_DISABLE_XET="1"
+    )
+    sent, state = upstream.bytes_sent, state_of(copied)
+    settings = {"HUB_UPSTREAM": upstream.url, "KEEP_DIR": tmp_path / "models", "HUB_CACHES": copied.parent}
+    with closing(
+        Megalfs(home, environ={f"MEGALFS_{name}": str(value) for name, value in settings.items()})
+    ) as machine:
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        assert f"minilm ({copied})" in machine.ok("ls").out
+        place = Path(machine.ok("keep", "hf://acme/minilm").out.strip())
+        assert (place / "model.safetensors").read_bytes() == WEIGHTS
+        assert machine.run("rm", copied / "model.safetensors").code == 10
+    assert upstream.bytes_sent - sent < 1000
+    assert state_of(copied) == state

@@ -7,6 +7,7 @@ import json
 import random
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from resource import RLIMIT_FSIZE, prlimit
 from urllib.request import urlopen
@@ -43,7 +44,7 @@ def upstream() -> Iterator[StandInHub]:
 
 
 NewGateway = Callable[..., tuple[Running, HfClient]]
-Cluster = Callable[[int], list[tuple[Running, HfClient]]]
+Cluster = Callable[..., list[tuple[Running, HfClient]]]
 
 
 @pytest.fixture
@@ -68,9 +69,11 @@ def cluster(new_gateway: NewGateway, tmp_path: Path) -> Iterator[Cluster]:
     """So many nodes of one cluster, which tell one tracker."""
     tracker = Megalfs(tmp_path / "tracker")
 
-    def make(count: int) -> list[tuple[Running, HfClient]]:
+    def make(count: int, *, owns_tracker: bool = False) -> list[tuple[Running, HfClient]]:
         tracker.ok("auth", "new-cluster", "secret")
         secret = str(tracker.directory / "secret")
+        if owns_tracker:
+            tracker.environ["MEGALFS_CLUSTER_SECRET"] = secret
         trackers = f"http://{tracker.serve('tracker').address}"
         names = [f"machine {number}" for number in range(count)]
         return [new_gateway(name, trackers=trackers, cluster_secret=secret) for name in names]
@@ -184,6 +187,44 @@ def test_work_goes_on_when_the_hub_is_away(cluster: Cluster, upstream: StandInHu
     assert snapshot(ann) == FILES
 
 
+@pytest.mark.parametrize("version", ["2.x", "0.36"])
+def test_a_model_from_before_megalfs_loads_while_the_hub_is_away(
+    cluster: Cluster, upstream: StandInHub, tmp_path: Path, version: str
+) -> None:
+    """Old clients store no list of the commit. The list from their cache may lack files, so no client may keep it."""
+    hf_client(tmp_path / "machine 0", upstream.url, version).ok(
+        "hf", "download", "acme/minilm", HF_HUB_DISABLE_XET="1"
+    )
+    upstream.is_down = True
+    (anns, _), (_, bob) = cluster(2, owns_tracker=True)
+    bob.ok("hf", "download", "acme/minilm")
+    assert snapshot(bob) == FILES
+    assert bool(list(bob.cache.glob("*/trees/*"))) == (version == "2.x")
+    settings = {
+        "MEGALFS_HUB_UPSTREAM": upstream.url,
+        "MEGALFS_CLUSTER_SECRET": str(tmp_path / "tracker/secret"),
+    }
+    with closing(Megalfs(tmp_path / "cia", environ=settings)) as cia:
+        cia.ok("pull", "hf://acme/minilm", "--peer", anns.address)
+    offline = hf_client(tmp_path / "cia", upstream.url, version)
+    offline.ok("hf", "download", "acme/minilm", HF_HUB_OFFLINE="1")
+    assert snapshot(offline) == FILES
+
+
+@pytest.mark.parametrize("version", ["2.x", "0.36"])
+def test_a_slow_stranger_is_enough_while_the_hub_is_away(
+    new_gateway: NewGateway, upstream: StandInHub, version: str
+) -> None:
+    """The file takes longer than the client waits for a byte, and is shown only when it is proven."""
+    ann, _ = new_gateway("ann", limit_up="1000K")
+    assert ask(ann.address, "/acme/minilm/resolve/main/model.safetensors").body == WEIGHTS
+    node, bob = new_gateway("bob", version, peers=ann.address)
+    assert ask(node.address, "/acme/minilm/resolve/main/config.json").status == 200
+    upstream.is_down = True
+    assert "timed out" not in bob.ok("hf", "download", "acme/minilm", "model.safetensors")
+    assert snapshot(bob)["model.safetensors"] == WEIGHTS
+
+
 @pytest.mark.long
 def test_what_nobody_has_is_said_while_the_client_listens(
     new_gateway: NewGateway, upstream: StandInHub
@@ -286,6 +327,17 @@ def test_a_wrong_byte_stays_in_no_cache(new_gateway: NewGateway, upstream: Stand
     client.ok("hf", "download", "acme/minilm")
     wait_until(lambda: snapshot(client) == FILES, "the proven file is in its place")
     assert upstream.flips is None
+
+
+@pytest.mark.parametrize("version", ["2.x", "0.36"])
+def test_a_wrong_byte_reaches_no_cache_of_another_user(
+    new_gateway: NewGateway, upstream: StandInHub, tmp_path: Path, version: str
+) -> None:
+    upstream.flips = 5 << 20
+    guest = hf_client(tmp_path / "guest", f"http://{new_gateway()[0].address}", version)
+    guest.run("hf", "download", "acme/minilm")
+    guest.ok("hf", "download", "acme/minilm")
+    assert (snapshot(guest) == FILES, upstream.flips) == (True, None)
 
 
 VOCABULARY = {"hello": 0, "[UNK]": 1}

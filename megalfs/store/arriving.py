@@ -1,0 +1,46 @@
+"""Hashes a file while other threads write it, so that one read yields its SHA-256 and its manifest."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING
+
+from megalfs.store.ingest import hash_file
+
+if TYPE_CHECKING:
+    from megalfs.formats.manifest_fields import EncodedManifest
+
+
+class ArrivingFile:
+    """Thread-safe. `arrived` is the number of bytes that are written, from the start and without a gap."""
+
+    def __init__(self, size: int) -> None:
+        self.arrived = 0
+        self._size = size
+        self._awaited = 0
+        self._failure: BaseException | None = None
+        self._moved = threading.Condition()
+
+    def advance(self, arrived: int) -> None:
+        """Reports a new value of `arrived`."""
+        with self._moved:
+            self.arrived = arrived
+            if arrived >= self._awaited:
+                self._moved.notify_all()
+
+    def fail(self, error: BaseException) -> None:
+        """Makes `hash` raise this error."""
+        with self._moved:
+            self._failure = error
+            self._moved.notify_all()
+
+    def hash(self, fd: int) -> EncodedManifest:
+        """Blocks until the whole file has arrived and is hashed."""
+        return hash_file(fd, self._size, arrived=self._wait_for)
+
+    def _wait_for(self, offset: int) -> None:
+        with self._moved:
+            self._awaited = offset
+            self._moved.wait_for(lambda: self.arrived >= offset or self._failure is not None)
+        if self._failure is not None:
+            raise self._failure
