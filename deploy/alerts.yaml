@@ -14,7 +14,12 @@ groups:
         expr: megalfs_troubles > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} needs somebody: megalfs status says why"}
+        annotations: {summary: "{{ $labels.instance }} has a fault: megalfs status names it"}
+      - alert: MegalfsHookFailed
+        expr: megalfs_keep_hooks_failed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "keep_hook fails on {{ $labels.instance }}"}
       - alert: MegalfsDown
         expr: up{job="megalfs"} == 0
         for: 5m

@@ -96,7 +96,8 @@ class _Messages(logging.Handler):
             if told["event"] == "sent" and lines is not None and not (lines.as_json or self._ui.is_verbose):
                 self._sent.add(told["facts"])
             else:
-                self._ui.event(told["event"], record.getMessage(), told["facts"])
+                is_warning = record.levelno >= logging.WARNING
+                self._ui.event(told["event"], record.getMessage(), told["facts"], is_warning=is_warning)
         else:
             show = self._ui.warn if record.levelno >= logging.WARNING else self._ui.detail
             show(record.getMessage())

@@ -107,11 +107,11 @@ class Ui:
         """Something that must be known, on stderr, `--quiet` or not."""
         self._message(line, "warning")
 
-    def event(self, event: str, text: str, facts: Facts) -> None:
+    def event(self, event: str, text: str, facts: Facts, *, is_warning: bool = False) -> None:
         """Something that a server has done, not with `--quiet`: the facts in a log, else the sentence, if any."""
-        if self.lines is not None and not self.is_quiet:
+        if self.lines is not None and (is_warning or not self.is_quiet):
             with suppress(OSError):
-                self._write(self.err, self.lines.line("info", event, facts))
+                self._write(self.err, self.lines.line("warning" if is_warning else "info", event, facts))
         elif text:
             self.note(text)
 

@@ -41,6 +41,15 @@ def lan_addresses() -> list[str]:
     return [str(each.ip) for each in _interfaces()]
 
 
+def ipv6_addresses() -> list[str]:
+    """Every IPv6 address of this machine that is neither loopback nor link-local."""
+    import ifaddr
+
+    every = [each for adapter in ifaddr.get_adapters() for each in adapter.ips if each.is_IPv6]
+    found = [ipaddress.IPv6Address(each.ip[0]) for each in every]
+    return [str(each) for each in found if not (each.is_loopback or each.is_link_local)]
+
+
 def _interfaces() -> list[ipaddress.IPv4Interface]:
     import ifaddr
 

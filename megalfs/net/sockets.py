@@ -78,10 +78,14 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
     for there in (*towards, *_ELSEWHERE):
         if (bound == "::" or ":" not in there) and (found := _route_from(there)):
             return found
-    from megalfs.net.lan import lan_addresses  # with asyncio, which a publish does without
+    from megalfs.net.lan import ipv6_addresses, lan_addresses  # with asyncio, which a publish does without
 
     # A network without a router has no default route. Who has no IPv4 is reached by the other one: a node has both.
-    return next(iter(lan_addresses()), None) or _route_from(_ELSEWHERE[1]) or "127.0.0.1"
+    return (
+        next(iter(lan_addresses()), None)
+        or _route_from(_ELSEWHERE[1])
+        or next(iter(ipv6_addresses()), "127.0.0.1")
+    )
 
 
 def _route_from(there: str) -> str | None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from megalfs.errors import BusyError, PolicyError, StoreError
+from megalfs.errors import BusyError, PolicyError, SpaceError, StoreError
 from megalfs.store.database import open_database
 
 BUSY_S_MAX = 10.0
@@ -125,7 +125,8 @@ class RepoDb:
             try:
                 yield self._db
             except BaseException:
-                self._db.execute("ROLLBACK")
+                if self._db.in_transaction:  # SQLite rolls back by itself when the disk is full
+                    self._db.execute("ROLLBACK")
                 raise
             self._db.execute("COMMIT")
 
@@ -163,6 +164,8 @@ class RepoDb:
         except sqlite3.OperationalError as error:
             if "locked" in str(error):
                 raise BusyError(f"another process uses {str(self._path)!r}") from error
+            if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
+                raise SpaceError(f"cannot write {str(self._path)!r}: no space left on device") from error
             raise StoreError(f"cannot use {str(self._path)!r}: {error}") from error
         except sqlite3.DatabaseError as error:
             raise StoreError(f"{str(self._path)!r} is damaged: {error}") from error

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from processes import Megalfs
 
+from megalfs.core.link import Link
+
 CONTENT = bytes(range(256)) * 1000
 
 
@@ -51,3 +53,10 @@ def test_with_ipv6_only_seeders_are_reached(alone: Megalfs, tmp_path: Path) -> N
     )
     assert done.returncode == 0, done.stderr
     assert (alone.directory / "got.bin").read_bytes() == CONTENT
+
+
+def test_an_ipv6_network_without_a_router_is_named_in_the_link(alone: Megalfs) -> None:
+    script = 'ip link set lo up && ip address add fd00::7/64 dev lo && exec "$@"'
+    alone.prefix = ["unshare", "-n", "sh", "-c", script, "sh"]
+    link = Link.parse(alone.ok("publish", "a.bin").out.strip())
+    assert [peer.host for peer in link.peers] == ["fd00::7"]

@@ -14,10 +14,13 @@ from msgspec.structs import replace
 from nodes import get, keeper, place, publish, running, states, until, url
 
 from megalfs.config import Settings
+from megalfs.core import fleet as fleet_table
 from megalfs.core.fleet import OLDER_NAMES_MAX, Seen, State, findings
 from megalfs.core.keep import Disk, Kept
+from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.core.tracker import Announcement
+from megalfs.errors import SpaceError
 from megalfs.node import announcer, last_answers, twins
 from megalfs.node.api import _key_after_move
 from megalfs.node.calls import Asker
@@ -210,3 +213,60 @@ def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCap
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(run())
+
+
+def test_a_large_fleet_comes_in_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fleet_table, "MESSAGE_BYTES_MAX", 1000)
+    state = State(
+        name="", at="", kept=(Kept(name="m", path=""),), disk=Disk(path="/", total=1, free=1, ours=1)
+    )
+    assert replace(state, kept=state.kept * 30).shortened(OLDER_NAMES_MAX).left > 0
+
+    async def run() -> None:
+        async with running(tmp_path / "t", services=[FleetService], is_tracker=True) as tracker:
+            names = [f"gpu{number:02}" for number in range(30)]
+            for name in names:
+                tracker.services[0]._fleet.put(
+                    NodeKey(bytes(32)), replace(state, name=name), now=tracker.now()
+                )
+            async with running(tmp_path / "a", services=[FleetService], trackers=(url(tracker),)) as node:
+                assert [each["name"] for each in (await get(node, "/v1/fleet")).json()["nodes"]] == names
+
+    asyncio.run(run())
+
+
+def test_a_tracker_that_trusts_the_publisher_passes_its_names_on(tmp_path: Path) -> None:
+    async def run() -> None:
+        keys = frozenset({Root.open(tmp_path / "store", create=True).public_key()})
+        async with (
+            running(tmp_path / "t", is_tracker=True, trusted_keys=keys) as tracker,
+            running(tmp_path / "store", trackers=(url(tracker),)) as store,
+        ):
+            publish(store, tmp_path / "m", b"new", name="m")
+            store.announcer.wake()
+            await until(lambda: bool(tracker.names_of("m", asker=None, keys=keys)))
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("fault", ["not a directory", "no space for the link"])
+def test_a_name_whose_path_cannot_be_made_is_not_ready(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    def refuse(*_: object) -> None:
+        raise SpaceError(fault)
+
+    if fault == "not a directory":
+        (tmp_path / "kept").touch()
+    monkeypatch.setattr("megalfs.node.keeper.lead_to", refuse)
+
+    async def run() -> None:
+        async with running(tmp_path / "gpu") as gpu:
+            publish(gpu, tmp_path / "m", b"new", name="m")
+        wishes = {"keep": ("m",), "keep_dir": str(tmp_path / "kept")}
+        async with running(tmp_path / "gpu", services=[keeper(tmp_path / "cache")], **wishes) as gpu:
+            await until(lambda: states(gpu.keeping()) == {"m": "failed"} and gpu.keeping().disk is not None)
+            ready = await get(gpu, "/readyz?name=m")
+            assert (ready.status, fault in ready.body.decode()) == (503, True)
+
+    asyncio.run(run())

@@ -47,7 +47,9 @@ def state(node: Node, states: Mapping[str, int], *, with_files: bool) -> dict[st
         "hashing": None if hashing is None else {"size": hashing.size, "bytes_hashed": hashing.done},
         "sessions": len(node.hub.sessions),
         "asked": to_builtins(node.last_answers.all()),
-        "troubles": [trouble.text for trouble in node.troubles.values()],
+        "troubles": [
+            f"{each.text}; {each.hint}" if each.hint else each.text for each in node.troubles.values()
+        ],
         "relays": [str(relay) for relay in node.reached.relays],
         "bytes_in": node.swarms.bytes_received(),
         "bytes_in_wire": node.swarms.bytes_received() - node.swarms.bytes_saved(),
@@ -159,6 +161,8 @@ def _keeping(node: Node) -> Iterator[Metric]:
         "How long the newest version is not here, or not looked for; 0: it is here.",
         tuple(({"name": each.name}, _stale_s(each, now, up_s)) for each in found.kept),
     )
+    failed = sum(each.hook == "failed" for each in found.kept)
+    yield Metric("keep_hooks_failed", "gauge", "Kept names whose keep_hook has failed.", (({}, failed),))
     yield Metric(
         "keep_missing_bytes",
         "gauge",
