@@ -1,22 +1,25 @@
 """Blocking TCP sockets as the data path wants them.
 
 Bulk bytes move on plain blocking sockets in threads: 4.5 GB/s verified, where asyncio reached 3.7.
+asyncio is imported lazily: it takes 30 ms, and `megalfs publish` needs only `reachable_host`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import socket
 import struct
-from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
+
+if TYPE_CHECKING:
+    from asyncio.trsock import TransportSocket
 
 # Whatever the default route is: addresses for documentation (RFC 5737, RFC 3849).
 _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
@@ -165,6 +168,8 @@ def dialler(family: int) -> socket.socket:
 
 async def connect_again(sock: socket.socket | TransportSocket) -> socket.socket:
     """Another connection to where `sock` is connected, not blocking; raises OSError."""
+    import asyncio
+
     again = dialler(sock.family)
     try:
         async with asyncio.timeout(CONNECT_S_MAX):
@@ -252,6 +257,8 @@ def watch_network(changed: Callable[[], None]) -> Callable[[], None]:
     So a laptop that wakes up in a train does not wait for the next try. Where the system does not tell, nothing is
     called.
     """
+    import asyncio
+
     if not hasattr(socket, "AF_NETLINK"):
         return lambda: None
     loop = asyncio.get_running_loop()
