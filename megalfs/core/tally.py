@@ -84,3 +84,4 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     bytes_origin: int = 0
     peer_count: int = 0
     asked: tuple[str, ...] = ()
+    directory: str = ""  # its name, if all files belong to one

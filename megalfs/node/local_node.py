@@ -33,6 +33,11 @@ def running_node(root: Root) -> RunningNode:
     return running
 
 
+def running_server(root: Root) -> RunningNode:
+    """As `running_node`, but a tracker of the root counts if no node runs."""
+    return root.read_node() or next(iter(root.read_trackers()), None) or running_node(root)
+
+
 def own_addresses(root: Root, settings: Settings) -> tuple[HostPort, ...]:
     """Where others can dial the node of this root, nearest first: the one that runs, or would with these settings."""
     from megalfs.net.sockets import reachable_host

@@ -10,7 +10,7 @@ It goes by the id of the machine that made the root, so that what is noted of pr
     root.json                     version, the machine that made it, and the one that uses it `now`, where that differs
     manifests/<oid>/<manifest id> what `publish` and `pull` learnt; `.sig` beside it; shared by all hosts
     blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
-    key.pem token node.json       of one host; pull-PID.json of each pull that runs
+    key.pem token node.json       of one host; pull-PID.json and tracker-PID.json of each one that runs
     places/<oid>.json names/      of one host: which files hold what, signed names and the highest seq seen
     index.sqlite                  of one host, local, thrown away and rebuilt at will
 """
@@ -354,8 +354,21 @@ class Root(Struct, frozen=True):
 
     def read_pulls(self) -> list[RunningNode]:
         """The pulls that run on this root; what killed ones left behind is removed."""
+        return self._read_all("pull-*.json")
+
+    def write_tracker(self, *, listen: str, http_port: int) -> Path:
+        """As `write_pull`, for a tracker. Several may run beside the node."""
+        path = self.host / f"tracker-{os.getpid()}.json"
+        self._write_running(path, listen, http_port)
+        return path
+
+    def read_trackers(self) -> list[RunningNode]:
+        """The trackers that run on this root."""
+        return self._read_all("tracker-*.json")
+
+    def _read_all(self, pattern: str) -> list[RunningNode]:
         found = []
-        for path in sorted(self.host.glob("pull-*.json")):
+        for path in sorted(self.host.glob(pattern)):
             running = self._read_running(path)
             if running is not None:
                 found.append(running)
