@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 from msgspec import Struct
 
 from megalfs.errors import ConfigError, NotFoundError, UsageError
+from megalfs.formats.text import decode_text
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
@@ -806,10 +807,12 @@ def _read_file(path: Path, warn: Callable[[str], None]) -> dict[str, object]:
     try:
         if path.stat().st_size > CONFIG_BYTES_MAX:
             raise ConfigError(f"{path}: larger than {CONFIG_BYTES_MAX} bytes")
-        content = path.read_text(encoding="utf-8")
+        content = decode_text(path.read_bytes())
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    except (OSError, UnicodeDecodeError) as error:
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path}: cannot be read: it is not UTF-8", hint="save it as UTF-8") from error
+    except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error}") from error
     import tomllib
 

@@ -48,9 +48,11 @@ class Tasks:
         if task.cancelled() or (error := task.exception()) is None:
             return
         if isinstance(error, MegalfsError):
-            log.warning("%s", error)
+            log.warning("%s", str(error) or type(error).__name__)
         else:
-            log.error("a task failed: %s", error, exc_info=error)
+            log.error(
+                "a task failed: %s", f"{type(error).__name__}: {error}".removesuffix(": "), exc_info=error
+            )
 
     async def until_fewer(self, count: int) -> None:
         """Waits until fewer than so many run."""

@@ -38,6 +38,7 @@ from megalfs.git.repos.shared import refs_stamp
 from megalfs.git.repos.states import StateIntake
 from megalfs.git.repos.transfer import BundleTransfer, forget_partials
 from megalfs.net.tasks import Tasks, wait_at_most
+from megalfs.node.events import tell
 from megalfs.store.repos import Repo
 
 if TYPE_CHECKING:
@@ -76,6 +77,7 @@ class RepoSync:
         self._tasks = Tasks()
         self._locks: WeakValueDictionary[RepoId, asyncio.Lock] = WeakValueDictionary()
         self._announced: dict[RepoId, RepoBody] = {}
+        self._was_closed = True  # by allow_keys; the last run may have had it
         self._stamps: dict[RepoId, object] = {}  # of ours, when they were published last
         p2p.gossip.listener = self._learned
 
@@ -116,6 +118,8 @@ class RepoSync:
         """One round; a repository that fails does not hold up the others."""
         repos = await asyncio.to_thread(self._repos.all)
         self._withdraw_removed(repos)
+        if not is_external:
+            await asyncio.to_thread(self._name_private, repos)
         for repo in [each for each in repos if each.is_external is is_external]:
             try:
                 if not repo.is_external:
@@ -166,6 +170,20 @@ class RepoSync:
                 self._p2p.gossip.announce_state(signed)
                 self._node.announcer.wake()
             self._announce(repo, await asyncio.to_thread(self._repos.states.newest, repo.id))
+
+    def _name_private(self, repos: Sequence[Repo]) -> None:
+        """Removing `allow_keys` opens no repository. Says so at the start, and after such a reload. Blocks."""
+        was_closed, self._was_closed = self._was_closed, bool(self._node.settings.allow_keys)
+        if was_closed and not self._was_closed:
+            own = [repo for repo in repos if not repo.is_external]
+            if names := ", ".join(repo.name for repo in own if self._repos.access.readers(repo.id)):
+                hint = "megalfs repo add . --reader all opens a repository"
+                tell(
+                    "private",
+                    f"still private, also without allow_keys: {names}; {hint}",
+                    repos=names,
+                    hint=hint,
+                )
 
     def _close_to_others(self, repo: Repo) -> bool:
         """Where a node answers listed keys alone, copies of its repositories do too. Blocks.

@@ -24,6 +24,7 @@ from msgspec import Struct, field
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import ConfigError, MegalfsError, UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.formats.text import decode_text
 from megalfs.net.p2p.certificates import key_of
 from megalfs.node.http.callers import is_from_here
 from megalfs.node.threads import in_daemon_thread
@@ -158,7 +159,7 @@ def read_word(path: str) -> str:
     if not path:
         return ""
     try:
-        word = Path(path).read_text(encoding="utf-8").strip()
+        word = decode_text(Path(path).read_bytes()).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"read_token: cannot read {path!r}: {error}") from error
     if not word:
