@@ -89,6 +89,7 @@ EXAMPLES = {
     "persona new": "megalfs persona new ghost --socks 127.0.0.1:9050",
     "publish": "megalfs publish model.safetensors --name minilm",
     "pull": "megalfs pull minilm --peer node1:7427",
+    "receive": "megalfs receive 4821-guitar-lemon-river",
     "repair": "megalfs repair",
     "repo add": "megalfs repo add . --description 'My project'",
     "repo allow": "megalfs repo allow proj did:key:z6MkhaXgBZDvotDkL5257faiztiGiC2QtKLGpbnnEGta2doK",
@@ -110,9 +111,11 @@ EXAMPLES = {
     "rm": "megalfs rm model.safetensors",
     "rollout": "megalfs rollout minilm@canary",
     "seed": "megalfs seed model.safetensors",
+    "send": "megalfs send model.safetensors",
     "status": "megalfs status --watch",
     "tracker": "megalfs tracker",
     "unpin": "megalfs unpin model.safetensors",
+    "unpublish": "megalfs unpublish model.safetensors",
     "verify": "megalfs verify model.safetensors",
     "versions": "megalfs versions minilm",
 }
@@ -120,8 +123,9 @@ EXAMPLES = {
 SYNONYMS = {
     **dict.fromkeys(("add", "upload", "push", "put"), "publish"),
     **dict.fromkeys(("clone", "download", "fetch", "get"), "pull"),
-    **dict.fromkeys(("send", "serve", "share"), "seed"),
+    **dict.fromkeys(("serve", "share"), "seed"),
     **dict.fromkeys(("delete", "del", "remove"), "rm"),
+    **dict.fromkeys(("forget", "unseed", "unshare"), "unpublish"),
     **dict.fromkeys(("dir", "files"), "ls"),
     **dict.fromkeys(("start", "stop"), "node"),
 }
@@ -285,14 +289,22 @@ def bucket(text: str) -> str:
     return _parsed(parse_s3_url, text)
 
 
-def node_key(text: str) -> NodeKey:
-    """`did:key:z...` or `12D3KooW...`."""
+class KeyName(str):
+    """A name of `megalfs name set` in place of a key. `names.resolve_key_names` replaces it before a command runs."""
+
+    __slots__ = ()
+
+
+def node_key(text: str) -> NodeKey | KeyName:
+    """`did:key:z...`, `12D3KooW...`, or the name of a key."""
+    if not text.startswith(("did:", "12D3KooW")):
+        return KeyName(text)
     from megalfs.core.node_key import NodeKey
 
     return _parsed(NodeKey.parse, text)
 
 
-def reader(text: str) -> NodeKey | None:
+def reader(text: str) -> NodeKey | KeyName | None:
     """A key; None for `all`."""
     return None if text == "all" else node_key(text)
 

@@ -34,6 +34,7 @@ from megalfs.cli import (
     pull,
     repo,
     serve,
+    unpublish,
     versions,
 )
 from megalfs.cli.arguments import COMMON, add_common, near, show_help
@@ -161,6 +162,7 @@ def _unexpected(ui: Ui, error: Exception) -> int:
 
 def _run(run: Callable[[Context], int], context: Context) -> int:
     signal.signal(signal.SIGTERM, _raise_terminated)
+    names.resolve_key_names(context)
     code = run(context)
     sys.stdout.flush()  # here, where a reader that left is still handled
     return code
@@ -190,7 +192,7 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     parser.set_defaults(run=show_help, parser=parser)
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
     families = (
-        *(publish, pull, serve, keep, versions, fleet, inspect),
+        *(publish, unpublish, pull, serve, keep, versions, fleet, inspect),
         *(auth, persona, config, lfs, repo, issue, patch, names, mango),
     )
     for family in {"publish": [publish], "pull": [pull]}.get(command, families):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from megalfs.cli.arguments import add_command, add_group, word
-from megalfs.errors import NotFoundError, PolicyError
+from megalfs.cli.arguments import KeyName, add_command, add_group, word
+from megalfs.errors import NotFoundError, PolicyError, UsageError
 
 if TYPE_CHECKING:
     from contextlib import closing
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.core.node_key import NodeKey
     from megalfs.store.repos import Repos
 
 
@@ -27,6 +28,28 @@ def add_commands(commands: Commands) -> None:
     add_command(actions, "list", _list, "the names and their keys")
     remove = add_command(actions, "remove", _remove, "forget a name")
     remove.add_argument("name", metavar="NAME")
+
+
+def resolve_key_names(context: Context) -> None:
+    """Replaces each name among the arguments by its key."""
+    for flag, value in vars(context.args).items():
+        if isinstance(value, KeyName):
+            setattr(context.args, flag, _key_named(context, value))
+        elif isinstance(value, list):
+            value[:] = [_key_named(context, each) if isinstance(each, KeyName) else each for each in value]
+
+
+def _key_named(context: Context, name: str) -> NodeKey:
+    from contextlib import closing, suppress
+
+    from megalfs.store.repos import Repos
+
+    with suppress(NotFoundError, KeyError), closing(Repos(context.root(create=False))) as repos:
+        return repos.nodes.names()[name]
+    raise UsageError(
+        f"not a key, and no key has this name: {name[:100]!r}",
+        hint="megalfs auth show prints a machine's key; megalfs name list shows the names",
+    )
 
 
 def _open(context: Context) -> closing[Repos]:

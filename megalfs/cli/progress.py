@@ -13,7 +13,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Protocol, Self
 
-from megalfs.cli.ui import fit, rate_text, share_text, size_text, time_text
+from megalfs.cli.ui import fit, plain, rate_text, share_text, size_text, time_text
 from megalfs.core.tally import Snapshot
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ JSON_INTERVAL_S = 0.4  # promised: at least twice a second
 BAR_INTERVAL_S = 0.1
 LINE_INTERVAL_S = 10.0
 PACE_S = 3.0  # a rate and an ETA that jump ten times a second cannot be read
-NAME_COLUMNS_MAX = 32
+NAME_COLUMNS_MIN, NAME_COLUMNS_MAX = 12, 32
 BAR_COLUMNS_MIN = 12
 
 
@@ -147,7 +147,9 @@ class _BarView:
             return
         from tqdm import tqdm
 
-        name = fit(now.name, min(NAME_COLUMNS_MAX, columns // 4))  # how far it is matters more
+        name = _shortened(
+            now.directory or now.name, min(NAME_COLUMNS_MAX, columns // 4)
+        )  # how far it is matters more
         rate = self._pace.rate(now.bytes_verified, seconds)
         figures, facts = _figures(now, rate), _facts(now, rate)
         room = columns - len(f"{name}: 100%|| ") - BAR_COLUMNS_MIN
@@ -181,6 +183,15 @@ class _Pace:
         then, before = self._seen[0]
         self._seen.append((seconds, done))
         return max(done - before, 0) / max(seconds - then, 1e-3)
+
+
+def _shortened(name: str, columns: int) -> str:
+    """Keeps both ends of a long name: shards differ only near the end."""
+    name = plain(name)
+    if fit(name, columns) == name or columns < NAME_COLUMNS_MIN:
+        return fit(name, columns)
+    end = fit(name[::-1], columns // 2 - 1)[::-1]
+    return f"{fit(name, columns // 2 - 1)}..{end}"
 
 
 def _is_looking(now: Snapshot) -> bool:
@@ -231,8 +242,8 @@ def _facts(now: Snapshot, rate: float) -> list[str]:
 class HashProgress:
     """Counts bytes hashed towards a total; use as a context manager."""
 
-    def __init__(self, ui: Ui, verb: str, *, total: int) -> None:
-        self._name = ""
+    def __init__(self, ui: Ui, verb: str, *, total: int, name: str = "") -> None:
+        self._name = name
         self._total = total
         self._done = 0
         # Programs were promised one object a result here, and nothing else.

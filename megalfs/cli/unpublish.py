@@ -1,0 +1,77 @@
+"""`megalfs unpublish`: stop serving files, and keep them on the disk."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.cli.arguments import add_command
+from megalfs.cli.ui import count_text, list_text
+from megalfs.errors import NotFoundError
+
+if TYPE_CHECKING:
+    from megalfs.cli.arguments import Commands
+    from megalfs.cli.context import Context
+    from megalfs.store.blobs import Store
+    from megalfs.store.unpublishing import Unpublished
+
+
+def add_commands(commands: Commands) -> None:
+    """Adds `unpublish`."""
+    parser = add_command(commands, "unpublish", _unpublish, "stop serving files; they stay on the disk")
+    text = "a file or directory, a link, or the first digits of a SHA-256"
+    parser.add_argument("targets", nargs="+", metavar="TARGET", help=text)
+    parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be unpublished")
+
+
+def _unpublish(context: Context) -> int:
+    with context.store(create=False) as store:
+        for target in context.args.targets:
+            _unpublish_files(context, store, target)
+    context.ui.note("copies on other machines remain, and those machines may still serve them")
+    return 0
+
+
+def _unpublish_files(context: Context, store: Store, target: str) -> None:
+    from megalfs.node.control import close_unpublished
+    from megalfs.store.unpublishing import unpublish
+
+    is_dry = context.args.dry_run
+    paths = _paths_of(store, target)
+    results = [unpublish(store, path, is_dry=is_dry) for path in paths]
+    if not is_dry:
+        close_unpublished(store.root)
+    gone = {file for result in results for file in result.files}
+    for result in results:
+        _show(context, result, [copy for copy in result.copies if copy not in gone])
+
+
+def _paths_of(store: Store, target: str) -> list[Path]:
+    """A path means itself. A link or a SHA-256 means every copy on this machine."""
+    from megalfs.node.pull.targets import to_remove
+
+    meant = to_remove(store, target)
+    if isinstance(meant, Path):
+        return [meant]
+    blob = store.find(meant)
+    if blob is None or not blob.places:
+        raise NotFoundError(f"{target!r} is not published here", hint="megalfs ls")
+    return list(blob.directories) or [place.path for place in blob.places]
+
+
+def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
+    from megalfs.store.hf_found import how_to_remove, is_in_cache
+
+    ui, is_dry = context.ui, context.args.dry_run
+    facts = {"path": str(result.path), "files": len(result.files), "copies": list(map(str, copies))}
+    ui.answer({**facts, "dry_run": is_dry}, str(result.path))
+    verb = "would stop" if is_dry else "stopped"
+    ui.note(f"{verb} serving {count_text(len(result.files), 'file')}; nothing is deleted")
+    if copies:
+        ui.warn(f"the same bytes are still served from {list_text(list(map(str, copies)))}")
+    if cached := next(filter(is_in_cache, result.files), None):
+        ui.warn(f"a node finds this model in the Hub's cache again; {how_to_remove(cached)}")
+    for parent in result.parents:
+        command = f"megalfs publish {shlex.quote(str(parent))}"
+        ui.note(f"the link of {parent.name} still lists it; for a link without it, type: {command}")
