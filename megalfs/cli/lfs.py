@@ -115,16 +115,20 @@ def _uninstall(context: Context) -> int:
 
 
 def _init_repo(context: Context) -> int:
-    from megalfs.git.lfs.lookup import RepositoryFile
-    from megalfs.git.lfs.server_url import server_of, spelled_in
-    from megalfs.git.lfs.setup import init_repository
+    import asyncio
+
+    from megalfs.errors import NotFoundError
+    from megalfs.git.lfs.init_repo import init_repository
+    from megalfs.git.lfs.lookup import CONFIG_NAME
+    from megalfs.git.lfs.setup import LFSCONFIG
     from megalfs.git.lfs.worktree import WorkTree
 
-    args = context.args
-    before = WorkTree.find(Path.cwd())
-    trackers = before.named_trackers() if before is not None else ()
-    changed = init_repository(
-        Path.cwd(),
+    args, tree = context.args, WorkTree.find(Path.cwd())
+    if tree is None:
+        raise NotFoundError(f"no git work tree at {str(Path.cwd())!r}", hint="git init")
+    trackers = tree.repository_file().trackers
+    work = init_repository(
+        tree,
         name=args.name,
         trackers=args.tracker,
         peers=[str(each) for each in args.peer],
@@ -132,20 +136,15 @@ def _init_repo(context: Context) -> int:
         home=args.home,
         force=args.force,
     )
-    for path in changed:
-        context.ui.result(str(path))
-    tree = WorkTree.find(Path.cwd())
-    assert tree is not None
+    notes = asyncio.run(work)
+    for name in (LFSCONFIG, CONFIG_NAME):
+        context.ui.result(str(tree.top / name))
     tree.keep_to_agent(context.settings(), context.root_path)
-    said = RepositoryFile.parse(changed[1].read_text("utf-8"))
-    server = spelled_in(changed[0].read_text("utf-8"))
+    said = tree.repository_file()
     if trackers and trackers != said.trackers:
-        _tell_trackers(context, said.trackers, [server, tree.remote()])
-    if server.startswith("ssh:"):
-        context.ui.note(
-            "who has no megalfs needs ssh for the large files now, also where he clones by https, as CI jobs do; "
-            f"to change that: megalfs lfs init-repo --force --server {server_of(server, Path('/'))}"
-        )
+        _tell_trackers(context, said.trackers, [tree.settings.server(is_push=False), tree.remote()])
+    for note in notes:
+        context.ui.note(note)
     if not said.peers and not said.trackers:
         asked = " and ".join(said.servers) or "whom their user's settings name"
         context.ui.note(f"no tracker or peer is named: clones ask only {asked}")
@@ -162,7 +161,7 @@ def _tell_trackers(context: Context, trackers: Sequence[str], urls: Sequence[str
         body = {"urls": list(urls), "trackers": list(trackers)}
         post_node(root, running_node(root), "/v1/local/lfs/trackers", body=body, timeout_s=TRACKERS_S_MAX)
     except MegalfsError:  # whoever starts one has something to push, or says so
-        context.ui.note("of files that were pushed before, a new tracker hears by: git lfs push --all origin")
+        context.ui.note("to tell the new tracker about older files: git lfs push --all origin")
 
 
 def _prune(context: Context) -> int:

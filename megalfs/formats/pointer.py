@@ -1,8 +1,7 @@
 """git-lfs pointer files: the few lines that git stores instead of a blob. Pure.
 
-Format: https://github.com/git-lfs/git-lfs/blob/main/docs/spec.md - UTF-8 lines `key SP value`, `version`
-first, the rest sorted, at most 1024 bytes. Extensions (`ext-0-...`) are read past: they do not change which
-blob it is.
+The format is https://github.com/git-lfs/git-lfs/blob/main/docs/spec.md. `Pointer.parse` accepts the same files as
+`git lfs pointer --check`, which also allows CR LF, empty lines, and white space around the text.
 """
 
 from __future__ import annotations
@@ -14,34 +13,64 @@ from msgspec import Struct
 from megalfs.formats.ids import Oid
 
 POINTER_BYTES_MAX = 1024
-_VERSIONS = frozenset({"https://git-lfs.github.com/spec/v1", "https://hawser.github.com/spec/v1"})
-_OID = re.compile(r"sha256:([0-9a-f]{64})\Z")
-_SIZE = re.compile(r"(?:0|[1-9][0-9]{0,18})\Z")
+SIZE_MAX = (1 << 63) - 1
+_VERSIONS = (
+    "https://git-lfs.github.com/spec/v1",
+    "https://hawser.github.com/spec/v1",
+    "http://git-media.io/v/2",
+)
+_VERSION = f"version (?:{'|'.join(map(re.escape, _VERSIONS))})"
+_POINTER = re.compile(_VERSION + r"\noid sha256:([0-9a-f]{64})\nsize (\+?[0-9]+|-0+)")
+_EXTENSION = re.compile(r"ext-([0-9])-(\w[^ ]*) sha256:[0-9a-f]{64}", re.ASCII)
 
 
 class Pointer(Struct, frozen=True):
-    """Which blob a pointer file stands for, and its size in bytes."""
+    """The blob that a pointer file stands for, and its size in bytes.
+
+    Attributes:
+        extensions: programs that git-lfs runs to turn the blob into the file, such as a decryption.
+    """
 
     oid: Oid
     size: int
+    extensions: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, content: bytes) -> Pointer | None:
         """Reads a pointer file; None for any other content, which is the ordinary case."""
-        if len(content) > POINTER_BYTES_MAX or not content.startswith(b"version "):
+        if len(content) > POINTER_BYTES_MAX or b"version " not in content:
             return None
-        try:
-            lines = content.decode("utf-8").rstrip("\n").split("\n")
-        except UnicodeDecodeError:
+        *lines, last = re.split(r"(?:\r?\n)+", content.decode("utf-8", "replace").strip())
+        extensions = sorted({each.groups() for each in map(_EXTENSION.fullmatch, lines) if each})
+        found = _POINTER.fullmatch(
+            "\n".join([*(line for line in lines if not _EXTENSION.fullmatch(line)), last])
+        )
+        if (
+            found is None
+            or int(found[2]) > SIZE_MAX
+            or len({order for order, _ in extensions}) < len(extensions)
+        ):
             return None
-        fields = dict(line.partition(" ")[::2] for line in lines)
-        oid, size = _OID.match(fields.get("oid", "")), _SIZE.match(fields.get("size", ""))
-        if fields["version"] not in _VERSIONS or oid is None or size is None:
-            return None
-        return cls(Oid.parse(oid[1]), int(fields["size"]))
+        return cls(Oid.parse(found[1]), int(found[2]), tuple(name for _, name in extensions))
 
     def encode(self) -> bytes:
-        """The canonical pointer file, byte for byte as git-lfs writes it."""
+        """The canonical pointer file of the blob itself, without extensions."""
         return (
             f"version https://git-lfs.github.com/spec/v1\noid sha256:{self.oid}\nsize {self.size}\n".encode()
         )
+
+
+def pointer_damage(content: bytes) -> str:
+    """Why git-lfs rejects a file that starts like a pointer. Empty for a valid pointer and for any other file."""
+    text = content.replace(b"\0", b"").decode("ascii", "ignore").lstrip()
+    if not re.match(f"(?:<{{7}}.*\n)?{_VERSION}", text) or Pointer.parse(content) is not None:
+        return ""
+    if b"\0" in content:
+        return "it is saved as UTF-16"
+    if content.startswith(b"\xef\xbb\xbf"):
+        return "it starts with a byte order mark"
+    if "<<<<<<<" in text:
+        return "it has a merge conflict"
+    if re.search(r"[ \t]\r?\n.", text):
+        return "a line ends with a space"
+    return "its lines are not version, oid and size"

@@ -154,7 +154,10 @@ def root_directory() -> str:
     """As the command line finds it: `$MEGALFS_ROOT`, `$MEGAENGINE_ROOT`, `~/.megalfs`."""
     environ = os.environ
     named = environ.get("MEGALFS_ROOT") or environ.get("MEGAENGINE_ROOT") or "~/.megalfs"
-    return os.path.abspath(os.path.expanduser(named))
+    root = os.path.abspath(os.path.expanduser(named))
+    if os.path.isdir(root + "/personas"):  # a persona's clone uses the persona's node
+        return (git("config", "megalfs-persona.root") or "").strip() or root
+    return root
 
 
 def host_directory(root: str) -> str:
@@ -435,26 +438,23 @@ def committed_files() -> list[tuple[str, str]]:
 
     During a clone there is neither a work tree nor an index, and a commit may be older than both files.
     """
-    found = {
-        name: (read_text(name), f"{name} in the work tree")
-        for name in COMMITTED
-        if os.path.isfile(name) and not os.path.islink(name)
-    }
+    decoded, found = __import__("lfs_settings").decoded, {}
+    for name in COMMITTED:
+        if os.path.isfile(name) and not os.path.islink(name):
+            with open(name, "rb") as file:
+                found[name] = (decoded(file.read(CONFIG_BYTES_MAX)), f"{name} in the work tree")
     for revision, where in (("", "in the index"), ("HEAD", "at HEAD"), ("origin/HEAD", "of the remote")):
         missing = [name for name in COMMITTED if name not in found]
+        if not missing:
+            break
         answer = git("cat-file", "--batch", given="".join(f"{revision}:{name}\n" for name in missing)) or ""
         for name in missing if answer else []:
             header, _, answer = answer.partition("\n")
             if not header.endswith(" missing"):
                 size = int(header.split(" ")[2])
                 content = answer.encode("utf-8", "surrogateescape")
-                found[name] = (
-                    content[: min(size, CONFIG_BYTES_MAX)].decode("utf-8", "replace"),
-                    f"{name} {where}",
-                )
+                found[name] = (decoded(content[: min(size, CONFIG_BYTES_MAX)]), f"{name} {where}")
                 answer = content[size + 1 :].decode("utf-8", "surrogateescape")
-        if len(found) == len(COMMITTED):
-            break
     return [found.get(name, ("", "")) for name in COMMITTED]
 
 
@@ -632,7 +632,7 @@ class Agent:
         if self._has_uploaded and "locked" not in context:
             push = __import__("lfs_agent_push").Push.above(git_lfs_pid(), git, self._remote)
             refusal = push.refusal(self._repository.settings())
-            more = {"ref": push.ref, "locked": {"": refusal} if refusal else {}}
+            more = {"ref": push.ref, "commits": push.commits(), "locked": {"": refusal} if refusal else {}}
             self._repository.context |= more
             context |= more
         return context

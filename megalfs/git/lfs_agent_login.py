@@ -33,6 +33,12 @@ def log_in(
     if name.strip().lower() == "authorization":
         return {"header": {"Authorization": value.strip()}}
     place, user, asked = _parts(server)[:2], "", server
+    for url in _with_logins(directory, place):
+        name, colon, password = _parts(url)[2].partition(":")
+        written = _basic(_unquoted(name), _unquoted(password))
+        if colon and written["header"]["Authorization"] not in refused:
+            return {**written}
+        user = name
     for url in urls:  # as git's own settings rewrite them
         *found, login = _parts(url)
         if tuple(found) == place:
@@ -44,6 +50,13 @@ def log_in(
     if found_here and found_here["header"]["Authorization"] not in refused:
         return {**found_here}
     return _by_helpers(asked, _unquoted(user), directory)
+
+
+def _with_logins(directory: str, place: tuple[str, str]) -> list[str]:
+    """The URLs in the settings of git-lfs that contain a login for this scheme and host."""
+    keys = ("--get-regexp", r"^(lfs\.(push)?url|remote\..*\.(lfs|lfspush|push)url)$")
+    listed = _git(directory, "config", *keys) + _git(directory, "config", "--file", ".lfsconfig", *keys)
+    return [url for url in listed.split() if _parts(url)[:2] == place and _parts(url)[2]]
 
 
 def _by_helpers(url: str, user: str, directory: str) -> dict[str, object]:
@@ -110,6 +123,8 @@ def _by_ssh(server: str, operation: str, directory: str, remote: str) -> dict[st
 
     place, _, path = server.removeprefix("ssh://").partition("/")
     host, _, port = place.partition(":")
+    if host.startswith("-"):  # a repository may name the server, and ssh would read an option
+        return {"error": f"not a host name: {host!r}"}
     path = f"/{_unquoted(path)}"
     remote_host, colon, remote_path = remote.partition(":")
     if colon and remote_host.rpartition("@")[2] == host.rpartition("@")[2] and f"/{remote_path}" == path:

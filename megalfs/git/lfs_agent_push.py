@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 
 PARENTS_MAX = 8
+TIPS_MAX = 1000
 WITH_VALUE = {"-c", "-C", "--git-dir", "--work-tree", "--namespace", "-o", "--push-option", "--repo"}
 EVERYTHING = {"--all", "--branches", "--mirror"}
 
@@ -42,7 +43,11 @@ class Push:
         for _ in range(PARENTS_MAX):
             words = _read(f"/proc/{pid}/cmdline").split("\0")[:-1]
             if words and words[0].rpartition("/")[2] in {"git", "git-lfs"} and "push" in words:
-                return cls(git, remote, _given(words)[1:], is_everything=bool(EVERYTHING & set(words)))
+                specs = _given(words)[1:] + (["refs/tags/*"] if "--tags" in words else [])
+                if {"-d", "--delete"} & set(words):
+                    specs = [f":{spec}" for spec in specs]
+                specs = specs or (git("config", "--get-all", f"remote.{remote}.push") or "").split()
+                return cls(git, remote, specs, is_everything=bool(EVERYTHING & set(words)))
             fields = _read(f"/proc/{pid}/stat").rpartition(")")[2].split()
             if len(fields) < 2 or fields[1] in {"0", "1"}:
                 break
@@ -55,19 +60,34 @@ class Push:
         if self._is_everything or len(self._specs) > 1:
             return ""
         source, _, target = self._specs[0] if self._specs else ("HEAD", "", "")
+        if "*" in source:
+            return ""
         if target:
             return target if target.startswith("refs/") else f"refs/heads/{target}"
         return (self._git("rev-parse", "--symbolic-full-name", source) or "").strip()
 
+    def _sources(self) -> list[str]:
+        if self._is_everything:
+            return ["--branches"]
+        named = [f"--glob={source}" if "*" in source else source for source, _, _ in self._specs if source]
+        return named if self._specs else ["HEAD"]
+
+    def commits(self) -> list[str]:
+        """The pushed tips, and with `^` those that the remote has. Empty if they are too many to pass on."""
+        found = (
+            self._git("rev-parse", "--revs-only", *self._sources(), "--not", f"--remotes={self._remote}")
+            or ""
+        ).split()
+        return found if len(found) <= TIPS_MAX else []
+
     def paths(self) -> set[str]:
-        """The files of which the remote gets other versions."""
-        named = [source for source, _, _ in self._specs if source]
-        wanted = ["--branches"] if self._is_everything else named if self._specs else ["HEAD"]
+        """The files that the push changes."""
+        wanted = self._sources()
         if not wanted:
             return set()
         # Of a merge only what it changed itself: the rest is of commits that are looked at, or that the remote has.
         how = ("-c", "log.showRoot=true", "log", "-z", "--format=", "--name-only", "--no-renames", "-c")
-        listed = self._git(*how, *wanted, "--not", f"--remotes={self._remote}") or ""
+        listed = self._git(*how, *wanted, "--not", f"--remotes={self._remote}", "--") or ""
         return set(filter(None, listed.replace("\n", "").split("\0")))
 
     def refusal(self, settings: LfsSettings) -> str:
@@ -75,12 +95,13 @@ class Push:
         servers = {settings.server(is_push=True), settings.remote_server(self._remote, is_push=True)}
         if not any(map(settings.is_verifying_locks, servers)):
             return ""
-        command = ("lfs", "locks", "--verify")  # as JSON it would hide that the server did not answer
+        # With --json, git-lfs would hide that the server did not answer.
+        command = ("lfs", "locks", "--verify", f"--remote={self._remote}")
         told = self._git(*command)
         if told is None:
             told = self._git(*command)  # the first one settled the clone, as setup.py says
         if told is None:
-            return "nobody says which files are locked; try: git lfs locks"
+            return "the server did not list its locks; try: git lfs locks, or after a rename: megalfs lfs init-repo"
         theirs = [line[2:].split("\t") for line in told.splitlines() if line[:2] == "  "]
         owners = {path.rstrip(): owner.rstrip() for path, owner, *_ in theirs}
         locked = sorted(self.paths() & owners.keys()) if owners else []

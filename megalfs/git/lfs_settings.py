@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 # What `git config --get-regexp` is asked for: all that git-lfs, or the node, looks at.
 WANTED_KEYS = r"^((megalfs|lfs|http|url|remote)\..*|include\.path|core\.(sharedrepository|ignorecase))$"
 WANTED_VARIABLES = (
+    "GIT_LFS_SET_LOCKABLE_READONLY",
     "GIT_SSL_NO_VERIFY",
     "GIT_SSL_CAINFO",
     "GIT_SSL_CAPATH",
@@ -41,6 +42,13 @@ COMMITTED_KEYS = frozenset(
 LOCKING_HOSTS = frozenset({"github.com"})  # git-lfs looks at locks there without being told to
 DEFAULT_PORTS = {"http": 80, "https": 443, "ssh": 22}
 CLONES = "lfs/clones"  # below the root: the settings that clones include to use megalfs
+
+
+def decoded(content: bytes) -> str:
+    """The text of a committed file. Editors on Windows add a byte order mark, or save UTF-16."""
+    if content[:2] in {b"\xff\xfe", b"\xfe\xff"}:
+        return content.decode("utf-16", "replace")
+    return content.decode("utf-8", "replace").removeprefix("\ufeff")
 
 
 def parse_listed(listed: str) -> dict[str, list[str]]:
@@ -172,6 +180,12 @@ class LfsSettings:
         told = self.get_for(url, "lfs", "locksverify")
         return is_true(told) if told is not None else _split(url).hostname in LOCKING_HOSTS
 
+    @property
+    def protects_lockable(self) -> bool:
+        """Whether lockable files are read-only until they are locked."""
+        told = (self.environ.get("GIT_LFS_SET_LOCKABLE_READONLY"), self.get("lfs.setlockablereadonly"))
+        return all(is_true(each or "true") for each in told)
+
     # --- how a host is reached ----------------------------------------------------------------------------------
 
     def headers(self, url: str) -> dict[str, str]:
@@ -185,6 +199,11 @@ class LfsSettings:
                 known = next((each for each in found if each.lower() == name.strip().lower()), name.strip())
                 found[known] = f"{found[known]}, {value.strip()}" if known in found else value.strip()
         return found
+
+    def activity_timeout_s(self, url: str, default_s: float) -> float:
+        """How long a connection may be silent. git-lfs reads 0 as no limit, which is a day here."""
+        told = self.get_for(url, "lfs", "activitytimeout") or ""
+        return (int(told) or 86400) if told.isdecimal() else default_s
 
     def proxy(self, url: str) -> str:
         """The proxy for a URL, whoever may be exempt from it; empty when there is none."""

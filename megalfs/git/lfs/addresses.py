@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 from urllib.parse import urljoin, urlsplit
 
@@ -35,12 +36,15 @@ class MovedServers:
         """Whether a server that has no such repository has it under another name."""
         if not server.startswith("http"):
             return False
-        login = self._logins.accepted(server)
-        headers = {"Authorization": login} if login else {}
         url = f"{repository_of(server)}{_REFS}?service=git-upload-pack"
-        try:
+
+        async def send(headers: Mapping[str, str]) -> bytes:
             async with self._requests.answer("GET", url, lambda: None, headers, ANSWER_S_MAX):
-                return False
+                return b""
+
+        try:
+            await self._logins.use(server, "download", send)
+            return False
         except MovedError as moved:
             newer = moved_server(url, moved.location)
         except MegalfsError:
@@ -48,6 +52,7 @@ class MovedServers:
         if not newer or newer == server:
             return False
         log.info("%s is at %s now", server, newer)
+        self._newer.pop(newer, None)  # the repository may have its former name again
         self._newer |= {old: newer for old, at in self._newer.items() if at == server} | {server: newer}
         return True
 

@@ -8,6 +8,8 @@ each action has its own URL, headers and time, and nothing else is sent there.
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlsplit
@@ -23,6 +25,7 @@ from megalfs.errors import (
     RemoteProtocolError,
     TemporaryError,
 )
+from megalfs.formats.ids import Oid
 from megalfs.git.lfs.addresses import MovedServers
 from megalfs.git.lfs.answers import Answer, Entry, ObjectError, read
 from megalfs.git.lfs.git_user import git_user
@@ -30,6 +33,7 @@ from megalfs.git.lfs.logins import LogIn, Logins, log_in_here
 from megalfs.git.lfs.lookup import SSH_SCHEME
 from megalfs.git.lfs.renewal import Renewal
 from megalfs.git.lfs.requests import ANSWER_S_MAX, Requests, SilentError, merged
+from megalfs.git.lfs.server_url import without_ssh
 from megalfs.git.lfs.transfer import Action
 from megalfs.net import reach
 from megalfs.net.routes import LinkHeaders
@@ -37,13 +41,13 @@ from megalfs.net.routes import LinkHeaders
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from megalfs.formats.ids import Oid
-
 BLOCK_BYTES = 1 << 20
+INLINE_BYTES_MAX = 64 << 10  # read faster than a thread wakes up
 RETRY_SILENT_S = (0.5, 1.0, 2.0)  # for who cannot take another server instead
 OBJECTS_PER_REQUEST = 100
 GATHER_S = 0.005  # for other questions to the same server
 SILENT_S = 30.0  # a server that did not answer does not hold up the next objects
+EMPTY = Oid(hashlib.sha256().digest())
 LINKS_MAX = 2  # for one upload: the first may expire while others are sent
 
 
@@ -79,7 +83,7 @@ class LfsClient:
         self._logins = Logins(self._requests, log_in)
         self.moved = MovedServers(self._requests, self._logins)
         self._silent_until: dict[str, float] = {}
-        self._questions: dict[tuple[str, str], _Questions] = {}
+        self._questions: dict[tuple[str, str, str], _Questions] = {}
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -114,6 +118,19 @@ class LfsClient:
         if action is None:
             raise NotFoundError(f"{endpoint} has no object {oid}")
         return self._with_own_login(endpoint, action)
+
+    async def check(self, endpoint: str) -> None:
+        """Raises MegalfsError unless the server has the repository and lets the user read it."""
+        await self._answer(endpoint, "download", EMPTY, 0)
+
+    async def ping(self, endpoint: str) -> None:
+        """Raises MegalfsError unless an LFS server answers without a login."""
+        body = {"operation": "download", "objects": [{"oid": str(EMPTY), "size": 0}]}
+        read(await self._requests.json("POST", _batch_url(endpoint), body, {}), endpoint, Answer)
+
+    async def behind_ssh(self, endpoint: str) -> str:
+        """The URL of the LFS server that an ssh remote names; raises MegalfsError."""
+        return (await self._logins.by_ssh(endpoint, "download"))[0]
 
     async def get(self, action: Action) -> bytes:
         """The bytes of a small object, as the server sends them; raises MegalfsError."""
@@ -228,36 +245,45 @@ class LfsClient:
 
     async def _ask(self, endpoint: str, operation: str, oid: Oid, size: int) -> tuple[Answer, Entry]:
         """What a server says of one object, and all of its answer; raises MegalfsError when that is no."""
-        endpoint = self.moved.newest(endpoint)
-        key, loop = (endpoint, operation), asyncio.get_running_loop()
-        if self._silent_until.get(endpoint, 0.0) > loop.time():
-            raise TemporaryError(f"{endpoint} did not answer a moment ago")
-        group = self._questions.get(key)
-        if group is None or len(group.wanted) >= OBJECTS_PER_REQUEST:
-            group = self._questions[key] = _Questions()
-            group.task = asyncio.create_task(self._batch(endpoint, operation, group))
-        group.wanted[oid] = size
-        assert group.task is not None
-        try:
-            answer = await asyncio.shield(group.task)
-        except SilentError:
-            self._silent_until[endpoint] = loop.time() + SILENT_S
-            raise
-        except NotFoundError:
-            if await self.moved.look(endpoint):
-                return await self._ask(endpoint, operation, oid, size)
-            raise
-        entry = next((each for each in answer.objects if each.oid == str(oid)), None)
+        answer = await self._answer(endpoint, operation, oid, size)
+        name = str(oid)
+        entry = next((each for each in answer.objects if each.oid == name), None)
         if entry is None or answer.hash_algo not in {None, "", "sha256"} or entry.size < 0:
             raise RemoteProtocolError(f"{endpoint} answers with something else than {oid}")
         if entry.error is not None:
             raise _error_of(entry.error, endpoint)
         return answer, entry
 
-    async def _batch(self, endpoint: str, operation: str, group: _Questions) -> Answer:
+    async def _answer(self, endpoint: str, operation: str, oid: Oid, size: int) -> Answer:
+        """The answer to a request that includes this object. Questions that come together share a request."""
+        key = (endpoint, operation, git_user().ref)
+        if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
+            raise TemporaryError(f"{endpoint} did not answer a moment ago")
+        group = self._questions.get(key)
+        if group is None or len(group.wanted) >= OBJECTS_PER_REQUEST:
+            group = self._questions[key] = _Questions()
+            group.task = asyncio.create_task(self._send_group(key, group))
+        group.wanted[oid] = size
+        assert group.task is not None
+        return await asyncio.shield(group.task)
+
+    async def _send_group(self, key: tuple[str, str, str], group: _Questions) -> Answer:
         await asyncio.sleep(GATHER_S)
-        if self._questions.get((endpoint, operation)) is group:
-            del self._questions[endpoint, operation]
+        if self._questions.get(key) is group:
+            del self._questions[key]
+        endpoint, operation, _ = key
+        newest = self.moved.newest(endpoint)
+        try:
+            return await self._batch(newest, operation, group)
+        except SilentError:
+            self._silent_until[endpoint] = asyncio.get_running_loop().time() + SILENT_S
+            raise
+        except NotFoundError:
+            if not await self.moved.look(newest):
+                raise
+        return await self._batch(self.moved.newest(endpoint), operation, group)
+
+    async def _batch(self, endpoint: str, operation: str, group: _Questions) -> Answer:
         body: dict[str, object] = {
             "operation": operation,
             "transfers": ["megalfs", "basic"] if operation == "upload" else ["basic"],
@@ -272,7 +298,12 @@ class LfsClient:
 
         server = endpoint
         if endpoint.startswith(SSH_SCHEME):
-            server, headers = await self._logins.by_ssh(endpoint, operation)
+            try:
+                server, headers = await self._logins.by_ssh(endpoint, operation)
+            except MegalfsError:
+                if server := without_ssh(endpoint, git_user().settings.server(is_push=False)):
+                    return await self._batch(server, operation, group)
+                raise
             reach.name([server])  # it let in the user's own key
             content = await send_to(server)(headers)
         else:
@@ -300,7 +331,8 @@ async def blocks_of(path: Path, reached: Callable[[int], None]) -> AsyncIterator
     """A file, and how much of it was read."""
     count = 0
     with path.open("rb") as file:
-        while block := await asyncio.to_thread(file.read, BLOCK_BYTES):
+        is_short = os.fstat(file.fileno()).st_size <= INLINE_BYTES_MAX
+        while block := file.read() if is_short else await asyncio.to_thread(file.read, BLOCK_BYTES):
             yield block
             count += len(block)
             reached(count)

@@ -19,6 +19,7 @@ from megalfs.errors import MegalfsError
 from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_current, stub_path
 from megalfs.git.lfs.worktree import WorkTree
+from megalfs.net import socks
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -138,7 +139,10 @@ def _reach(sources: LfsServers) -> Iterator[Finding]:
 def _why_not_reached(address: tuple[str, int]) -> str:
     """Empty when somebody listens there."""
     try:
-        socket.create_connection(address, timeout=CONNECT_S_MAX).close()
+        if socks.is_used_for(address[0]):
+            socks.open_socket(*address, CONNECT_S_MAX).close()
+        else:
+            socket.create_connection(address, timeout=CONNECT_S_MAX).close()
     except OSError as error:
         return error.strerror or str(error)
     return ""

@@ -17,11 +17,13 @@ from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.whom import Whom
 from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError
 from megalfs.formats.ids import Oid
+from megalfs.git.lfs.holders import is_at_peer
 from megalfs.git.lfs.objects import object_path, storage_of
 from megalfs.git.lfs.origins import ask_servers
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs.small import SmallObjects
 from megalfs.git.lfs.unsynced import Unsynced
+from megalfs.git.lfs.whole import WHOLE_BYTES_MAX, WholeDownloads
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.request import PullRequest
@@ -45,6 +47,7 @@ PROGRESS_S = 0.15
 # As many as one git-lfs asks for at once; more agents than that wait for each other.
 PULLS_AT_ONCE = 8
 WAIT_PEERS_S = 5.0  # for peers of a tracker that have just come up
+WAIT_ANSWERED_S = 0.5  # all have said no; a node that has just pushed may still be telling the tracker
 WAIT_NOBODY_S = 0.5  # nobody is named, so nobody will come
 WAIT_AGAIN_S = 2.0  # the run has waited for peers already: this is for a tracker far away, and who it names
 # git-lfs hashes and copies a few GiB in that time, and wants the disk for it.
@@ -79,7 +82,8 @@ class Downloads:
         self._remotes = remotes
         self._node = node
         self._objects = objects
-        self.small = SmallObjects(node, objects, intake, client, remotes, trackers)
+        self._whole = WholeDownloads(node, client)
+        self.small = SmallObjects(node, objects, intake, self._whole, remotes, trackers)
         self._is_browsing = False
         # Runs of git-lfs that have waited for peers of an object, and none came.
         self._in_vain: set[str] = set()
@@ -108,10 +112,8 @@ class Downloads:
                 return
             if await self._take_from_directory(transfer, is_near=True):
                 continue
-            if attempt == 0 and transfer.size <= BULK_BYTES_MAX:
-                told = await self._remotes.holders(transfer.remote_url(is_push=False), transfer.oid)
-                path = await self.small.fetch(transfer, sources, told)
-                if path is not None:
+            if attempt == 0 and transfer.size <= WHOLE_BYTES_MAX:
+                if (path := await self._fetch_short(transfer, sources)) is not None:
                     yield self._handed(transfer, path)
                     return
                 if self._node.store.holds(transfer.oid):
@@ -125,6 +127,22 @@ class Downloads:
                         self._in_vain.add(transfer.session)
                     raise
         raise StoreError(f"{transfer.oid} does not stay in the store")
+
+    async def _fetch_short(self, transfer: Transfer, sources: LfsServers) -> Path | None:
+        """Tries the ways that need no swarm. Returns a file for git-lfs."""
+        oid, storage = transfer.oid, transfer.storage
+        told = await self._remotes.holders(transfer.remote_url(is_push=False), oid)
+        if transfer.size <= BULK_BYTES_MAX:
+            return await self.small.fetch(transfer, sources, told)
+        has_others = told or transfer.action or self._node.settings.origins or oid in self._running
+        if has_others or not sources.servers or await is_at_peer(self._node, sources.whom, oid):
+            return None
+        await self._remotes.expect(transfer, [oid])
+        target = self._objects.target(oid, storage)
+        if not await self._whole.fetch(sources.servers, oid, transfer.size, target):
+            return None
+        self._trackers.holds(transfer, sources)
+        return await asyncio.to_thread(self._objects.link_out, target, oid, storage, is_ours=True)
 
     def _handed(self, transfer: Transfer, path: Path) -> dict[str, object]:
         """The last answer to an agent: an object, and where others of its run lie."""
@@ -175,7 +193,7 @@ class Downloads:
         """
         oid = manifest.oid
         if not await asyncio.to_thread(self._objects.keep, oid, may_copy=True):
-            running = self._running.get(oid) or self._start(self._request(oid, manifest.size))
+            running = await self._joinable(oid) or self._start(self._request(oid, manifest.size))
             running.pull.offer(manifest, signatures, caller=caller)
             async for count in self._wait(running):
                 yield {"bytes": count}
@@ -185,6 +203,7 @@ class Downloads:
         """A run of git-lfs is over."""
         self._in_vain.discard(session)
         await self.small.ended(session)
+        await self._whole.record()
 
     async def start(self) -> None:
         """Takes up what a node that was killed had not synced yet."""
@@ -196,15 +215,22 @@ class Downloads:
         for running in list(self._running.values()):
             running.task.cancel()
         await self.small.close()
+        await self._whole.record()
         await asyncio.gather(*(each.task for each in self._running.values()), return_exceptions=True)
         self._is_closing.set()
         await self._syncing.join()
 
     async def _pull(self, transfer: Transfer) -> AsyncGenerator[int, None]:
         """Joins the pull of the object, or begins it; ends when it has ended."""
-        running = self._running.get(transfer.oid) or await self._begin(transfer)
+        running = await self._joinable(transfer.oid) or await self._begin(transfer)
         async for count in self._wait(running):
             yield count
+
+    async def _joinable(self, oid: Oid) -> _Running | None:
+        """The running pull of an object. A cancelled pull must end first, since it still owns the partial."""
+        while (running := self._running.get(oid)) is not None and running.task.cancelling():
+            await asyncio.wait({running.task})
+        return running
 
     @staticmethod
     async def _wait(running: _Running) -> AsyncGenerator[int, None]:
@@ -230,7 +256,7 @@ class Downloads:
             self._is_browsing = True
             await self._node.neighbours.browse(self._node.host)
         repo = await self._remotes.expect(transfer, [transfer.oid])
-        if (other := self._running.get(transfer.oid)) is not None:
+        if (other := await self._joinable(transfer.oid)) is not None:
             return other
         request = replace(
             self._request(transfer.oid, transfer.size),
@@ -238,6 +264,7 @@ class Downloads:
             whom=sources.whom | Whom(origins=self._node.settings.origins),
             located=located,
             uses_lan=uses_lan,
+            wait_answered_s=WAIT_ANSWERED_S,
             syncs=transfer.size < LATE_BYTES_MIN,
             wait_peers_s=self._patience_s(transfer, is_alone=sources.is_empty and not uses_lan),
         )
@@ -273,6 +300,8 @@ class Downloads:
         pull = Pull(self._node, request)
         task = asyncio.create_task(self._run(pull, sources, troubles, repo))
         running = self._running[request.oid] = _Running(task, pull)
+        # A task that is cancelled before its first step runs no `finally`.
+        task.add_done_callback(lambda _: self._running.pop(request.oid))
         return running
 
     async def _run(
@@ -287,9 +316,6 @@ class Downloads:
             if repo is not None:
                 await self._remotes.expect_no_more(repo, oid)
             raise (_explained(error, sources, troubles) if sources else error) from error
-        finally:
-            with contextlib.suppress(KeyError):
-                del self._running[oid]
 
     async def _pull_and_sync(self, pull: Pull) -> None:
         """Returns when the object is here; it is synced while git-lfs hashes it."""

@@ -48,7 +48,10 @@ def refresh(index: Path, files: Mapping[bytes, Path], *, oid_bytes: int) -> int:
         try:
             fd = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
         except FileExistsError as error:
-            raise BusyError(f"git is at work: {str(lock)!r} exists", hint="git status, later") from error
+            raise BusyError(
+                f"git is at work: {str(lock)!r} exists",
+                hint="the files are complete; when git has ended: git add FILES",
+            ) from error
         try:
             with os.fdopen(fd, "wb") as file:
                 settled = {name: found for name, found in stats.items() if _is_still(files[name], found)}

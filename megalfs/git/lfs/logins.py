@@ -23,6 +23,7 @@ from megalfs.git.lfs.answers import Login, is_over, read
 from megalfs.git.lfs.requests import ANSWER_S_MAX, ForbiddenError
 from megalfs.git.lfs.server_url import server_of
 from megalfs.git.lfs_agent_login import log_in
+from megalfs.net import socks
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -152,6 +153,7 @@ class Logins:
 
     async def by_ssh(self, server: str, operation: str) -> tuple[str, dict[str, str]]:
         """Asks the other side of an ssh remote, as git-lfs does: where its LFS server is, and the headers for it."""
+        socks.direct("ssh")
         now = asyncio.get_running_loop().time()
         async with self._asking[server]:
             until, login = self._by_ssh.get((server, operation), (0.0, Login()))

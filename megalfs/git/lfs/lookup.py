@@ -21,7 +21,7 @@ from megalfs.core.places import is_loopback, place_fault
 from megalfs.core.whom import Whom
 from megalfs.errors import ConfigError, UsageError
 from megalfs.formats.hostport import HostPort
-from megalfs.git.lfs.server_url import as_reached, server_beside
+from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside
 from megalfs.git.lfs_settings import LfsSettings
 from megalfs.net import reach
 
@@ -160,6 +160,7 @@ def find_sources(
     where: str,
     *,
     remote: str = "",
+    configured: str = "",
     hints: Sequence[HostPort] = (),
     told: Sequence[HostPort] = (),
 ) -> LfsServers:
@@ -169,6 +170,7 @@ def find_sources(
         git: the values of `megalfs.*` in git's own configuration (never `.lfsconfig`), which the user wrote.
         text: of the repository's `.megalfs.toml`, and `where` that was found.
         remote: URL of the git remote.
+        configured: the LFS server in the settings of git-lfs.
         hints: peers that an LFS server of the user's own named.
         told: who holds the repository, as the peer says that the user's p2p:// remote names by its key.
 
@@ -183,10 +185,21 @@ def find_sources(
     theirs = RepositoryFile.parse(text) if text else RepositoryFile()
     homes = tuple(map(parse_home, git.get("megalfs.home", ())))
     own_servers = (*map(parse_home, git.get("megalfs.server", ())), *homes)
-    beside = [server_beside(server, remote) for server in theirs.servers]  # where a push to a fork went
-    their_servers = [as_reached(server, remote) for server in theirs.servers]
+    chosen = LfsSettings(git)
+    configured = plain_url(chosen.rewritten(plain_url(configured), is_push=False))
+    nodes = Whom(peers=(*own_peers, *theirs.peers), trackers=(*own_trackers, *theirs.trackers))
+    named = list(theirs.servers)
+    if configured.startswith(("http", SSH_SCHEME)) and LfsServers(nodes, (), (), "").is_server(configured):
+        if chosen.users("lfs.url"):
+            own_servers = (configured, *own_servers)
+        else:
+            named.append(configured)
+    beside = [server_beside(server, remote) for server in named]  # where a push to a fork went
+    their_servers = list(dict.fromkeys(as_reached(server, remote) for server in named))
     their_servers += [
-        each for each in beside if each.startswith(("http", "ssh")) and each not in their_servers
+        each
+        for each in dict.fromkeys(beside)
+        if each.startswith(("http", "ssh")) and each not in their_servers
     ]
     servers = tuple(dict.fromkeys((*own_servers, *their_servers)))
     keys = settings.trusted_keys | set(map(NodeKey.parse, git.get("megalfs.key", ())))
@@ -201,7 +214,6 @@ def find_sources(
         _listed("server", their_servers, where),
         _listed("key", sorted(map(str, keys)), "your configuration"),
     ]
-    chosen = LfsSettings(git)
     remotes = [
         url for key, urls in git.items() if key.startswith("remote.") and key.endswith("url") for url in urls
     ]

@@ -61,6 +61,10 @@ class Objects:
                     source = opened.path
             except MegalfsError:
                 return None
+        return self.link_out(source, oid, storage, is_ours=is_ours)
+
+    def link_out(self, source: Path, oid: Oid, storage: Path, *, is_ours: bool) -> Path:
+        """As `hand_over`, for a known file. Only a file of this directory (`is_ours`) may be hard-linked."""
         directory = self._beside(storage)
         self._sweep(directory)
         out = directory / f"{oid}.{secrets.token_hex(4)}{OUT_SUFFIX}"
@@ -105,8 +109,8 @@ class Objects:
 
     def is_kept(self, oid: Oid) -> bool:
         """Whether an object is in this directory, and can be served in chunks."""
-        blob = self._store.find(oid)
         own = self.directory / str(oid)
+        blob = self._store.find(oid) if own.exists() else None
         return blob is not None and bool(blob.manifests) and self._store.holds(oid, at=own)
 
     def take_in(self, path: Path, oid: Oid, *, progress: Callable[[int], None] | None = None) -> None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ASKED_AT_ONCE = 8
+ASKED_AT_ONCE = 100  # one request of the Batch API
 
 
 async def ask_servers(

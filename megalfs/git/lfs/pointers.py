@@ -46,7 +46,7 @@ def pointers_of(git_dir: Path, revisions: Sequence[str], *, with_history: bool =
         StoreError: git failed, or one of them is no commit.
     """
     found = map(Pointer.parse, _small_blobs(git_dir, revisions, with_history=with_history))
-    return list(dict.fromkeys(filter(None, found)))
+    return list(dict.fromkeys(Pointer(each.oid, each.size) for each in found if each))
 
 
 def _small_blobs(git_dir: Path, revisions: Sequence[str], *, with_history: bool) -> Iterator[bytes]:

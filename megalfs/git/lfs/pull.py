@@ -8,6 +8,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 from urllib.parse import urlsplit
@@ -62,36 +64,36 @@ async def pull_targets(
         plan = await asyncio.to_thread(
             WorkTreePull.plan, targets, include=include, exclude=exclude, settings=settings
         )
-    if plan is not None:
-        peers = await _told(store, plan)  # and whom the files are for, before the first is here
-        await asyncio.to_thread(plan.prepare, store, settings)
-        located, troubles = await plan.locate()
-        for text in troubles:
-            log.warning("%s", text)
-        told = Whom(peers=peers)
-        options = replace(options, located=located, whom=options.whom | told | plan.sources.whom)
-        targets = plan.targets
+    run = partial(
+        run_pull, store=store, settings=settings, cwd=Path.cwd(), on_progress=on_progress, stop=stop
+    )
+    if plan is None:
+        return await run(targets, options, on_done=on_done)
 
     def done(summary: PullSummary) -> None:
-        if plan is not None:
-            plan.settle(store)
+        plan.settle(store)
+        plan.pull_extended(named)
         on_done(summary)
 
-    try:
-        return await run_pull(
-            targets,
-            options,
-            store=store,
-            settings=settings,
-            cwd=Path.cwd(),
-            on_progress=on_progress,
-            stop=stop,
-            on_done=done,
-        )
-    except MegalfsError:
-        if plan is not None:
-            await asyncio.to_thread(plan.settle, store)  # what did arrive
-        raise
+    named = options.whom
+    told = Whom(peers=await _told(store, plan))  # also restricts private files before they arrive
+    await asyncio.to_thread(plan.prepare, store, settings)
+    options = replace(options, whom=named | told | plan.sources.whom)
+    async with AsyncExitStack() as stack:
+        if servers := plan.servers(named):
+            from megalfs.git.lfs.origins import locate
+
+            # The client stays open during the pull, to renew expired links.
+            client = await stack.enter_async_context(plan.tree.client())
+            located, troubles = await locate(client, servers, (file.pointer for file in plan.files))
+            for text in troubles:
+                log.warning("%s", text)
+            options = replace(options, located=located)
+        try:
+            return await run(plan.targets, options, on_done=done)
+        except MegalfsError:
+            await asyncio.to_thread(plan.settle, store)  # the files that did arrive
+            raise
 
 
 def _node_at(origin: str) -> HostPort | None:
@@ -110,7 +112,7 @@ async def _told(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
     from megalfs.node.local_node import post_node, running_node
 
     root = store.root
-    oids = dict.fromkeys(pointer.oid for _, pointer in plan.files)
+    oids = dict.fromkeys(file.pointer.oid for file in plan.files)
     try:
         body = {"remote": remote, "oids": list(map(str, oids))}
         running = running_node(root)

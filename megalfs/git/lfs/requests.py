@@ -27,7 +27,7 @@ from megalfs.errors import (
 from megalfs.formats.hostport import HostPort
 from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.setup import MEDIA_TYPE
-from megalfs.net import reach
+from megalfs.net import reach, socks
 from megalfs.net.http import USER_AGENT, follow, retry_after_s, shown_url
 from megalfs.net.proxy import Proxy
 
@@ -38,12 +38,14 @@ log = logging.getLogger(__name__)
 
 CONNECT_S_MAX = 10.0
 ANSWER_S_MAX = 60.0
-ANSWER_BYTES_MAX = 4 << 20
+STALL_S_MAX = 120.0  # an upload makes no progress, or the server does not confirm it
+ANSWER_BYTES_MAX = 8 << 20
 # after an answer without Retry-After: git-lfs's own pauses
 RETRY_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0)
 LATER_S_MAX = 3600.0  # who wants to be left alone for longer is said to, and not waited for
 BUSY = frozenset({429, 500, 502, 503, 504})
 REDIRECTS_MAX = 5
+WRITE_BYTES = 256 << 10
 
 Body = Callable[[], bytes | AsyncIterator[bytes] | None]  # made anew for each try
 
@@ -101,9 +103,14 @@ class Requests:
         loop = asyncio.get_running_loop()
         host = _host(url)
         for pause_s in (*RETRY_S, None):
-            await asyncio.sleep(max(0.0, self._not_before.get(host, 0.0) - loop.time()))
+            if (left_s := self._not_before.get(host, 0.0) - loop.time()) > 0:
+                await asyncio.sleep(left_s)
             try:
                 return await self._follow(method, url, body, headers, patience_s)
+            except SilentError as error:
+                # A server may close an idle connection just as it is used again.
+                if pause_s != RETRY_S[0] or not _is_cut(error.__cause__):
+                    raise
             except _LaterError as error:
                 if pause_s is None:
                     raise
@@ -140,22 +147,29 @@ class Requests:
         """One answer with its body unread; raises as `request`."""
         if self._session is None:
             # Neither proxies nor logins are read from this process's surroundings: GitUser knows them.
-            connector = aiohttp.TCPConnector(resolver=_Resolver())
-            self._session = aiohttp.ClientSession(trust_env=False, connector=connector)
+            connector = socks.connector() or aiohttp.TCPConnector(resolver=_Resolver())
+            self._session = aiohttp.ClientSession(trust_env=False, read_bufsize=1 << 20, connector=connector)
         reach.check_unresolved(url)
-        route = await asyncio.to_thread(git_user().route, url)
+        user = git_user()
+        route = user.route(url)
+        patience_s = user.settings.activity_timeout_s(url, patience_s or STALL_S_MAX)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S_MAX, sock_read=patience_s)
         try:
-            async with self._session.request(
-                method,
-                url,
-                data=body(),
-                headers=merged({"User-Agent": USER_AGENT}, route.headers, headers),
-                timeout=timeout,
-                allow_redirects=False,
-                ssl=route.context or True,
-                proxy=_proxy(url, route.proxies or {}),
-            ) as response:
+            async with asyncio.timeout(None) as deadline:
+                content = body()
+                response = await self._session.request(
+                    method,
+                    url,
+                    data=_watched(content, deadline, patience_s)
+                    if isinstance(content, AsyncIterator)
+                    else content,
+                    headers=merged({"User-Agent": USER_AGENT}, route.headers, headers),
+                    timeout=timeout,
+                    allow_redirects=False,
+                    ssl=route.context or True,
+                    proxy=_proxy(url, route.proxies or {}),
+                )
+            async with response:
                 if not 200 <= response.status < 300:
                     raise _refusal(url, response, await _whole(response))
                 yield response
@@ -163,6 +177,22 @@ class Requests:
             raise SilentError(
                 f"{shown_url(url)} did not answer: {str(error) or type(error).__name__}"
             ) from error
+
+
+async def _watched(
+    blocks: AsyncIterator[bytes], deadline: asyncio.Timeout, patience_s: float
+) -> AsyncIterator[bytes]:
+    """Moves the deadline with each part of a body. aiohttp has no limit for a server that stops reading."""
+    async for block in blocks:
+        for start in range(0, len(block), WRITE_BYTES):
+            with suppress(RuntimeError):  # the server answered before the end of the body
+                deadline.reschedule(asyncio.get_running_loop().time() + patience_s)
+            yield block[start : start + WRITE_BYTES]
+
+
+def _is_cut(error: BaseException | None) -> bool:
+    kinds = (aiohttp.ServerDisconnectedError, aiohttp.ClientPayloadError, aiohttp.ClientOSError)
+    return isinstance(error, kinds) and not isinstance(error, aiohttp.ClientConnectorError)
 
 
 def merged(*headers: Mapping[str, str]) -> dict[str, str]:
@@ -187,14 +217,15 @@ def _proxy(url: str, proxies: Mapping[str, str]) -> str | None:
 
 async def _whole(response: aiohttp.ClientResponse) -> bytes:
     """All of an answer: it may come in many pieces."""
-    answer = bytearray()
+    blocks, size = [], 0
     async for block in response.content.iter_any():
-        answer += block
-        if len(answer) > ANSWER_BYTES_MAX:
+        blocks.append(block)
+        size += len(block)
+        if size > ANSWER_BYTES_MAX:
             raise RemoteProtocolError(
                 f"{shown_url(str(response.url))} answers more than {ANSWER_BYTES_MAX} bytes"
             )
-    return bytes(answer)
+    return b"".join(blocks)
 
 
 class _Resolver(aiohttp.ThreadedResolver):

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 SCHEMES = ("http", "https", "ssh", "file")
 _SPELLED = re.compile(r"^\s*url\s*=\s*\"?((?:httP|httpS|ssH|filE)://[^\s\"]+)", re.MULTILINE)
+_LOGIN = re.compile(r"\A(https?://)[^/]*@", re.IGNORECASE)
+NODE_PORT = 7427
 _SCP = re.compile(r"(?:(?P<user>[\w.-]+)@)?(?P<host>[A-Za-z0-9][\w.-]+):(?!/?/)(?P<path>.+)")
 
 
@@ -29,8 +31,8 @@ def spelled_url(url: str) -> str:
 
 
 def plain_url(url: str) -> str:
-    """The URL as people write it."""
-    scheme, colon, rest = url.partition(":")
+    """The URL with its usual scheme, and without an HTTP login: `log_in` finds that in git's configuration."""
+    scheme, colon, rest = _LOGIN.sub(r"\1", url).partition(":")
     return f"{scheme.lower()}{colon}{rest}"
 
 
@@ -50,7 +52,7 @@ def server_of(remote: str, directory: Path) -> str:
     if "::" in remote:
         return ""
     if parts.scheme in {"http", "https"}:
-        return _with_suffix(remote)
+        return _with_suffix(plain_url(remote))
     if parts.scheme in {"ssh", "git+ssh", "ssh+git", "git"} and parts.hostname:
         return _with_suffix(urlunsplit(("https", parts.hostname, parts.path, "", "")))
     if parts.scheme == "file":
@@ -87,22 +89,29 @@ def server_beside(server: str, remote: str, directory: Path = Path("/")) -> str:
 
     Nobody said that another host has one.
     """
-    by_ssh = ssh_url(remote) if server.startswith("ssh:") else ""
-    scheme, colon, rest = remote.partition("://")
-    is_http = scheme in {"http", "https"}
-    own = by_ssh or server_of(scheme + colon + rest.rpartition("@")[2] if is_http else remote, directory)
-    found, known = urlsplit(own), urlsplit(server)
-    is_same_port = found.port == known.port or (known.scheme == "ssh" and is_http)
+    known, by_ssh = urlsplit(server), ssh_url(remote)
+    # A forge names its LFS server over ssh. A node beside a plain sshd does not.
+    is_forge = known.scheme == "ssh" or (known.path.endswith(".git/info/lfs") and known.port != NODE_PORT)
+    own = by_ssh if by_ssh and is_forge else server_of(remote, directory)
+    found = urlsplit(own)
+    is_same_port = found.port == known.port or [found.scheme, known.scheme].count("ssh") == 1
     return own if found.hostname == known.hostname and is_same_port else ""
 
 
 def as_reached(server: str, remote: str) -> str:
-    """An LFS server that is named by ssh, as somebody reaches it whose remote is the same repository by https.
+    """The LFS server of a repository, by the protocol of this clone's remote.
 
-    Who shares a repository by ssh does not know who else has no key there: a service that tests it, for one.
+    A clone by https may have no ssh key, and a clone by ssh may have no password.
     """
     own = server_beside(server, remote)
-    return own if own.startswith("http") and _repository(own) == _repository(server) else server
+    return own if own.startswith(("http", "ssh")) and _repository(own) == _repository(server) else server
+
+
+def without_ssh(server: str, configured: str) -> str:
+    """The ssh server's repository at the configured HTTP server, if both are on one host; else empty."""
+    (host, name), parts = _repository(server), urlsplit(plain_url(configured))
+    is_beside = parts.scheme.startswith("http") and parts.hostname == host
+    return _with_suffix(f"{parts.scheme}://{parts.netloc}/{name}") if is_beside else ""
 
 
 def _repository(url: str) -> tuple[str | None, str]:

@@ -137,7 +137,7 @@ class LfsService:
             if session not in self._agents.values():
                 self._contexts.pop(session, None)
                 self._client.ended()
-                await self.downloads.ended(session)
+                await asyncio.gather(self.downloads.ended(session), self._uploads.ended(session))
         return response
 
     async def _answers(self, question: dict[str, object]) -> AsyncGenerator[dict[str, object], None]:
@@ -145,7 +145,7 @@ class LfsService:
         session = str(question.get("session"))
         try:
             if question.get("event") == "finish":
-                yield {"notes": self._uploads.notes(session)}
+                yield {"notes": await self._uploads.ended(session)}
                 await asyncio.to_thread(self._trackers.save)
                 return
             if question.get("event") == "login":
@@ -167,14 +167,19 @@ class LfsService:
                 return
             transfer = Transfer.parse({**context, **question})
             GIT_USER.set(transfer.user)
+            server = self._client.moved.newest(transfer.server)
             if context is told:  # once a run: a clone may be a new one at the path of another
                 await self._settle(transfer)
             work = self._uploads if question.get("event") == "upload" else self.downloads
             async with aclosing(work.run(transfer)) as replies:
                 async for reply in replies:
+                    if "bytes" not in reply and self._client.moved.newest(transfer.server) != server:
+                        await self._settle(transfer)  # the locks have moved too
                     yield reply
         except MegalfsError as error:
             yield {"error": error.line}
+        except OSError as error:
+            yield {"error": str(error)}
 
     async def _context_of(self, session: str, told: object) -> dict[str, object] | None:
         """What all agents of a run have in common; None for the first, which is to tell it."""

@@ -1,4 +1,4 @@
-"""git's configuration for the agent: once per user or system, and what a repository commits to be found.
+"""git's configuration for the agent: once per user or system and once per clone.
 
 A repository may not name a transfer agent itself (git-lfs ignores that, for safety). So it spells the URL of its LFS
 server as nobody else does (server_url.py), and the user's configuration leads URLs spelled so, and no others, to the
@@ -10,24 +10,19 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, get_args
-from urllib.parse import urlsplit
 
-from megalfs.core.link import S3_SCHEME
-from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError, UsageError
+from megalfs.errors import StoreError
 from megalfs.git.gitcmd import git_as_user
-from megalfs.git.lfs.lookup import CONFIG_NAME, NOBODY, RepositoryFile, parse_home
-from megalfs.git.lfs.server_url import SCHEMES, plain_url, server_of, spelled_url, ssh_url
-from megalfs.git.lfs_agent_login import log_in
+from megalfs.git.lfs.lookup import NOBODY
+from megalfs.git.lfs.server_url import SCHEMES, spelled_url
 from megalfs.git.lfs_settings import CLONES, clone_settings_name
-from megalfs.net.http import HttpClient
 from megalfs.store.files import map_os_errors, write_atomic
 
 Scope = Literal["global", "system", "local"]
@@ -36,9 +31,6 @@ AGENT = "megalfs"
 # Where the spelled URLs lead. git-lfs asks nobody there but for locks, and nobody listens: that fails at once, once for
 # each clone (`_settling_script`).
 AGENT_URL = f"http://{NOBODY}/type-that-again/"
-NOWHERE = (
-    f"http://{NOBODY}/this-repository-needs-megalfs/"  # of a repository that names no server, tracker or peer
-)
 # git-lfs takes p2p:// for a host of ssh, but leaves URLs of remote helpers alone; git runs the same helper for both.
 _SCHEMES = ("p2p://", "mega://", "megalfs://")
 _ALIASES = {
@@ -49,10 +41,6 @@ _LOGIN = f"credential.http://{NOBODY}"
 _PARTS = (f"lfs.customtransfer.{AGENT}", f"lfs.{AGENT_URL}", "lfs.megalfs::", _LOGIN, *_ALIASES)
 LFSCONFIG = ".lfsconfig"
 MEDIA_TYPE = "application/vnd.git-lfs+json"
-_LFSCONFIG = """\
-# An ordinary URL of an LFS server; the capital letter changes nothing but to say that this repository uses megalfs. Who
-# has it (pip install megalfs && megalfs lfs install) also gets the large files from everybody else who has them.
-"""
 HOOK_BYTES_READ = 1024  # lfs/hook.go of git-lfs
 _HOOK = f"""
 code=$?
@@ -61,7 +49,6 @@ test $code = 0 || exit $code
 command=$(git config lfs.customtransfer.{AGENT}.prepush) || exit 0
 exec sh -c "$command" pre-push "$@"
 """
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}/[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
 
 
 def stub_path() -> Path:
@@ -238,114 +225,6 @@ def clone_settings(url: str, root: Path) -> Path:
     return root / CLONES / clone_settings_name(url)
 
 
-def init_repository(
-    directory: Path,
-    *,
-    name: str,
-    trackers: Sequence[str],
-    peers: Sequence[str],
-    servers: Sequence[str],
-    home: str | None,
-    force: bool,
-) -> list[Path]:
-    """Commits what makes a fresh clone find its objects; returns the files that changed.
-
-    The LFS server that the repository has stays its server. One that has none gets the first node that is named.
-
-    Args:
-        force: what is named here takes the place of the server that the repository has.
-
-    Raises:
-        NotFoundError: no work tree.
-        UsageError: the name is not SWARM/REPO, or an address may not be named by a repository.
-    """
-    try:
-        top = Path(git("rev-parse", "--show-toplevel", cwd=directory).rstrip("\n"))
-    except StoreError as error:
-        raise NotFoundError(f"no git work tree at {str(directory)!r}", hint="git init") from error
-    name = _checked_name(name, top)
-    given = list(dict.fromkeys((*servers, *([parse_home(home)] if home is not None else []))))
-    before = _committed(top)
-    stand_ins = {urlsplit(url).netloc for url in (*trackers, *before.trackers)}
-    known = _servers_of(top, stand_ins | {*peers, *map(str, before.peers)})
-    nodes = [*trackers, *(f"http://{peer}" for peer in peers)]
-    named = [url for url in given if not url.startswith(S3_SCHEME)]
-    stand_in = [f"{node.rstrip('/')}/{name}.git/info/lfs" for node in nodes]
-    choice = [*named, *stand_in, *known] if force else [*known, *named, *stand_in]
-    url = next(iter(choice), NOWHERE + name)
-    known_by_all = [each for each in known if not each.startswith("file:")]
-    text = _repository_file(trackers, peers, list(dict.fromkeys((*given, *known_by_all))))
-    if home is not None:
-        # Not committed: where a push goes is for who pushes to say.
-        git("config", "--local", "megalfs.home", home, cwd=top)
-    for server in servers:  # the user's own word, which leads also where a repository's may not
-        git("config", "--local", "--replace-all", "megalfs.server", server, f"^{re.escape(server)}$", cwd=top)
-    changed = [top / LFSCONFIG, top / CONFIG_NAME]
-    _write_lfsconfig(changed[0], spelled_url(url))
-    if trackers or peers or given or not changed[1].exists():
-        changed[1].write_text(text, encoding="utf-8")
-    names = [path.name for path in changed]
-    git("add", "--force", "--", *names, cwd=top)
-    if git("status", "--porcelain", "--", *names, cwd=top):
-        git("commit", "--quiet", "-m", "Large files come from the swarm", "--", *names, cwd=top)
-    return changed
-
-
-def _committed(top: Path) -> RepositoryFile:
-    """What the repository says already."""
-    with suppress(OSError, ConfigError):
-        return RepositoryFile.parse((top / CONFIG_NAME).read_text("utf-8"))
-    return RepositoryFile()
-
-
-def _write_lfsconfig(path: Path, url: str) -> None:
-    git("config", "--file", str(path), "lfs.url", url)
-    text = path.read_text("utf-8")
-    if not text.startswith("#"):
-        path.write_text(_LFSCONFIG + text, encoding="utf-8")
-
-
-def _checked_name(name: str, top: Path) -> str:
-    name = name or f"open/{re.sub('[^A-Za-z0-9._-]', '-', top.name).lstrip('.-_') or 'repo'}"
-    if not _NAME.match(name):
-        raise UsageError(f"not SWARM/REPO in letters, digits, '.', '_' and '-': {name!r}")
-    return name
-
-
-def _servers_of(top: Path, nodes: set[str]) -> list[str]:
-    """The LFS servers to which git-lfs pushed until now, by its own rules: the first is the one that it would use.
-
-    Args:
-        nodes: `host:port` that only stood in for a server.
-    """
-    found = [_value(top, "--file", LFSCONFIG, "lfs.url"), _value(top, "lfs.url")]
-    remote = remote_name(top)
-    found.append(_value(top, f"remote.{remote}.lfsurl"))
-    found = [plain_url(url) for url in found if url and urlsplit(url).netloc not in nodes | {NOBODY}]
-    where = _value(top, f"remote.{remote}.url")
-    derived = server_of(where, top)
-    if derived and not found:
-        found.append(derived if derived.startswith("file:") else _reached(derived, ssh_url(where), top))
-    return list(dict.fromkeys(filter(None, found)))
-
-
-def _reached(url: str, ssh: str, top: Path) -> str:
-    """The derived URL, if an LFS server answers there; `ssh` where that names one, or logs in at this one."""
-    try:
-        reply = HttpClient().post_json(
-            f"{url}/objects/batch", {"operation": "download", "objects": []}, headers={"Accept": MEDIA_TYPE}
-        )
-        kind = {name.lower(): value for name, value in reply.headers.items()}.get("content-type", "")
-        is_server, wants_login = "json" in kind, reply.status in {401, 403}
-    except MegalfsError:
-        is_server, wants_login = not ssh, False  # a web server may be away for now
-    if wants_login:
-        return ssh or url
-    if is_server:
-        return url
-    return ssh if ssh and "error" not in log_in(ssh, "download", directory=str(top)) else ""
-
-
 def remote_name(top: Path) -> str:
     """The remote that the current branch follows, else `origin`."""
     with suppress(StoreError):
@@ -359,16 +238,3 @@ def _value(top: Path, *argv: str) -> str:
     with suppress(StoreError):
         return git("config", *argv, cwd=top).rstrip("\n")
     return ""
-
-
-def _repository_file(trackers: Sequence[str], peers: Sequence[str], servers: Sequence[str]) -> str:
-    """The content of `.megalfs.toml`, checked as a clone will check it."""
-    text = ""
-    for key, values in (("peers", peers), ("trackers", trackers), ("servers", servers)):
-        if values:
-            quoted = ", ".join(
-                '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"' for value in values
-            )
-            text += f"{key} = [{quoted}]\n"
-    RepositoryFile.parse(text)
-    return "# Where megalfs finds the large files of this repository.\n" + text

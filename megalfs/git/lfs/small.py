@@ -9,9 +9,9 @@ to be wanted is at most twice what was, or a few megabytes.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import os
+import secrets
 import shutil
 import threading
 from contextlib import suppress
@@ -22,10 +22,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from megalfs.core.bulk import BULK_BYTES_MAX
-from megalfs.core.link import S3_SCHEME
 from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.lfs.incoming import receive
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
 from megalfs.net.tasks import Tasks
@@ -36,12 +34,12 @@ if TYPE_CHECKING:
 
     from megalfs.formats.hostport import HostPort
     from megalfs.formats.ids import Oid
-    from megalfs.git.lfs.client import LfsClient
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.objects import Intake, Objects
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
+    from megalfs.git.lfs.whole import WholeDownloads
     from megalfs.node.node import Node
 
 log = logging.getLogger(__name__)
@@ -51,8 +49,6 @@ AHEAD_MIN = 4  # asked for before anything is fetched unasked: a few files are n
 AHEAD_BYTES = 16 << 20
 AHEAD_FILES = 1000
 GROUP_FILES = 100  # recorded in one go; nobody reads the index meanwhile, and the agents wait for them
-REQUESTS_AT_ONCE = 8  # to LFS servers: as many as git-lfs has
-HELD_MAX = 64  # objects in memory that wait for the disk
 PEERS_S = 5.0  # how long the trackers' answer is good
 # The commit that git-lfs works for: HEAD in a clone or a pull of its own; one of the others while git moves HEAD.
 REVISIONS = ("HEAD", "FETCH_HEAD", "MERGE_HEAD")
@@ -66,7 +62,7 @@ class _Run(Struct):
     count: int = 0  # of small objects that it asked for,
     bytes: int = 0  # and their size
     wanted: dict[Oid, int] = field(default_factory=dict)  # asked for, and not being fetched yet
-    coming: dict[Oid, asyncio.Future[None]] = field(default_factory=dict)
+    coming: dict[Oid, asyncio.Event] = field(default_factory=dict)
     seen: set[Oid] = field(default_factory=set)
     laid: dict[str, int] = field(default_factory=dict)  # ready and not taken yet, by name
     taken: tuple[int, int] = (0, 0)  # objects that were ready, and their bytes
@@ -79,6 +75,34 @@ class _Run(Struct):
     tasks: Tasks = field(default_factory=Tasks)
 
 
+class _Claims:
+    """The objects of a run that one task is responsible for. Their waiters are woken however the task ends."""
+
+    def __init__(self, run: _Run, asked: Iterable[Oid]) -> None:
+        self._coming = run.coming
+        self._own = set(asked)
+
+    def __enter__(self) -> _Claims:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for oid in list(self._own):
+            self.release(oid)
+
+    def add(self, sizes: dict[Oid, int]) -> dict[Oid, int]:
+        """Claims the objects that no other task has, and returns them."""
+        free = {oid: size for oid, size in sizes.items() if oid not in self._coming}
+        self._coming.update((oid, asyncio.Event()) for oid in free)
+        self._own.update(free)
+        return free
+
+    def release(self, oid: Oid) -> None:
+        """Wakes the waiters of an object, once."""
+        if oid in self._own:
+            self._own.remove(oid)
+            self._coming.pop(oid).set()
+
+
 class SmallObjects:
     """Those that agents of this user want."""
 
@@ -87,11 +111,11 @@ class SmallObjects:
         node: Node,
         objects: Objects,
         intake: Intake,
-        client: LfsClient,
+        whole: WholeDownloads,
         remotes: Remotes,
         trackers: RepositoryTrackers,
     ) -> None:
-        self._client = client
+        self._whole = whole
         self._remotes = remotes
         self._node = node
         self._intake = intake
@@ -111,8 +135,7 @@ class SmallObjects:
         if (run := self._runs.pop(session, None)) is not None:
             await run.tasks.close()
             for coming in run.coming.values():
-                coming.cancel()
-            run.coming.clear()
+                coming.set()
             await asyncio.to_thread(shutil.rmtree, run.ready, ignore_errors=True)
 
     def ready(self, session: str) -> str:
@@ -126,7 +149,7 @@ class SmallObjects:
         if run is None:
             return None
         if (coming := run.coming.get(transfer.oid)) is not None:
-            await asyncio.shield(coming)
+            await coming.wait()
         path = run.ready / str(transfer.oid)
         return path if path.is_file() else None
 
@@ -139,10 +162,11 @@ class SmallObjects:
     async def fetch(self, transfer: Transfer, sources: LfsServers, told: Iterable[HostPort]) -> Path | None:
         """Where an object lies that one of the peers had; None: look into the store, and then for others."""
         run = self._asked(transfer)
+        if (path := run.ready / str(transfer.oid)).is_file():  # it came since the caller looked
+            return path
         run.peers += [peer for peer in told if peer not in run.peers]
-        coming = run.coming.get(transfer.oid)
-        if coming is None:
-            coming = run.coming[transfer.oid] = asyncio.get_running_loop().create_future()
+        if transfer.oid not in run.coming:
+            run.coming[transfer.oid] = asyncio.Event()
             run.wanted[transfer.oid] = transfer.size
         self._go_on(run, self._fetch_ahead(run, transfer, sources))
         return await self.find(transfer)
@@ -166,8 +190,11 @@ class SmallObjects:
         return run.taken
 
     def _asked(self, transfer: Transfer) -> _Run:
-        name = hashlib.sha256(transfer.session.encode()).hexdigest()[:16]
-        run = self._runs.setdefault(transfer.session, _Run(self._ready / name))
+        if (run := self._runs.get(transfer.session)) is None:
+            # One git-lfs may start a second run while the directory of its first is being removed.
+            run = self._runs[transfer.session] = _Run(self._ready / secrets.token_hex(8))
+            with suppress(OSError):
+                run.ready.mkdir(parents=True)
         run.count, run.bytes = run.count + 1, run.bytes + transfer.size
         return run
 
@@ -184,40 +211,31 @@ class SmallObjects:
         await asyncio.sleep(GATHER_S)
         group, run.wanted, run.next = run.wanted, {}, None
         run.seen.update(group)
-        async with run.lock:
-            ahead = await asyncio.to_thread(self._next, run, transfer)
-            held = await asyncio.to_thread(lambda: [oid for oid in ahead if self._objects.is_kept(oid)])
-            await asyncio.to_thread(self._lay_ready, run, transfer, held)
-        for oid in held:
-            self._trackers.holds(transfer, sources, oid)
-        group |= {oid: size for oid, size in ahead.items() if oid not in held}
-        for oid in group:
-            run.coming.setdefault(oid, loop.create_future())
+        with _Claims(run, group) as claims:
+            async with run.lock:
+                ahead = claims.add(await asyncio.to_thread(self._next, run, transfer))
+            self._trackers.holds(transfer, sources, [*group, *ahead])
+            is_near = self._objects.is_near(transfer.storage)
+            left = group | ahead
 
-        came: list[Oid] = []
+            def arrived(oid: Oid, result: str | MegalfsError = "") -> None:
+                """The file is in place. git-lfs need not wait until the store has recorded it."""
+                if not isinstance(result, MegalfsError):
+                    left.pop(oid, None)
+                    if is_near:
+                        self._lay_ready(run, oid, ahead.get(oid))
+                        loop.call_soon_threadsafe(claims.release, oid)
 
-        def arrived(oid: Oid, result: str | MegalfsError) -> None:
-            """At its place, but in the store only when the pull has ended: git-lfs need not wait for that."""
-            if not isinstance(result, MegalfsError):
-                came.append(oid)
-                if self._lay_ready(run, transfer, [oid], is_asked=oid not in ahead):
-                    loop.call_soon_threadsafe(self._come, run, oid)
+            def take_local() -> None:
+                for oid in filter(self._objects.is_kept, ahead):
+                    arrived(oid)
 
-        try:
-            await self._pull(run, transfer, sources, group, arrived)
-            left = {oid: size for oid, size in group.items() if oid not in came}
-            if transfer.action is None:
-                await self._ask_servers(run, transfer, sources, left, arrived)
-        finally:
-            for oid in group:
-                self._come(run, oid)
-        for oid in came:
-            self._trackers.holds(transfer, sources, oid)
-
-    @staticmethod
-    def _come(run: _Run, oid: Oid) -> None:
-        if (coming := run.coming.pop(oid, None)) is not None:
-            coming.set_result(None)
+            await asyncio.to_thread(take_local)
+            await self._pull(run, transfer, sources, dict(left), arrived)
+            if transfer.action is None and left and sources.servers:
+                await self._ask_servers(transfer, sources, dict(left), arrived)
+                if not is_near:
+                    await self._whole.record()
 
     async def _pull(
         self,
@@ -236,9 +254,10 @@ class SmallObjects:
             return
         await self._remotes.expect(transfer, list(group))
 
+        directory = self._objects.target(transfer.oid, transfer.storage).parent
+
         def target(oid: Oid) -> BulkTarget:
-            path = self._objects.target(oid, transfer.storage)
-            return BulkTarget(path, False, None, lambda: True, partial(arrived, oid))
+            return BulkTarget(directory / str(oid), False, None, lambda: True, partial(arrived, oid))
 
         wanted = {oid: [target(oid)] for oid in group}
         try:
@@ -249,36 +268,15 @@ class SmallObjects:
             log.info("small objects: %s", error)
 
     async def _ask_servers(
-        self,
-        run: _Run,
-        transfer: Transfer,
-        sources: LfsServers,
-        group: dict[Oid, int],
-        arrived: Callable[[Oid, str | MegalfsError], None],
+        self, transfer: Transfer, sources: LfsServers, group: dict[Oid, int], arrived: Callable[[Oid], None]
     ) -> None:
-        """Gets from the repository's LFS servers what no peer had: many in a question, many recorded at once."""
-        servers = [each for each in sources.servers if not each.startswith(S3_SCHEME)]
-        if not group or not servers:
-            return
+        """Gets the objects that no peer had from the repository's LFS servers."""
         await self._remotes.expect(transfer, list(group))
-        requests, held = asyncio.Semaphore(REQUESTS_AT_ONCE), asyncio.Semaphore(HELD_MAX)
+        directory = self._objects.target(transfer.oid, transfer.storage).parent
 
         async def bring(oid: Oid, size: int) -> None:
-            for server in servers:
-                try:
-                    action = await self._client.find(server, oid, size)
-                    async with held:
-                        async with requests:
-                            content = asyncio.StreamReader()
-                            content.feed_data(await self._client.get(action))
-                            content.feed_eof()
-                        await receive(content, oid, self._intake, size=size)
-                    await asyncio.to_thread(arrived, oid, server)
-                    self._come(run, oid)
-                except MegalfsError as error:
-                    log.info("%s: %s", server, error)
-                else:
-                    return
+            if await self._whole.fetch(sources.servers, oid, size, directory / str(oid)):
+                arrived(oid)
 
         await asyncio.gather(*(bring(oid, size) for oid, size in group.items()))
 
@@ -286,20 +284,22 @@ class SmallObjects:
         self, run: _Run, transfer: Transfer, sources: LfsServers, bring: Callable[[Oid], None]
     ) -> None:
         run.next = None
-        async with run.lock:
-            ahead = list(await asyncio.to_thread(self._next, run, transfer))
-        loop = asyncio.get_running_loop()
-        run.coming |= {oid: loop.create_future() for oid in ahead}
-        for start in range(0, len(ahead), GROUP_FILES):
-            group = ahead[start : start + GROUP_FILES]
-            paths = {oid: object_path(transfer.storage, oid) for oid in group}
-            await self._remotes.expect(transfer, group)
-            await self._intake.take_all({oid: path for oid, path in paths.items() if path.is_file()})
-            await asyncio.to_thread(list, map(bring, group))
-            await asyncio.to_thread(self._lay_ready, run, transfer, group)
-            for oid in group:
-                self._trackers.holds(transfer, sources, oid)
-                run.coming.pop(oid).set_result(None)
+        with _Claims(run, ()) as claims:
+            async with run.lock:
+                ahead = claims.add(await asyncio.to_thread(self._next, run, transfer))
+            for start in range(0, len(ahead), GROUP_FILES):
+                group = list(ahead)[start : start + GROUP_FILES]
+                paths = {oid: object_path(transfer.storage, oid) for oid in group}
+                await self._remotes.expect(transfer, group)
+                errors = await self._intake.take_all(
+                    {oid: path for oid, path in paths.items() if path.is_file()}
+                )
+                await asyncio.to_thread(list, map(bring, group))
+                self._trackers.holds(transfer, sources, group)
+                for oid in group:
+                    if oid not in errors:
+                        self._lay_ready(run, oid, ahead[oid])
+                    claims.release(oid)
 
     def _next(self, run: _Run, transfer: Transfer) -> dict[Oid, int]:
         """Some of what git-lfs will ask for soon; nothing when enough of that is ready. Blocks."""
@@ -329,23 +329,13 @@ class SmallObjects:
             run.taken = run.taken[0] + len(taken), run.taken[1] + sum(taken)
             run.laid = {name: size for name, size in run.laid.items() if name in left}
 
-    def _lay_ready(
-        self, run: _Run, transfer: Transfer, oids: Iterable[Oid], *, is_asked: bool = False
-    ) -> bool:
-        """Gives objects that are here a name where the agents look; False where that costs a copy. Blocks.
-
-        Args:
-            is_asked: they are on their way to an agent, which needs no luck to find them.
-        """
-        if run.ahead is None or not self._objects.is_near(transfer.storage):
-            return False
-        run.ready.mkdir(parents=True, exist_ok=True)
-        for oid in oids:
-            with run.guard, suppress(OSError):  # not here after all
-                os.link(self._objects.directory / str(oid), run.ready / str(oid))
-                if not is_asked:
-                    run.laid[str(oid)] = run.ahead[oid]
-        return True
+    def _lay_ready(self, run: _Run, oid: Oid, unasked_bytes: int | None) -> None:
+        """Links an object where the agents look. `unasked_bytes` is its size, unless an agent has asked for it."""
+        name = str(oid)
+        with run.guard, suppress(OSError):  # it is not here after all
+            os.link(f"{self._objects.directory}/{name}", f"{run.ready}/{name}")
+            if unasked_bytes is not None:
+                run.laid[name] = unasked_bytes
 
 
 def _small_objects(git_dir: Path, asked: Iterable[Oid]) -> dict[Oid, int]:

@@ -35,11 +35,11 @@ class RepositoryTrackers:
         # By the last part of a repository's name, which is all that its URLs have in common.
         self._repositories: dict[str, list[str]] = {}
 
-    def holds(self, transfer: Transfer, sources: LfsServers, oid: Oid | None = None) -> None:
-        """The node has an object that somebody of this machine pushed or pulled, or another one of that repository."""
+    def holds(self, transfer: Transfer, sources: LfsServers, oids: Iterable[Oid] | None = None) -> None:
+        """The repository's trackers may hear of the transfer's object, or of these, once the node has them."""
         trackers = [url for url in sources.whom.trackers if url not in self._node.settings.trackers]
         self.named((transfer.server, transfer.remote_url(is_push=False)), trackers)
-        self._tell([oid or transfer.oid], trackers)
+        self._tell([transfer.oid] if oids is None else list(oids), trackers)
 
     def named(self, urls: Iterable[str], trackers: list[str]) -> None:
         """The repository at these URLs names these trackers now: what others were told of it they have to know.

@@ -70,6 +70,7 @@ class _TransferBody(Struct):
     committed: dict[str, list[str]] = {}
     environ: dict[str, str] = {}
     ref: str = ""
+    commits: list[str] = []
     locked: dict[str, str] = {}
     mode: Annotated[int, Meta(ge=0, le=0o777)] = 0o644
 
@@ -87,6 +88,7 @@ class Transfer(Struct, frozen=True):
         top: where relative paths begin.
         server: the LFS server that the repository names, when it asks for megalfs.
         mode: the permissions of objects in this clone.
+        commits: the range that a push sends, as `git rev-list` takes it.
         locked: why objects may not be pushed, by their names; all of them under an empty one.
         user: whose settings count, also for requests to servers.
     """
@@ -106,6 +108,7 @@ class Transfer(Struct, frozen=True):
     top: Path = Path("/")
     server: str = ""
     mode: int = 0o644
+    commits: Sequence[str] = ()
     locked: Mapping[str, str] = field(default_factory=dict)
     user: GitUser = field(default_factory=git_user)
 
@@ -147,6 +150,7 @@ class Transfer(Struct, frozen=True):
             top=Path(found.top or "/"),
             server=spelled_in(found.lfsconfig or ""),
             mode=found.mode,
+            commits=found.commits,
             locked=found.locked,
             user=GitUser(LfsSettings(found.git, found.committed, found.environ), found.ref),
         )
@@ -163,7 +167,7 @@ class Transfer(Struct, frozen=True):
         settings = self.user.settings
         chosen = settings.users("lfs.pushurl") or settings.users("lfs.url") or settings.get("lfs.pushurl")
         if chosen:
-            return [plain_url(chosen)]
+            return [plain_url(settings.rewritten(plain_url(chosen), is_push=True))]
         if not self.server:
             return []
         own = plain_url(settings.remote_server(self.remote, is_push=True))
@@ -179,4 +183,17 @@ class Transfer(Struct, frozen=True):
         """Whom to ask for it; `told` are those of a p2p:// remote. Blocks; raises UsageError."""
         hints = self.action.hints if self.action is not None else []
         remote = self.remote_url(is_push=False)
-        return find_sources(settings, self.git, self.text, self.where, remote=remote, hints=hints, told=told)
+        found = self.user.settings
+        configured = found.server(is_push=False) or found.remote_server(self.remote, is_push=False)
+        if self.action is not None:  # git-lfs has asked that server itself
+            configured = ""
+        return find_sources(
+            settings,
+            self.git,
+            self.text,
+            self.where,
+            remote=remote,
+            configured=configured,
+            hints=hints,
+            told=told,
+        )

@@ -11,6 +11,7 @@ import json
 import logging
 import os
 import threading
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -35,16 +36,21 @@ class Unsynced:
         self._path = directory / LIST_FILE
         self._lock = threading.Lock()
         self._paths: dict[str, str] = {}
+        self._pulls: Counter[Oid] = Counter()
 
     def add(self, oid: Oid, path: Path) -> None:
         """An object will be at a path, and not be synced; raises StoreError."""
         with self._lock:
             self._paths[str(oid)] = str(path)
             self._write()
+            self._pulls[oid] += 1
 
     def settle(self, oid: Oid) -> None:
         """Syncs an object, or finds that it is not there; raises StoreError."""
         with self._lock:
+            self._pulls[oid] -= 1
+            if self._pulls[oid]:  # a later pull of the object syncs it
+                return
             path = Path(self._paths[str(oid)])
         with map_os_errors(f"cannot sync {str(path)!r}"), suppress(FileNotFoundError):
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -54,8 +60,10 @@ class Unsynced:
                 os.close(fd)
             fsync_dir(path.parent)
         with self._lock:
-            del self._paths[str(oid)]
-            self._write()
+            if not self._pulls[oid]:
+                del self._pulls[oid]
+                self._paths.pop(str(oid), None)
+                self._write()
 
     def withdraw(self) -> list[Oid]:
         """Stops offering what an earlier node left on the list, and returns it: hash it again."""

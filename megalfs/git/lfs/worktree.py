@@ -10,25 +10,34 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, StoreError
-from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer
+from megalfs.formats.pointer import Pointer
 from megalfs.git.gitcmd import git_as_user
-from megalfs.git.lfs.git_index import refresh
 from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources
 from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.patterns import Filter
-from megalfs.git.lfs.server_url import as_reached, spelled_in
+from megalfs.git.lfs.pointer_files import PointerFile, mark_unchanged, replaceable
+from megalfs.git.lfs.server_url import as_reached, server_of, spelled_in, ssh_url
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, remote_name, settle_clone
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs_agent_login import log_in
-from megalfs.git.lfs_settings import WANTED_KEYS, LfsSettings, is_true, own_environ, parse_listed, storage_at
+from megalfs.git.lfs_settings import (
+    WANTED_KEYS,
+    LfsSettings,
+    decoded,
+    is_true,
+    own_environ,
+    parse_listed,
+    storage_at,
+)
+from megalfs.node.pull.targets import pointer_at
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.index import Place
 from megalfs.store.link_file import link_file
@@ -36,9 +45,12 @@ from megalfs.store.stamp import ChangedError, Stamp
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
+    from megalfs.core.whom import Whom
     from megalfs.formats.ids import Oid
-    from megalfs.node.pull.request import Located
+    from megalfs.git.lfs.client import LfsClient
     from megalfs.store.blobs import Store
+
+PATTERNS_PER_COMMAND = 200
 
 
 class WorkTree(Struct, frozen=True):
@@ -75,23 +87,47 @@ class WorkTree(Struct, frozen=True):
 
     def sources(self, settings: Settings) -> LfsServers:
         """Whom to ask, as the agent finds it. Raises UsageError."""
-        return find_sources(settings, self.settings.git, *self._committed(CONFIG_NAME), remote=self.remote())
+        found = self.settings
+        configured = found.server(is_push=False) or found.remote_server(remote_name(self.top), is_push=False)
+        return find_sources(
+            settings, found.git, *self._committed(CONFIG_NAME), remote=self.remote(), configured=configured
+        )
 
-    def named_trackers(self) -> tuple[str, ...]:
-        """Those that the repository names."""
-        with suppress(ConfigError):
-            return RepositoryFile.parse(self._committed(CONFIG_NAME)[0]).trackers
-        return ()
+    @asynccontextmanager
+    async def client(self) -> AsyncIterator[LfsClient]:
+        """A client for LFS servers, with the logins, headers, proxies and certificates of this work tree."""
+        from megalfs.git.lfs.client import LfsClient
+        from megalfs.git.lfs.git_user import GIT_USER, GitUser
+        from megalfs.git.lfs.logins import REFUSED
+
+        async def ask(server: str, operation: str) -> bytes:
+            found = await in_daemon_thread(
+                log_in, server, operation, self.remote(), str(self.top), REFUSED.get(())
+            )
+            return json.dumps(found).encode()
+
+        client, token = LfsClient(ask), GIT_USER.set(GitUser(self.settings))
+        try:
+            yield client
+        finally:
+            GIT_USER.reset(token)
+            await client.close()
+
+    def repository_file(self) -> RepositoryFile:
+        """The content of `.megalfs.toml` in the work tree; empty if it is missing or invalid."""
+        with suppress(ConfigError, OSError):
+            return RepositoryFile.parse(decoded((self.top / CONFIG_NAME).read_bytes()))
+        return RepositoryFile()
 
     def _committed(self, name: str) -> tuple[str, str]:
         """What the repository itself says in a file, and where; the commit that is checked out may be older than it."""
         path = self.top / name
         if path.is_file() and not path.is_symlink():
-            return path.read_text("utf-8", "replace"), f"{name} in the work tree"
+            return decoded(path.read_bytes()), f"{name} in the work tree"
         remote = f"refs/remotes/{remote_name(self.top)}/HEAD:"
         for revision, where in ((":", "in the index"), ("HEAD:", "at HEAD"), (remote, "of the remote")):
             with suppress(StoreError):
-                text = git_as_user("cat-file", "-p", revision + name, cwd=self.top).decode("utf-8", "replace")
+                text = decoded(git_as_user("cat-file", "-p", revision + name, cwd=self.top))
                 return text, f"{name} {where}"
         return "", ""
 
@@ -113,7 +149,8 @@ class WorkTree(Struct, frozen=True):
 
     def remote(self) -> str:
         """The URL of the remote that the current branch follows, or of `origin`; empty when there is none."""
-        return _config(self.top, f"remote.{remote_name(self.top)}.url")
+        url = _config(self.top, f"remote.{remote_name(self.top)}.url")
+        return url and self.settings.rewritten(url, is_push=False)
 
     def filter(self, include: Sequence[str], exclude: Sequence[str]) -> Filter:
         """The patterns given, else those of git's configuration or `.lfsconfig`."""
@@ -126,16 +163,14 @@ class WorkTree(Struct, frozen=True):
             ignores_case=is_true(settings.get("core.ignorecase") or ""),
         )
 
-    def pointers(self, path: Path, wanted: Filter) -> Iterator[tuple[Path, Pointer]]:
-        """The pointer files at or below a path that the filter wants; those of submodules are theirs."""
+    def pointers(self, path: Path, wanted: Filter) -> Iterator[tuple[str, Path, Pointer]]:
+        """The wanted pointer files at or below a path, with git's name for each. Submodules are left out."""
+        top = self.top.resolve()
         for file in [path] if path.is_file() else _files_below(path):
-            pointer = _pointer_at(file)
-            if pointer is not None and wanted.is_wanted(self.name_of(file)):
-                yield file, pointer
-
-    def name_of(self, path: Path) -> str:
-        """A path as git names it."""
-        return (path.parent.resolve() / path.name).relative_to(self.top.resolve()).as_posix()
+            name = (file.parent.resolve() / file.name).relative_to(top).as_posix()
+            is_wanted = wanted.is_wanted(name) and not file.is_symlink()
+            if is_wanted and (pointer := pointer_at(file, is_named=file == path)) is not None:
+                yield name, file, pointer
 
     def has_lfs_files(self, paths: Iterable[Path]) -> bool:
         """Whether git-lfs keeps files at or below these paths, pointers or not."""
@@ -161,62 +196,13 @@ class WorkTree(Struct, frozen=True):
                 with suppress(MegalfsError):
                     objects.take_in(path, pointer.oid)
 
-    def settle(self, store: Store, files: Iterable[tuple[Path, Oid]]) -> None:
-        """After a pull: objects into git-lfs's storage by link, and the files' new state into git's index.
-
-        Args:
-            files: those that were wanted; what did not arrive is passed over.
-
-        Raises:
-            StoreError: the disk, or git, refused.
-        """
-        objects, arrived = Objects(store), {}
-        for path, oid in files:
-            blob = store.at(path)
-            if blob is None or blob.oid != oid:
-                continue
-            arrived[self.name_of(path)] = oid
-            objects.give(oid, self.storage)
-        # Only where the index names the very object that was proven may git skip looking at the file.
-        proven = [name for name, oid in self._index_pointers(store, arrived) if arrived[name] == oid]
-        if proven:
-            answer = git(
-                "rev-parse", "--git-path", "index", "--show-object-format", cwd=self.top
-            ).splitlines()
-            paths = {os.fsencode(name): self.top / name for name in proven}
-            refresh(self.top / answer[0], paths, oid_bytes=20 if answer[1] == "sha1" else 32)
-
-    def _index_pointers(self, store: Store, names: Mapping[str, Oid]) -> Iterator[tuple[str, Oid]]:
-        """The objects that the index names at these paths; the x-bit of the index is given to the files."""
-        listed = self._git("ls-files", "--stage", "-z").decode("utf-8", "surrogateescape")
-        entries = [entry.partition("\t")[::2] for entry in listed.split("\0")[:-1]]
-        wanted = [(name, *fields.split()[:2]) for fields, name in entries if name in names]
-        contents = self._git("cat-file", "--batch", given="".join(f"{blob}\n" for _, _, blob in wanted))
-        for name, mode, _ in wanted:
-            header, _, contents = contents.partition(b"\n")
-            size = int(header.split()[2])
-            pointer, contents = Pointer.parse(contents[:size]), contents[size + 1 :]
-            if pointer is not None:
-                if mode == "100755":
-                    self._make_executable(store, self.top / name, pointer.oid)
-                yield name, pointer.oid
-
-    @staticmethod
-    def _make_executable(store: Store, path: Path, oid: Oid) -> None:
-        found = path.lstat()
-        if not found.st_mode & 0o100:
-            path.chmod(found.st_mode | (found.st_mode & 0o444) >> 2)
-            store.record(Place(path, Stamp.of(path.lstat())), oid, None)
-
-    def _git(self, *argv: str, given: str = "") -> bytes:
-        return git_as_user(*argv, cwd=self.top, stdin=given.encode("utf-8", "surrogateescape"))
-
 
 class WorkTreePull(Struct, frozen=True):
     """Pointer files of one work tree that are to be replaced, and whom to ask."""
 
     tree: WorkTree
-    files: tuple[tuple[Path, Pointer], ...]
+    files: tuple[PointerFile, ...]
+    extended: tuple[PointerFile, ...]  # only git-lfs can run their extensions
     sources: LfsServers
     durable: bool
 
@@ -236,69 +222,96 @@ class WorkTreePull(Struct, frozen=True):
         if tree is None or any(WorkTree.find(path) != tree for path in paths[1:]):
             return None
         wanted = tree.filter(include, exclude)
-        files = tuple(dict.fromkeys(found for path in paths for found in tree.pointers(path, wanted)))
-        if not files and not (wanted.include or wanted.exclude) and not tree.has_lfs_files(paths):
-            return None  # nothing here is a pointer; what else it may be is not git's business
-        return cls(tree, files, tree.sources(settings), settings.durable)
+        pointers = {
+            name: (file, found) for path in paths for name, file, found in tree.pointers(path, wanted)
+        }
+        if not pointers and not (wanted.include or wanted.exclude) and not tree.has_lfs_files(paths):
+            return None  # the targets may be published names
+        files = list(
+            replaceable(tree.top, pointers, set(paths), protects_lockable=tree.settings.protects_lockable)
+        )
+        plain = tuple(each for each in files if not each.pointer.extensions)
+        extended = tuple(each for each in files if each.pointer.extensions)
+        return cls(tree, plain, extended, tree.sources(settings), settings.durable)
 
     @property
     def targets(self) -> list[str]:
         """One file for each object; `settle` makes the others from it."""
         first: dict[Oid, Path] = {}
-        for path, pointer in self.files:
-            first.setdefault(pointer.oid, path)
+        for file in self.files:
+            first.setdefault(file.pointer.oid, file.path)
         return [str(path) for path in first.values()]
 
-    async def locate(self) -> tuple[dict[Oid, Located], list[str]]:
-        """Where the repository's LFS servers and buckets have the objects, and what they refused."""
-        from megalfs.git.lfs.client import LfsClient
-        from megalfs.git.lfs.origins import locate
-
-        async def ask(server: str, operation: str) -> bytes:
-            top = str(self.tree.top)
-            return json.dumps(
-                await in_daemon_thread(log_in, server, operation, self.tree.remote(), top)
-            ).encode()
-
-        client = LfsClient(ask)
-        try:
-            return await locate(client, self.sources.servers, (pointer for _, pointer in self.files))
-        finally:
-            await client.close()
+    def servers(self, named: Whom) -> Sequence[str]:
+        """The LFS servers to ask. If no source is named anywhere, that is the remote's own server."""
+        if named or not self.sources.is_empty:
+            return self.sources.servers
+        remote = self.tree.remote()
+        server = server_of(remote, self.tree.top)
+        return [ssh_url(remote) or server] if server.startswith("http") else []
 
     def prepare(self, store: Store, settings: Settings) -> None:
-        """Takes up what git-lfs has already, and has git-lfs ask megalfs from now on, unless its user said whom."""
+        """Takes in the objects that git-lfs has, and makes the clone use the agent."""
         self.tree.offer_agent(settings, store.root.path)
-        self.tree.take_in(store, (pointer for _, pointer in self.files))
+        self.tree.take_in(store, (file.pointer for file in self.files))
 
     def settle(self, store: Store) -> None:
-        """As `WorkTree.settle`, for what arrived."""
-        for path, pointer in self.files:
-            blob = store.at(path)
-            if blob is None and str(path) not in self.targets and _pointer_at(path) == pointer:
-                with suppress(NotFoundError, ChangedError), store.open(pointer.oid) as opened:
+        """Links the objects that arrived into git-lfs's storage, and updates git's index. Raises StoreError."""
+        objects, targets, arrived = Objects(store), set(self.targets), []
+        for file in self.files:
+            path, oid = file.path, file.pointer.oid
+            if str(path) not in targets and pointer_at(path) == file.pointer:
+                with suppress(NotFoundError, ChangedError), store.open(oid) as opened:
                     link_file(
                         opened.path, path, mode="auto", to_work_tree=True, replace=True, durable=self.durable
                     )
-                    store.record(Place(path, Stamp.of(path.lstat())), pointer.oid, None)
-        self.tree.settle(store, ((path, pointer.oid) for path, pointer in self.files))
+                    store.record(Place(path, Stamp.of(path.lstat())), oid, None)
+            if (blob := store.at(path)) is None or blob.oid != oid:
+                continue
+            objects.give(oid, self.tree.storage)
+            found = path.lstat()
+            # A file that the user had linked shares its permissions with the original.
+            if found.st_mode & 0o777 != file.mode and found.st_nlink == 1 and not path.is_symlink():
+                path.chmod(file.mode)
+                store.record(Place(path, Stamp.of(path.lstat())), oid, None)
+            arrived.append(file)
+        mark_unchanged(self.tree.top, arrived)
+
+    def pull_extended(self, named: Whom) -> None:
+        """Lets git-lfs pull the files with extensions. Raises StoreError if one stays a pointer."""
+        for file in self.extended:
+            for name in file.pointer.extensions:
+                # git-lfs would leave an empty file.
+                if not _config(self.tree.top, f"lfs.extension.{name}.smudge"):
+                    raise StoreError(
+                        f"{file.name!r} needs the git-lfs extension {name!r}, which is not configured",
+                        hint="git config lfs.extension.NAME.smudge COMMAND",
+                    )
+        settings = [f"megalfs.peer={each}" for each in named.peers]
+        settings += [f"megalfs.tracker={each}" for each in named.trackers]
+        flags = [word for each in settings for word in ("-c", each)]
+        # A list of patterns cannot quote a comma.
+        patterns = [
+            "/" + re.sub(r"[\[*?\\]", r"\\\g<0>", each.name).replace(",", "?") for each in self.extended
+        ]
+        for start in range(0, len(patterns), PATTERNS_PER_COMMAND):
+            include = ",".join(patterns[start : start + PATTERNS_PER_COMMAND])
+            git(*flags, "lfs", "pull", f"--include={include}", "--exclude=", cwd=self.tree.top)
+        for file in self.extended:
+            if pointer_at(file.path) == file.pointer:
+                raise StoreError(
+                    f"git-lfs did not check out {file.name!r}",
+                    hint="see why with: git lfs pull",
+                )
 
 
 def _files_below(directory: Path) -> Iterator[Path]:
     for folder, folders, files in os.walk(directory):
-        is_other = Path(folder) != directory
-        if is_other and ".git" in (*folders, *files):
+        if Path(folder) != directory and ".git" in (*folders, *files):
             folders.clear()  # a submodule, or another repository
             continue
         folders[:] = sorted(name for name in folders if name != ".git")
         yield from (Path(folder) / name for name in sorted(files))
-
-
-def _pointer_at(path: Path) -> Pointer | None:
-    with suppress(OSError):
-        if not path.is_symlink() and path.stat().st_size <= POINTER_BYTES_MAX:
-            return Pointer.parse(path.read_bytes())
-    return None
 
 
 def _patterns(texts: Iterable[str]) -> list[str]:

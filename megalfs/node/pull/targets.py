@@ -6,6 +6,7 @@ a name is left to `names.py`.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shlex
@@ -23,7 +24,7 @@ from megalfs.core.pathrules import escape_for_terminal, name_fault, unbroken
 from megalfs.core.whom import Whom
 from megalfs.errors import NotFoundError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer
+from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_damage
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.request import Located
 from megalfs.store.files import one_spelling
@@ -32,6 +33,8 @@ from megalfs.store.gc import half_done
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
     from megalfs.store.index import Blob
+
+log = logging.getLogger(__name__)
 
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 _OID = re.compile(r"(?:sha256:)?[0-9a-fA-F]{64}\Z")
@@ -91,10 +94,8 @@ def read_target(text: str, *, cwd: Path) -> Target:
         pointers = tuple(_pointers_below(path))
         kind: Literal["directory", "name"] = "directory" if pointers or _PATH.match(text) else "name"
         return Target(text, kind, path, pointers)
-    pointer = _pointer_at(path)
-    if pointer is not None:
-        wanted = Wanted(oid=pointer.oid, size=pointer.size, name=path.name, target=path)
-        return Target(text, "pointer", path, (wanted,))
+    if (pointer := pointer_at(path, is_named=True)) is not None:
+        return Target(text, "pointer", path, (_wanted_by(pointer, path),))
     if _OID.match(text):
         oid = Oid.parse(text)
         return Target(text, "oid", path, (Wanted(oid=oid, name=str(oid)),))
@@ -154,21 +155,39 @@ def _from_link(link: Link) -> Wanted:
     )
 
 
-def _pointer_at(path: Path) -> Pointer | None:
-    """The pointer file at `path`, or None for anything else; large files are not read."""
+def pointer_at(path: Path, *, is_named: bool = False) -> Pointer | None:
+    """The pointer in a file, or None for anything else. Large files are not read.
+
+    A damaged pointer raises UsageError if the user named the file, and is a warning otherwise.
+    """
     try:
         if not path.is_file() or path.stat().st_size > POINTER_BYTES_MAX:
             return None
-        return Pointer.parse(path.read_bytes())
+        content = path.read_bytes()
     except OSError:
         return None
+    pointer = Pointer.parse(content)
+    if pointer is None and (damage := pointer_damage(content)):
+        text = f"{str(path)!r} is not a valid pointer file: {damage}"
+        if is_named:
+            raise UsageError(text)
+        log.warning("%s; left as it is", text)
+    return pointer
+
+
+def _wanted_by(pointer: Pointer, path: Path) -> Wanted:
+    if pointer.extensions:
+        raise UsageError(
+            f"{str(path)!r} needs the git-lfs extension {pointer.extensions[0]!r}",
+            hint="in its work tree, without -o: megalfs pull .",
+        )
+    return Wanted(oid=pointer.oid, size=pointer.size, name=path.name, target=path)
 
 
 def _pointers_below(directory: Path) -> Iterator[Wanted]:
     for path in files_below(directory):
-        pointer = None if path.is_symlink() else _pointer_at(path)
-        if pointer is not None:
-            yield Wanted(oid=pointer.oid, size=pointer.size, name=path.name, target=path)
+        if not path.is_symlink() and (pointer := pointer_at(path)) is not None:
+            yield _wanted_by(pointer, path)
 
 
 def files_below(directory: Path) -> Iterator[Path]:

@@ -362,7 +362,7 @@ def test_what_a_push_sends() -> None:
     """By the command line that git was given."""
 
     def git(*argv: str) -> str:
-        return "refs/heads/main\n" if argv[0] == "rev-parse" else f"a.txt\0{argv[-3]}\0"
+        return "refs/heads/main\n" if argv[0] == "rev-parse" else f"a.txt\0{argv[-4]}\0"
 
     assert Push(git, "origin").ref == "refs/heads/main"
     assert Push(git, "origin", ["+topic:other"]).ref == "refs/heads/other"

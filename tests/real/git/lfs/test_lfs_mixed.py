@@ -82,7 +82,7 @@ def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path)
         (
             "httpS://hub.example/up/r.git/info/lfs",
             "git@hub.example:me/r.git",
-            "https://hub.example/me/r.git/info/lfs",
+            "ssh://git@hub.example/me/r.git",
         ),
         (
             "httpS://hub.example/up/r.git/info/lfs",
@@ -91,7 +91,12 @@ def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path)
         ),
         ("ssH://git@hub.example/up/r.git", "git@hub.example:me/r.git", "ssh://git@hub.example/me/r.git"),
         ("httpS://hub.example/up/r.git/info/lfs", "git@hub.example:up/r.git", None),
-        ("httpS://hub.example:8080/up/r.git/info/lfs", "git@hub.example:me/r.git", None),
+        (
+            "httpS://hub.example:8080/up/r.git/info/lfs",
+            "git@hub.example:me/r.git",
+            "ssh://git@hub.example/me/r.git",
+        ),
+        ("httP://hub.example:7427/up/r.git/info/lfs", "git@hub.example:me/r.git", None),
         ("httpS://hub.example/up/r.git/info/lfs", "git@bare.example:me/r.git", None),
         ("httpS://hub.example/up/r.git/info/lfs", "p2p://KEY/r.git", None),
     ],

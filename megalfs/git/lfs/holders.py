@@ -1,0 +1,48 @@
+"""Asks a repository's peers and trackers whether another node has an object."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from megalfs.errors import MegalfsError
+from megalfs.node.pull.offers import ask_offers
+
+if TYPE_CHECKING:
+    from megalfs.core.whom import Whom
+    from megalfs.formats.hostport import HostPort
+    from megalfs.formats.ids import Oid
+    from megalfs.node.node import Node
+
+ASK_S_MAX = 2.0
+PEERS_ASKED_MAX = 8
+
+
+async def is_at_peer(node: Node, named: Whom, oid: Oid) -> bool:
+    """Whether a peer says within `ASK_S_MAX` that it has the whole object."""
+
+    async def has_all(peer: HostPort) -> bool:
+        with suppress(MegalfsError):
+            return any(offer.is_complete for offer in await ask_offers(node.calls, peer, oid))
+        return False
+
+    asking: list[asyncio.Task[bool]] = []
+    try:
+        async with asyncio.timeout(ASK_S_MAX):
+            peers = list(named.peers)
+            for tracker in named.trackers:
+                with suppress(MegalfsError):
+                    peers += await node.announcer.ask(tracker, oid)
+            own = set(map(str, node.own_addresses())) if peers else set()
+            others = [peer for peer in dict.fromkeys(peers) if str(peer) not in own]
+            asking = [asyncio.create_task(has_all(peer)) for peer in others[:PEERS_ASKED_MAX]]
+            for answer in asyncio.as_completed(asking):
+                if await answer:
+                    return True
+    except TimeoutError:
+        pass
+    finally:
+        for task in asking:
+            task.cancel()
+    return False

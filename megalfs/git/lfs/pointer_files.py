@@ -1,0 +1,122 @@
+"""The pointer files of a work tree, with what git's index and attributes say about each."""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from megalfs.errors import StoreError
+from megalfs.formats.pointer import Pointer
+from megalfs.git.gitcmd import git_as_user
+from megalfs.git.lfs.git_index import refresh
+
+log = logging.getLogger(__name__)
+
+
+class PointerFile(Struct, frozen=True):
+    """A pointer file that a pull replaces.
+
+    Attributes:
+        name: the path as git names it.
+        mode: the permissions that the content gets.
+        is_filtered: git sends this path through git-lfs.
+    """
+
+    path: Path
+    name: str
+    pointer: Pointer
+    mode: int
+    is_filtered: bool
+
+
+def replaceable(
+    top: Path,
+    pointers: Mapping[str, tuple[Path, Pointer]],
+    named: Collection[Path],
+    *,
+    protects_lockable: bool,
+) -> Iterator[PointerFile]:
+    """The pointers to replace. A tracked file outside git-lfs is ordinary text, unless the user named it."""
+    index = _index_entries(top)
+    listed = _git(top, "check-attr", "-z", "--stdin", "filter", "lockable", names=pointers)
+    attributes = {(name, key): value for name, key, value in zip(*[iter(listed)] * 3, strict=True)}
+    protected = {
+        name for name in pointers if protects_lockable and attributes[name, "lockable"] in {"set", "true"}
+    }
+    if protected:
+        protected -= _own_locks(top)
+    for name, (path, pointer) in pointers.items():
+        is_filtered = attributes[name, "filter"] == "lfs"
+        if name in index and not is_filtered and path not in named:
+            log.warning(
+                "%r looks like a pointer, but has no filter=lfs in .gitattributes: left as it is", name
+            )
+            continue
+        mode = path.stat().st_mode & 0o777
+        if index.get(name, "").startswith("100755"):
+            mode |= (mode & 0o444) >> 2
+        yield PointerFile(path, name, pointer, mode & ~0o222 if name in protected else mode, is_filtered)
+
+
+def mark_unchanged(top: Path, files: Sequence[PointerFile]) -> None:
+    """Tells git that the files hold the objects of their pointers, where the index has the same pointer."""
+    index = _index_entries(top)
+    files = [each for each in files if each.is_filtered and each.name in index]
+    blobs = "".join(f"{index[each.name].split()[1]}\n" for each in files)
+    staged = io.BytesIO(git_as_user("cat-file", "--batch=%(objectsize)", cwd=top, stdin=blobs.encode()))
+    proven = [
+        each for each in files if Pointer.parse(staged.read(int(staged.readline()) + 1)[:-1]) == each.pointer
+    ]
+    if not proven:
+        return
+    path, hash_name = git_as_user(
+        "rev-parse", "--git-path", "index", "--show-object-format", cwd=top
+    ).splitlines()
+    paths = {os.fsencode(each.name): each.path for each in proven}
+    with suppress(StoreError):
+        if refresh(top / os.fsdecode(path), paths, oid_bytes=20 if hash_name == b"sha1" else 32) == len(
+            paths
+        ):
+            return
+    # git handles the other kinds of index. It compares a file's content only if its entry has no stat data.
+    _git(
+        top,
+        "update-index",
+        "-z",
+        "--index-info",
+        names=[f"{index[each.name]}\t{each.name}" for each in proven],
+    )
+    _git(top, "update-index", "-q", "--unmerged", "--refresh")
+
+
+def _index_entries(top: Path) -> dict[str, str]:
+    """`MODE BLOB STAGE` of each tracked path that has no conflict."""
+    entries = (entry.partition("\t") for entry in _git(top, "ls-files", "--stage", "-z"))
+    return {name: fields for fields, _, name in entries if fields.endswith(" 0")}
+
+
+def _own_locks(top: Path) -> set[str]:
+    """The paths that this clone has locked. No server is asked."""
+    paths: set[str] = set()
+    with suppress(StoreError, ValueError):
+        paths = {
+            each["path"]
+            for each in json.loads(git_as_user("lfs", "locks", "--local", "--json", cwd=top)) or ()
+        }
+        # After a verification, git-lfs lists the locks of others as local too.
+        verified = json.loads(git_as_user("lfs", "locks", "--verify", "--cached", "--json", cwd=top))
+        paths -= {each["path"] for each in verified.get("theirs") or ()}
+    return paths
+
+
+def _git(top: Path, *argv: str, names: Collection[str] = ()) -> list[str]:
+    """Runs a git command whose input and output are separated by NUL."""
+    given = os.fsencode("".join(f"{name}\0" for name in names))
+    return os.fsdecode(git_as_user(*argv, cwd=top, stdin=given)).split("\0")[:-1]
