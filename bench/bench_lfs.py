@@ -1,11 +1,12 @@
 """`git lfs pull` of a model in 4 files: stock git-lfs from nginx, and the same git-lfs through megalfs.
 
-    python bench/bench_lfs.py [loopback] [thin] [second] [--mib 1024] [--thin-mib 256] [--mbit 100] [--runs 3]
+    python bench/bench_lfs.py [loopback] [thin] [second] [small] [forge] [forge-small] [--runs 3]
 
 `loopback`: page cache warm, a fresh clone for every run, the variants interleaved. `handed over` is the floor of any
 agent: the object lies on this disk already, so all that is left is git-lfs's own hash of it and the copy into the work
 tree. `thin`: one LFS server behind a thin link beside three peers behind such links each, in network namespaces; needs
-root. `second`: what a version with small edits costs whoever has the first one.
+root. `second`: what a version with small edits costs a clone that has the first one. `small`: 600 small files from a
+server in memory. `forge` and `forge-small`: push and clone with Gitea, of 20 x 5 MB and of 500 x 10 kB.
 """
 
 from __future__ import annotations
@@ -32,8 +33,12 @@ from netns import Host, Network, why_not
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 from helpers_lfs import Person, received
 from processes import wait_until
+from real.gitea import running_gitea
 
-CASES = ("loopback", "thin", "second", "small")
+from megalfs.formats.ids import Oid
+from megalfs.formats.pointer import Pointer
+
+CASES = ("loopback", "thin", "second", "small", "forge", "forge-small")
 FILES = 4
 PEERS = 3
 PORT = 7427
@@ -66,6 +71,8 @@ def main() -> None:
         "thin": lambda directory: thin(directory, args.thin_mib, args.mbit, args.runs),
         "second": lambda directory: second(directory, args.thin_mib),
         "small": lambda directory: small(directory, args.runs),
+        "forge": lambda directory: forge(directory, 20, 5_000_000, args.runs),
+        "forge-small": lambda directory: forge(directory, 500, 10_000, args.runs),
     }
     print(f"{machine()}; {subprocess.check_output(['git', 'lfs', 'version'], text=True).strip()}")
     for name in args.cases or CASES:
@@ -174,21 +181,65 @@ def small(directory: Path, runs: int) -> str:
             shutil.rmtree(bob.root, ignore_errors=True)
             return cloned(bob, peer)
 
-        def beside_a_node() -> float:
+        def beside_a_node(setting: str) -> float:
             start_fresh(bob)
-            return cloned(bob, peer)
+            return cloned(bob, setting)
 
         peer = f"megalfs.peer={ann.address}"
         with lfs_server(work) as server:
             variants: dict[str, Callable[[], float]] = {
                 "stock git-lfs": lambda: cloned(stock, f"lfs.url={server}"),
                 "git-lfs through megalfs, the first time": first,
-                "git-lfs through megalfs, its node running": beside_a_node,
+                "git-lfs through megalfs, its node running": lambda: beside_a_node(peer),
+                "git-lfs through megalfs, from the same server": lambda: beside_a_node(
+                    f"megalfs.server={server}"
+                ),
                 "git-lfs through megalfs, all on this disk": lambda: cloned(bob, peer),
             }
             times = interleaved(variants, runs)
     stock_s = statistics.median(times["stock git-lfs"])
     return timetable(times, SMALL_FILES * SMALL_BYTES / 2**20, stock_s, "x stock's time")
+
+
+def forge(directory: Path, count: int, size: int, runs: int) -> str:
+    """Push and clone with Gitea. The node runs, a tracker is named, and no peer has the files."""
+    times: dict[tuple[str, bool], list[float]] = {}
+    with running_gitea() as gitea, people(directory, "ann", "hub") as (ann, hub):
+        stock = Person(directory / "stock")
+        for run in range(2 * runs):
+            person, name = (stock, ann)[run % 2], f"model-{run}"
+            url, work = gitea.new_repository(name), person.directory / name
+            person.git("clone", "-q", url, work)
+            person.git("lfs", "track", "*.bin", cwd=work)
+            person.commit(work, {f"{n}.bin": Random(f"{run} {n}").randbytes(size) for n in range(count)})
+            tracker = f"127.0.0.1:{free_port()}"
+            if person is ann:
+                ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker}", cwd=work)
+            steps = {
+                "push": ("push", "-q", "origin", "main"),
+                "clone": ("clone", "-q", url, work / "clone"),
+                "a missing object": ("lfs", "fetch", "origin", "HEAD"),
+            }
+            for step, argv in steps.items():
+                if is_missing := step == "a missing object":
+                    person.commit(work, {"lost.bin": Pointer(Oid(bytes(32)), size).encode()})
+                if person is ann:
+                    ann.kill_node()
+                    hub.close()  # a new tracker does not know the node that pushed
+                    shutil.rmtree(hub.root, ignore_errors=True)
+                    hub.serve("tracker", listen=tracker)
+                    start_fresh(ann)
+                started = time.monotonic()
+                done = person.try_git(*argv, cwd=work)
+                times.setdefault((step, person is ann), []).append(time.monotonic() - started)
+                assert bool(done.code) == is_missing, done.err
+            assert [path.stat().st_size for path in work.glob("clone/*.bin")] == [size] * count
+            shutil.rmtree(work)
+    rows = []
+    for step in dict.fromkeys(step for step, _ in times):
+        alone, ours = (statistics.median(times[step, each]) for each in (False, True))
+        rows.append([step, f"{alone:.2f}", f"{ours:.2f}", f"{ours / alone:.2f}"])
+    return table([f"{count} files of {size} bytes", "git-lfs alone, s", "with megalfs, s", "ratio"], rows)
 
 
 # --- the stage ------------------------------------------------------------------------------------------------
@@ -198,6 +249,8 @@ def small(directory: Path, runs: int) -> str:
 def people(directory: Path, *names: str) -> Iterator[list[Person]]:
     """Persons with megalfs installed; what they started is ended."""
     made = [Person(directory / name).install() for name in names]
+    for each in made:
+        each.prefix = ["env"]  # commands start cold, as a user's do
     try:
         yield made
     finally:

@@ -40,12 +40,15 @@ SSH_LISTEN_PORT = {ssh_port}
 SSH_PORT = {ssh_port}
 [database]
 DB_TYPE = sqlite3
+SQLITE_JOURNAL_MODE = WAL
+SQLITE_TIMEOUT = 20000
 [repository]
 DEFAULT_BRANCH = main
 [security]
 INSTALL_LOCK = true
 SECRET_KEY = {secret}
 PASSWORD_COMPLEXITY = off
+PASSWORD_HASH_ALGO = pbkdf2_v1
 [oauth2]
 JWT_SECRET = {secret}
 [service]

@@ -1,0 +1,260 @@
+"""A team on a real Gitea. Ann and Bob have megalfs; Eve has only git-lfs."""
+
+from __future__ import annotations
+
+import base64
+import os
+import secrets
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs
+from processes import ask, wait_until
+from real.gitea import Gitea
+from real.parts import debian, need
+
+__all__ = ["new_person"]
+
+pytestmark = requires_git_lfs
+SSH = debian("openssh-client", "ssh")
+SKIP = {"GIT_LFS_SKIP_SMUDGE": "1"}
+ATTRIBUTES = b"*.bin filter=lfs diff=lfs merge=lfs -text lockable\n*.txt lockable\n"
+
+
+class Team:
+    """One repository of the forge, with a first commit. Ann works as its owner."""
+
+    def __init__(self, gitea: Gitea, new_person: Callable[..., Person], *, is_private: bool = True) -> None:
+        self.gitea, self._new_person = gitea, new_person
+        self.name = f"model-{secrets.token_hex(4)}"
+        self.api = f"/repos/{gitea.user}/{self.name}"
+        self.url = f"{gitea.url}/{gitea.user}/{self.name}.git"
+        self.ssh_url = f"ssh://git@127.0.0.1:{gitea.ssh_port}/{gitea.user}/{self.name}.git"
+        self.ann = new_person("ann").install()
+        self.work = cloned(self.ann, gitea.new_repository(self.name, is_private=is_private))
+        self.files: dict[str, bytes] = {}
+        self.ann.commit(self.work, {".gitattributes": ATTRIBUTES, "plan.txt": b"one"})
+        self.notes = self.ann.ok("lfs", "init-repo", cwd=self.work).err
+        self.push(self.ann, self.work, "a.bin")
+
+    def account(self, person: Person) -> str:
+        return f"{person.directory.name}-{self.name}"
+
+    def member(self, name: str, permission: str = "write") -> Person:
+        """A person with an account, whose password git has stored."""
+        person, password = self._new_person(name), self.gitea.password
+        account = self.account(person)
+        self.gitea.api(
+            "POST",
+            "/admin/users",
+            username=account,
+            password=password,
+            email=f"{account}@example.invalid",
+            must_change_password=False,
+        )
+        self.gitea.api("PUT", f"{self.api}/collaborators/{account}", permission=permission)
+        person = person if name == "eve" else person.install()
+        store_login(person, f"http://{account}:{password}@{self.gitea.address}")
+        return person
+
+    def ssh_member(self, name: str) -> Person:
+        """A member with an ssh key and no password."""
+        person = self.member(name)
+        (person.directory / ".git-credentials").unlink()
+        key = person.directory / "key"
+        subprocess.run([need(SSH) / "ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+        public = key.with_suffix(".pub").read_text()
+        self.gitea.api("POST", f"/admin/users/{self.account(person)}/keys", title="laptop", key=public)
+        options = (
+            f"-o IdentityAgent=none -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile={key}.hosts"
+        )
+        person.environ["GIT_SSH_COMMAND"] = f"ssh -F /dev/null -i {key} {options}"
+        return person
+
+    def push(self, person: Person, work: Path, name: str, size: int = 20_000) -> str:
+        """Commits and pushes a new file."""
+        self.files[name] = self.name.encode() + content(len(self.files), size)
+        person.commit(work, {name: self.files[name]})
+        return person.git("push", "-q", "origin", "main", cwd=work)
+
+    def assert_complete(self, work: Path) -> None:
+        assert [name for name, data in self.files.items() if (work / name).read_bytes() != data] == []
+
+
+def cloned(person: Person, *argv: str) -> Path:
+    clone = person.directory / f"clone-{secrets.token_hex(4)}"
+    person.git("clone", "-q", *argv, clone)
+    return clone
+
+
+def store_login(person: Person, url: str) -> None:
+    person.git("config", "--global", "credential.helper", "store")
+    (person.directory / ".git-credentials").write_text(f"{url}\n")
+
+
+@pytest.fixture
+def team(gitea: Gitea, new_person: Callable[..., Person]) -> Team:
+    return Team(gitea, new_person)
+
+
+def test_push_and_clone_with_each_git(gitea: Gitea, new_person: Callable[..., Person], git_bin: Path) -> None:
+    """The three sizes travel in a group, in one GET, and in a swarm."""
+    team = Team(gitea, lambda name: new_person(name, PATH=f"{git_bin}:{os.environ['PATH']}"))
+    assert gitea.password not in team.ann.git("log", "-p", cwd=team.work)
+    team.push(team.ann, team.work, "b.bin", 1_100_000)
+    team.push(team.ann, team.work, "c.bin", 8_500_000)
+    team.ann.kill_node()
+    bob, eve = team.member("bob"), team.member("eve")
+    clone = cloned(eve, team.url)
+    team.push(eve, clone, "d.bin")
+    team.assert_complete(clone)
+    team.assert_complete(cloned(bob, team.url))
+    assert eve.node is None
+    for data in team.files.values():
+        wait_until(
+            lambda data=data: ask(bob.address, f"/v1/file/{oid_of(data)}").body == data, "Bob serves it"
+        )
+
+
+def give_token(team: Team, bob: Person, clone: Path, place: str) -> None:
+    gitea = team.gitea
+    login = f"{gitea.user}:{gitea.token}"
+    with_login = team.url.replace("//", f"//{login}@")
+    match place:
+        case "netrc":
+            (bob.directory / ".netrc").write_text(
+                f"machine 127.0.0.1\r\nlogin {gitea.user}\r\npassword {gitea.token}\r\n"
+            )
+        case "header":
+            header = f"AUTHORIZATION: basic {base64.b64encode(login.encode()).decode()}"
+            bob.git("config", f"http.{gitea.url}/.extraHeader", header, cwd=clone)
+        case "helper by path":
+            store_login(bob, with_login)
+            bob.git("config", "credential.useHttpPath", "true", cwd=clone)
+        case "askpass":
+            script = bob.directory / "askpass"
+            script.write_text(f"#!/bin/sh\necho {gitea.token}\n")
+            script.chmod(0o755)
+            bob.environ["GIT_ASKPASS"] = str(script)
+        case "insteadOf":
+            bob.git("config", f"url.http://{login}@{gitea.address}/.insteadOf", f"{gitea.url}/", cwd=clone)
+        case "lfs.url":
+            bob.ok("lfs", "install", cwd=clone)
+            bob.git("config", "lfs.url", f"{with_login}/info/lfs", cwd=clone)
+
+
+def test_a_token_in_each_place(team: Team, new_person: Callable[..., Person]) -> None:
+    """The repository is private. Ann's login is in her remote's URL."""
+    for place in ("netrc", "header", "helper by path", "askpass", "insteadOf", "lfs.url"):
+        bob, data = new_person(place).install(), f"{team.name} {place}".encode()
+        bob.git("clone", "-q", team.work, "clone", environ=SKIP)
+        clone = bob.directory / "clone"
+        bob.git("remote", "set-url", "origin", team.url, cwd=clone)
+        give_token(team, bob, clone, place)
+        bob.ok("pull", ".", cwd=clone)
+        team.assert_complete(clone)
+        bob.commit(clone, {"b.bin": data})
+        bob.git("lfs", "push", "--object-id", "origin", oid_of(data), cwd=clone)
+        assert bob.node is not None
+        bob.kill_node()
+        path = f"/{team.gitea.user}/{team.name}.git/info/lfs/objects/{oid_of(data)}"
+        login = base64.b64encode(f"{team.gitea.user}:{team.gitea.token}".encode()).decode()
+        assert ask(team.gitea.address, path, {"Authorization": f"Basic {login}"}).body == data, place
+
+
+def test_locks_stop_a_push(team: Team) -> None:
+    ann, work, eve, bob = team.ann, team.work, team.member("eve"), team.member("bob")
+    ann.git("config", "--file", ".lfsconfig", "lfs.locksverify", "true", cwd=work)
+    team.push(ann, work, "b.bin")
+    theirs, clone = cloned(eve, team.url), cloned(bob, team.url)
+    for name in ("a.bin", "plan.txt"):
+        eve.git("lfs", "lock", name, cwd=theirs)
+        (clone / name).unlink()
+        bob.commit(clone, {name: b"changed"})
+        bob.git("tag", "-f", "v1", cwd=clone)
+        refusals = [bob.try_git("push", cwd=clone)]
+        bob.git("reset", "-q", "--hard", "HEAD~", cwd=clone)
+        refusals.append(bob.try_git("push", "--tags", cwd=clone))
+        for refused in refusals:
+            assert refused.code != 0
+            assert f"{name} is locked by {team.account(eve)}" in refused.err + refused.out
+    bob.git("lfs", "lock", "b.bin", cwd=clone)
+    team.push(bob, clone, "b.bin")
+    # A pull leaves only Bob's own lock writable.
+    for name in team.files:
+        (clone / name).unlink()
+    bob.git("checkout-index", "-a", "-f", cwd=clone, environ=SKIP)
+    bob.ok("pull", ".", cwd=clone)
+    team.assert_complete(clone)
+    assert [name for name in team.files if (clone / name).stat().st_mode & 0o222] == ["b.bin"]
+
+
+def test_forks_and_a_pull_request(gitea: Gitea, new_person: Callable[..., Person]) -> None:
+    team = Team(gitea, new_person, is_private=False)
+    assert "git config lfs.url FORK.git/info/lfs" in team.notes
+    for person in (team.member("bob", "read"), eve := team.member("eve", "read")):
+        account = team.account(person)
+        fork = gitea.api("POST", f"{team.api}/forks?sudo={account}")["clone_url"]
+        clone = cloned(person, fork)
+        if person is eve:
+            eve.git("config", "lfs.url", f"{fork}/info/lfs", cwd=clone)
+        team.push(person, clone, f"{account}.bin")
+        assert account in (person.directory / ".git-credentials").read_text()
+        team.assert_complete(cloned(team.ann, fork))
+        request = gitea.api("POST", f"{team.api}/pulls", title="A file", head=f"{account}:main", base="main")
+        path = f"{team.api}/pulls/{request['number']}"
+        wait_until(lambda path=path: gitea.api("GET", path)["mergeable"], "the forge has checked the request")
+        gitea.api("POST", f"{path}/merge", Do="merge")
+    team.assert_complete(cloned(eve, team.url))
+
+
+@pytest.mark.parametrize(("is_private", "sets_url"), [(True, False), (False, True)])
+def test_a_renamed_repository(
+    gitea: Gitea, new_person: Callable[..., Person], is_private: bool, sets_url: bool
+) -> None:
+    team = Team(gitea, new_person, is_private=is_private)
+    bob, eve = team.member("bob"), team.member("eve")
+    renamed = gitea.api("PATCH", team.api, name=f"{team.name}-new")["clone_url"]
+    clone = cloned(bob, renamed if sets_url else team.url)
+    team.assert_complete(clone)
+    assert "Locked a.bin" in bob.git("lfs", "lock", "a.bin", cwd=clone)
+    assert "megalfs lfs init-repo && git push" in team.push(bob, clone, "b.bin")
+    assert f"has moved to {renamed}/info/lfs" in bob.ok("lfs", "init-repo", cwd=clone).err
+    assert team.url not in (clone / ".megalfs.toml").read_text()
+    assert "has moved" not in team.push(bob, clone, "c.bin")
+    team.assert_complete(cloned(eve, renamed))
+
+
+def test_ssh_beside_http(team: Team) -> None:
+    bob, eve = team.ssh_member("bob"), team.ssh_member("eve")
+    clone = cloned(bob, team.ssh_url)
+    team.push(bob, clone, "b.bin")
+    assert "Locked a.bin" in bob.git("lfs", "lock", "a.bin", cwd=clone)
+    assert "git clone -c lfs.url=SSH_URL" in team.notes
+    team.assert_complete(cloned(eve, "-c", f"lfs.url={team.ssh_url}", team.ssh_url))
+    # The other way round: the repository is set up from a clone by ssh.
+    bob.git("rm", "-q", ".lfsconfig", ".megalfs.toml", cwd=clone)
+    bob.git("commit", "-qm", "Without megalfs", cwd=clone)
+    bob.git("push", "-q", cwd=clone)
+    assert f"git clone -c lfs.url={team.url}/info/lfs" in bob.ok("lfs", "init-repo", cwd=clone).err
+    team.push(bob, clone, "c.bin")
+    team.ann.git("pull", "-q", "origin", "main", cwd=team.work)
+    team.assert_complete(team.work)
+    # ssh has no redirect that shows a new name, but the changed remote does.
+    renamed = team.gitea.api("PATCH", team.api, name=f"{team.name}-new")["ssh_url"]
+    bob.git("remote", "set-url", "origin", renamed, cwd=clone)
+    bob.ok("lfs", "init-repo", cwd=clone)
+    team.push(bob, clone, "d.bin")
+    team.assert_complete(cloned(eve, renamed))
+
+
+def test_pull_in_a_repository_without_megalfs(team: Team) -> None:
+    team.ann.git("rm", "-q", ".lfsconfig", ".megalfs.toml", cwd=team.work)
+    team.ann.git("commit", "-qm", "Without megalfs", cwd=team.work)
+    team.ann.git("push", "-q", "origin", "main", cwd=team.work)
+    eve = team.member("eve")
+    eve.git("clone", "-q", team.url, "clone", environ=SKIP)
+    eve.ok("pull", ".", cwd=eve.directory / "clone")
+    team.assert_complete(eve.directory / "clone")
