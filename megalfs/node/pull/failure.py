@@ -41,7 +41,14 @@ def no_source(node: Node, request: PullRequest, sources: BlobSources, *, saw_wro
         return not_listed(node.store.root, ", ".join(map(str, answers)))
     why = f": {last}" if last is not None else ""
     hint = last.hint if last is not None else None
-    if not answers:
+    if not answers and sources.silent_trackers:
+        silent = sources.silent_trackers.items()
+        why = ": " + "; ".join(f"the tracker {url} does not answer: {reason}" for url, reason in silent)
+        hint = "check the address, and that megalfs tracker runs there"
+    elif not answers and request.whom.trackers:
+        why = f": no machine has announced it to {', '.join(request.whom.trackers)}"
+        hint = "the machine that serves it needs the same --tracker; or name it with --peer HOST:PORT"
+    elif not answers:
         hint = "name one with --peer HOST:PORT, --tracker URL or --origin URL"
     return TemporaryError(f"no peer for {shown}{why}", hint=hint)
 

@@ -61,7 +61,7 @@ class BlobSources:
         self.callers: set[bytes] = set()
         self.manifests = {manifest.id: manifest for manifest in request.located.manifests}
         self.size = request.size
-        self.silent_trackers = set(request.whom.trackers)
+        self.silent_trackers = dict.fromkeys(request.whom.trackers, "timed out")  # with the reason
         self.bucket_error: MegalfsError | None = None
 
     def start(self, *, opens_sessions: bool) -> None:
@@ -142,8 +142,10 @@ class BlobSources:
             for tracker in self._request.whom.trackers:
                 try:
                     self.offers.add(await self._node.announcer.ask(tracker, self._request.oid))
-                    self.silent_trackers.discard(tracker)
+                    self.silent_trackers.pop(tracker, None)
                 except MegalfsError as error:
+                    if tracker in self.silent_trackers:
+                        self.silent_trackers[tracker] = str(error)
                     log.info("tracker %s: %s", tracker, error)
             self._changed()
             await asyncio.sleep(pause_s)
