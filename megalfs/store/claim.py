@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.bitfield import Bitfield
 from megalfs.store.files import nonce
 from megalfs.store.partial_state import PartialState, overwrite, read_state
 
@@ -148,6 +147,8 @@ def _claims(found: PartialState | None, wanted: PartialState) -> tuple[bytes, by
     """The bits and records to look at: with another manifest, or a damaged sidecar, any chunk may be there."""
     if found is not None and (found.manifest, found.chunks) == (wanted.manifest, wanted.chunks):
         return found.bits().to_bytes(), found.records
+    from megalfs.core.bitfield import Bitfield  # imports numpy, which publish does not need
+
     return Bitfield.full(wanted.chunks).to_bytes(), b""
 
 

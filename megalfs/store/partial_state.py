@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.bitfield import Bitfield, Run
 from megalfs.errors import MegalfsError, RemoteProtocolError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.files import Json, write_all, write_atomic
@@ -35,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from megalfs.core.bitfield import Bitfield, Run
     from megalfs.core.manifest import Manifest
 
 MAGIC = b"megalfsP"
@@ -64,6 +64,8 @@ class PartialState(Struct, frozen=True):
 
     def bits(self) -> Bitfield:
         """The chunks claimed; none where the bits are damaged."""
+        from megalfs.core.bitfield import Bitfield  # imports numpy, which publish does not need
+
         try:
             return Bitfield.from_bytes(self.claimed, self.chunks)
         except RemoteProtocolError:
@@ -109,6 +111,8 @@ def encode_record(run: Run, proof: bytes) -> bytes:
 
 def decode_records(records: bytes) -> Iterator[tuple[Run, bytes]]:
     """What `encode_record` made, up to the first that is not whole. Hints: nothing in them is true yet."""
+    from megalfs.core.bitfield import Run
+
     at = 0
     while at + _RECORD.size <= len(records):
         first, count, size = _RECORD.unpack_from(records, at)

@@ -1,0 +1,31 @@
+"""Frequent commands do no start-up work that they do not need."""
+
+import subprocess
+import sys
+
+import pytest
+from processes import environment
+
+from megalfs.cli.main import make_parser
+
+
+def test_publish_imports_neither_asyncio_nor_numpy(tmp_path):
+    (tmp_path / "file").write_bytes(bytes(300_000))
+    code = (
+        "import os, sys; from megalfs.cli.main import main;"
+        "assert main(['publish', 'file'], os.environ) == 0;"
+        "print({'asyncio', 'numpy'} & set(sys.modules))"
+    )
+    environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:7427"})
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, env=environ, cwd=tmp_path, check=True
+    )
+    assert done.stdout.splitlines()[-1] == "set()"
+
+
+@pytest.mark.parametrize("command", ["publish", "pull"])
+def test_the_parser_of_one_command_agrees_with_the_full_parser(command):
+    argv = ["--root", "here", command, "file", "--json"]
+    short, full = (vars(parser.parse_args(argv)) for parser in (make_parser(command), make_parser()))
+    assert short.pop("parser").format_help() == full.pop("parser").format_help()
+    assert short == full
