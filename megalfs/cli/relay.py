@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
@@ -15,14 +17,17 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.core.repos.repoid import RepoId
+    from megalfs.git.repos.bridge import Bridge
     from megalfs.store.repos import Repo
 
 
 def add_commands(commands: Commands) -> None:
     """Adds `relay` to the commands of `repo`."""
-    actions = add_group(commands, "relay", "Nostr relays that have a repository's issues and patches")
+    actions = add_group(commands, "relay", "publish a repository to Nostr, Matrix, Mastodon or the DHT")
     add = add_command(actions, "add", _add, "publish to a relay from now on, and read what is there")
-    add.add_argument("url", metavar="URL", help="wss://... or ws://..., or dht")
+    add.add_argument(
+        "url", metavar="URL", help="wss://HOST, matrix://HOST/#ROOM:DOMAIN, mastodon://HOST, or dht"
+    )
     add.add_argument("--kind-111", action="store_true", help="tell of new commits in events of kind 111 too")
     add_repo(add)
     add_repo(add_command(actions, "list", _list, "the relays of a repository"))
@@ -36,11 +41,13 @@ def _add(context: Context) -> int:
     from megalfs.core.repos.notes import ANNOUNCEMENT
     from megalfs.core.repos.refs import object_format
     from megalfs.git.repos.relays import announcement_tags
-    from megalfs.store.repos import DHT, Relay
+    from megalfs.store.repos import BRIDGE_SCHEMES, DHT, Relay
 
     url: str = context.args.url
     if url == DHT:
         return _add_dht(context)
+    if url.startswith(BRIDGE_SCHEMES):
+        return _add_bridge(context, url)
     if urlsplit(url).scheme not in {"ws", "wss"} or not urlsplit(url).hostname:
         raise UsageError(f"not the URL of a relay: {url!r}", hint="wss://HOST")
     with Desk.opened(context) as desk:
@@ -78,6 +85,44 @@ def _add_dht(context: Context) -> int:
     return 0
 
 
+def _add_bridge(context: Context, url: str) -> int:
+    from megalfs.store.repo_db import now_s
+
+    if context.args.kind_111:
+        raise UsageError("--kind-111 is only for Nostr relays")
+    with Desk.opened(context) as desk:
+        if desk.repos.access.readers(desk.repo.id):
+            raise PolicyError("a private repository posts no notices")
+        _bridge(context, desk, url).add(_read_token(), now_s())
+        desk.wake()
+    context.ui.answer({"repo": str(desk.repo.id), "url": url}, f"{desk.repo.name} {url}")
+    return 0
+
+
+def _bridge(context: Context, desk: Desk, url: str) -> Bridge:
+    from megalfs.config import api_proxies
+    from megalfs.git.repos.bridge import Bridge
+    from megalfs.store.repos import Relay
+
+    return Bridge(desk.repos, Relay(desk.repo.id, url), api_proxies(context.environ))
+
+
+def _read_token() -> str:
+    """Never an argument, since other users can read those."""
+    from getpass import getpass
+
+    from megalfs.formats.text import decode_text
+
+    text = ""
+    with suppress(EOFError, UnicodeDecodeError):
+        text = (
+            getpass("access token: ") if sys.stdin.isatty() else decode_text(sys.stdin.buffer.read(1 << 16))
+        )
+    if not re.fullmatch(r"[!-~]{1,4096}", text.strip()):
+        raise UsageError("an access token is expected on stdin: one word of ASCII characters")
+    return text.strip()
+
+
 def _shared_here(context: Context, desk: Desk) -> Repo:
     """The repository that the DHT is about. In a fork that is the fork, while issues and patches go to its origin."""
     is_named = bool(getattr(context.args, "repo", None))
@@ -91,7 +136,9 @@ def _list(context: Context) -> int:
             fields = {"repo": str(repo), "url": "dht", "kind_111": False, "problem": why}
             context.ui.answer(fields, f"dht: {why}" if why else "dht")
         problems = _problems(context, desk.repo.id)
-        for relay in desk.repos.relays():
+        bridges = [relay for relay in desk.repos.bridges() if relay.repo == desk.repo.id]
+        problems |= {relay.url: _bridge(context, desk, relay.url).problem() for relay in bridges}
+        for relay in [*desk.repos.relays(), *bridges]:
             if relay.repo == desk.repo.id:
                 why = problems.get(relay.url, "")
                 facts = {
@@ -116,6 +163,8 @@ def _problems(context: Context, repo: RepoId) -> dict[str, str]:
 
 
 def _remove(context: Context) -> int:
+    from megalfs.store.repos import BRIDGE_SCHEMES
+
     with Desk.opened(context) as desk:
         if context.args.url == "dht" and desk.repos.remove_relay(_shared_here(context, desk).id, "dht"):
             desk.wake()
@@ -123,4 +172,6 @@ def _remove(context: Context) -> int:
             raise NotFoundError(
                 f"{context.args.url!r} is no relay of {desk.repo.name}", hint="megalfs repo relay list"
             )
+        elif context.args.url.startswith(BRIDGE_SCHEMES):
+            _bridge(context, desk, context.args.url).forget()
     return 0

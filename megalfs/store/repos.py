@@ -24,6 +24,7 @@ from megalfs.store.root import Root
 from megalfs.store.states import RepoStates
 
 REPOS_NAME = "repos.sqlite"
+BRIDGE_SCHEMES = ("matrix:", "mastodon:")
 DHT = "dht"  # in place of a relay's URL
 LISTED_MAX = 20_000  # repositories that strangers told of
 FORMER_NAMES_MAX = 16
@@ -108,6 +109,10 @@ class Repos:
         directory = self.directory / "bundles"
         directory.mkdir(mode=0o700, exist_ok=True)
         return directory
+
+    def registry_mark(self, name: str) -> Path:
+        """A file that exists if a key's name came from Bitcoin, and the user has not set it since."""
+        return self.directory / "registry-names" / f"{name}.json"
 
     def bundle_path(self, name: str) -> Path:
         """Where a bundle lies that is seeded: named by its oid, or by what the owner made it of."""
@@ -398,7 +403,14 @@ class Repos:
             )
 
     def relays(self) -> list[Relay]:
-        """The relays of all repositories that everybody may read."""
+        """The Nostr relays of all public repositories."""
+        return [relay for relay in self._public_relays() if not relay.url.startswith(BRIDGE_SCHEMES)]
+
+    def bridges(self) -> list[Relay]:
+        """The Matrix rooms and Mastodon accounts of all public repositories."""
+        return [relay for relay in self._public_relays() if relay.url.startswith(BRIDGE_SCHEMES)]
+
+    def _public_relays(self) -> list[Relay]:
         rows = self._db.rows(
             "SELECT repo_id, url, with_broadcast FROM relays"
             " WHERE url != ? AND repo_id NOT IN (SELECT subject FROM readers) ORDER BY repo_id, url",

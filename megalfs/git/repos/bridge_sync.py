@@ -1,0 +1,70 @@
+"""Runs the bridges of a node, each in its own task, so that a slow server delays no other."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from megalfs.errors import MegalfsError
+from megalfs.net.tasks import Tasks, wait_at_most
+from megalfs.node.threads import in_daemon_thread
+
+if TYPE_CHECKING:
+    from megalfs.node.node import Node
+    from megalfs.store.repos import Relay, Repos
+
+log = logging.getLogger(__name__)
+
+
+class BridgeSync:
+    """Imports the bridge's code only if a repository has one."""
+
+    def __init__(self, node: Node, repos: Repos, proxies: Mapping[str, str]) -> None:
+        self._node, self._repos, self._proxies = node, repos, proxies
+        self._news: dict[Relay, asyncio.Event] = {}
+        self._wake = asyncio.Event()
+        self._tasks = Tasks()
+
+    def start(self) -> None:
+        """Starts the bridges."""
+        self._tasks.start(self._watch())
+
+    async def close(self) -> None:
+        """Stops them. A notice that is being sent stays pending."""
+        await self._tasks.close()
+
+    def wake(self) -> None:
+        """Notes or relays have changed."""
+        self._wake.set()
+
+    async def _watch(self) -> None:
+        while True:
+            self._wake.clear()
+            for relay in await asyncio.to_thread(self._repos.bridges):
+                if relay not in self._news:
+                    self._news[relay] = asyncio.Event()
+                    self._tasks.start(self._run(relay, self._news[relay]))
+            for news in self._news.values():
+                news.set()
+            await self._wake.wait()
+
+    async def _run(self, relay: Relay, news: asyncio.Event) -> None:
+        from megalfs.git.repos.bridge import Bridge
+
+        bridge = Bridge(self._repos, relay, self._proxies)
+        while True:
+            news.clear()
+            now = time.time()  # noqa: TID251 - the log outlives this process
+            try:
+                if relay not in await asyncio.to_thread(self._repos.bridges):  # removed, or private now
+                    del self._news[relay]
+                    return
+                if notice := await asyncio.to_thread(bridge.due, now):
+                    await in_daemon_thread(bridge.send, notice, now)
+                    continue
+            except MegalfsError as error:
+                log.warning("the relay %s: %s", relay.url, error)
+            await wait_at_most(self._node.settings.sync_interval_s, news)
