@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from megalfs.cli import name_registry
 from megalfs.cli.arguments import KeyName, add_command, add_group, word
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 
@@ -28,6 +29,7 @@ def add_commands(commands: Commands) -> None:
     add_command(actions, "list", _list, "the names and their keys")
     remove = add_command(actions, "remove", _remove, "forget a name")
     remove.add_argument("name", metavar="NAME")
+    name_registry.add_commands(actions)
 
 
 def resolve_key_names(context: Context) -> None:
@@ -45,7 +47,13 @@ def _key_named(context: Context, name: str) -> NodeKey:
     from megalfs.store.repos import Repos
 
     with suppress(NotFoundError, KeyError), closing(Repos(context.root(create=False))) as repos:
-        return repos.nodes.names()[name]
+        key = repos.nodes.names()[name]
+        if repos.registry_mark(name).exists():  # a stranger's submodule URL may have brought it
+            raise PolicyError(
+                f"the name {name} came from Bitcoin, where anyone can register a free name",
+                hint=f"if this is the key you mean: megalfs name set {name} {key}",
+            )
+        return key
     raise UsageError(
         f"not a key, and no key has this name: {name[:100]!r}",
         hint="megalfs auth show prints a machine's key; megalfs name list shows the names",
@@ -75,6 +83,7 @@ def _set(context: Context) -> int:
                 hint="ask whose key it is; --yes when the new one is right",
             )
         repos.nodes.set_name(name, key)
+        repos.registry_mark(name).unlink(missing_ok=True)
         if address:
             repos.nodes.put_address(key, HostPort.parse(address))
     context.ui.answer({"name": name, "key": str(key)}, f"{name} {key}")

@@ -596,6 +596,10 @@ def _find(context: Context, repos: Repos) -> Repo:
         raise UsageError("which repository?", hint="megalfs repo list shows them")
     if ":" not in text or text.startswith("did:repo:"):
         return find_repository(repos, text)
+    from megalfs.config import api_proxies
+    from megalfs.git.repos.direct import learn_name
+
+    learn_name(context.root_path, text, context.settings(), api_proxies(context.environ), context.ui.note)
     url = repos.nodes.parse_url(text)
     found = [
         repo for repo in repos.all() if repo.creator == url.peer and url.repo in {repo.name, str(repo.id)}

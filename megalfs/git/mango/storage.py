@@ -66,6 +66,8 @@ class MangoStorage:
             else:
                 self._pull([stored])
         except (NotFoundError, TemporaryError) as error:
+            if stored.network == MEGALFS:
+                error.hint = "name a node that has it in the setting peers or trackers, or in MEGALFS_PEERS"
             failures.append(error)
             raise
         return self._fetched[stored]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
 if TYPE_CHECKING:
+    from megalfs.config import Settings
     from megalfs.formats.hostport import HostPort
 
 READ_BYTES = 1 << 20
@@ -84,6 +85,30 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
             hint="megalfs node start, or ?addr=HOST:PORT in the URL",
         )
     return asyncio.run(_dial_and_splice(private, url, service, addresses, has_dht=has_dht))
+
+
+def learn_name(
+    home: Path,
+    url: str,
+    settings: Settings,
+    proxies: Mapping[str, str],
+    say: Callable[[str], None],
+    *,
+    has_dht: bool = False,
+) -> bool:
+    """As `NameResolver.learn`, if a registry is set. Returns False, with `has_dht`, if the key is not known here."""
+    if not (settings.bitcoin or settings.names_from):
+        return True
+    from megalfs.node.registry.resolver import NameResolver, UnknownKeyError
+
+    with NameResolver.opened(Root.open(home, create=True), settings, proxies) as resolver:
+        try:
+            asyncio.run(resolver.learn(url, say))
+        except UnknownKeyError:
+            if has_dht:
+                return False
+            raise
+    return True
 
 
 def _read_url(root: Root | None, text: str) -> RepoUrl:

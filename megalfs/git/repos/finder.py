@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from megalfs.git.repos.sync import RepoSync
     from megalfs.node.node import Node
     from megalfs.node.p2p import P2p
+    from megalfs.node.registry.resolver import NameResolver
     from megalfs.store.repos import Repos
 
 log = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class Finder:
         self.cache = DhtCache(repos.directory.parent, settings.dht)
         host = bound.host if bound and not (bound.is_ipv6 or is_loopback(bound.host)) else ""
         self.dht = DhtClient(settings.dht, self.cache.nodes, host=host)
+        self.registry: NameResolver | None = None
         self._node = node
         self._p2p = p2p
         self._sync = sync
@@ -130,8 +132,10 @@ class Finder:
             await asyncio.to_thread(self._repos.nodes.put_key, key)
         return key
 
-    async def parse_url(self, text: str) -> RepoUrl:
-        """Parses a URL in which a name of the user's, or a SHA-1, may replace the key. Raises as `key_of`."""
+    async def parse_url(self, text: str, say: Callable[[str], None] = log.info) -> RepoUrl:
+        """Parses a URL in which a name or a SHA-1 may replace the key. Raises as `key_of` and `NameResolver.learn`."""
+        if self.registry is not None:
+            await self.registry.learn(text, say, self.key_of)
         if key_hash := key_hash_in(text):
             text = text.replace(key_hash, (await self.key_of(bytes.fromhex(key_hash))).peer_id, 1)
         return self._repos.nodes.parse_url(text)

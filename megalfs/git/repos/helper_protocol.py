@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError, UsageError
@@ -21,7 +21,9 @@ def send(connection: socket.socket, request: Mapping[str, object]) -> None:
     connection.sendall(json.dumps(request).encode() + b"\n")
 
 
-def ask(connection: socket.socket, request: Mapping[str, object]) -> dict[str, Any]:
+def ask(
+    connection: socket.socket, request: Mapping[str, object], say: Callable[[str], None] = lambda _: None
+) -> dict[str, Any]:
     """Sends a request and returns the node's answer. Nothing behind the answer is read.
 
     Raises:
@@ -33,6 +35,8 @@ def ask(connection: socket.socket, request: Mapping[str, object]) -> dict[str, A
         send(connection, request)
         while answer.get("busy"):
             answer = json.loads(_line(connection) or "{}")
+            if "note" in answer:
+                say(answer["note"])
     except (OSError, ValueError) as error:
         raise TemporaryError("the node of this root does not answer") from error
     connection.settimeout(None)

@@ -128,7 +128,9 @@ class LocalApi:
             if service in handlers:
                 await handlers[service](request, reader, writer)
             elif service in SERVICES:
-                url = await self._finder.parse_url(str(request["url"]))
+                url = await self._finder.parse_url(
+                    str(request["url"]), lambda note: _answer(writer, {"busy": True, "note": note})
+                )
                 await self._serve(url, service, reader, writer, is_new=request.get("bundles") is True)
             else:
                 raise RemoteProtocolError(f"no service {service!r}")

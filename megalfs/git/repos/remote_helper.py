@@ -108,13 +108,13 @@ def _connect(url: str, service: str, options: Mapping[str, str]) -> None:
     with ExitStack() as stack:
         connection = connect_node(home)
         if connection is None:
-            from megalfs.config import load
-            from megalfs.git.repos.direct import connect_directly
+            from megalfs.config import api_proxies, load
+            from megalfs.git.repos.direct import connect_directly, learn_name
 
             settings = load(flags={}, environ=os.environ)
-            if connect_directly(
-                home, url, service, _git_dir(), has_dht=bool(settings.dht) and not settings.socks
-            ):
+            has_dht = bool(settings.dht) and not settings.socks
+            needs_node = not learn_name(home, url, settings, api_proxies(os.environ), say, has_dht=has_dht)
+            if not needs_node and connect_directly(home, url, service, _git_dir(), has_dht=has_dht):
                 return
             from megalfs.git.repos.temporary_node import temporary_node
 
@@ -127,7 +127,7 @@ def _connect(url: str, service: str, options: Mapping[str, str]) -> None:
 def _through_node(connection: socket.socket, url: str, service: str, options: Mapping[str, str]) -> None:
     first = FirstClone.find(os.environ.get("GIT_DIR"), options) if service == "git-upload-pack" else None
     request = {"url": url, "service": service, "bundles": first is not None}
-    answer = ask(connection, request | {"socks": os.environ.get("MEGALFS_SOCKS", "")})
+    answer = ask(connection, request | {"socks": os.environ.get("MEGALFS_SOCKS", "")}, say)
     for note in answer.get("notes", ()):
         say(note)
     bundles = [Path(path) for path in answer.get("bundles", ())]

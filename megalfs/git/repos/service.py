@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from megalfs.config import api_proxies
 from megalfs.core.repos.repoid import RepoId
 from megalfs.errors import MegalfsError
 from megalfs.git.lfs.copies import CopyLfs
 from megalfs.git.lfs.remote_server import LfsLinks
 from megalfs.git.lfs.service import LfsService
+from megalfs.git.repos.bridge_sync import BridgeSync
 from megalfs.git.repos.dht_publisher import DhtPublisher
 from megalfs.git.repos.finder import Finder
 from megalfs.git.repos.gittorrent_peers import GittorrentPeers
@@ -34,6 +37,7 @@ from megalfs.store.repos import Repos
 
 if TYPE_CHECKING:
     from megalfs.node.node import Node, ServiceFactory
+    from megalfs.node.registry.registry_service import RegistryService
 
 
 class _GossipLinks:
@@ -65,12 +69,20 @@ class RepoLayer:
         )
         self.notes.exchanged = self.patches.met
         self.relays = RelaySync(node, self.repos, self.sync.bring)
+        proxies = api_proxies(os.environ)  # noqa: TID251 - the node itself has none
+        self.bridges = BridgeSync(node, self.repos, proxies)
         self.notes.listener = self.sync.moved = self._changed
         root = node.store.root
         self.objects = SharedObjects(self.repos)
         self.serving = GitServing(root, self.repos, self.objects, self.p2p.key, pushed=self.sync.pushed)
         node.relay.knows.append(self.repos.follows)
         self.finder = Finder(node, self.p2p, self.sync, home or self.repos)
+        self._registry: RegistryService | None = None
+        if node.settings.bitcoin or node.settings.names_from:
+            from megalfs.node.registry import registry_service
+
+            self._registry = registry_service.RegistryService(node, home or self.repos, self.p2p, proxies)
+            self.finder.registry = self._registry.resolver
         self.publisher = DhtPublisher(node, self.repos, self.p2p, self.finder)
         self.gittorrent = GittorrentPeers(
             node.settings, Mirrors(self.repos), self.finder, self.publisher.wake
@@ -101,6 +113,7 @@ class RepoLayer:
         return [
             *self.lfs.routes(),
             *SmartHttp(self.repos, self.serving, self.objects).routes(),
+            *(self._registry.routes() if self._registry else ()),
             web.get("/v1/local/p2p/nodes", self._nodes),
             web.get("/v1/local/p2p/place", self._place),
             web.get("/v1/local/p2p/relays/{repo}", self._relays),
@@ -121,11 +134,17 @@ class RepoLayer:
         if not self._is_temporary:
             self.publisher.start()
             self.gittorrent.start()
+            self.bridges.start()
+            if self._registry is not None:
+                self._registry.start()
         await self._local.start()
 
     async def close(self) -> None:
         """In the opposite order."""
         await self._local.close()
+        if self._registry is not None:
+            await self._registry.close()
+        await self.bridges.close()
         await self.gittorrent.close()
         await self.publisher.close()
         self.finder.dht.close()
@@ -144,6 +163,7 @@ class RepoLayer:
         self.patches.queue.add(repo)
         self.publisher.wake()
         self.relays.wake()
+        self.bridges.wake()
 
     # --- routes ----------------------------------------------------------------------------------------------
 
@@ -198,6 +218,7 @@ class RepoLayer:
         self.publisher.wake()
         self.notes.wake()
         self.relays.wake()
+        self.bridges.wake()
         return web.json_response({})
 
     async def _sync(self, request: web.Request) -> web.Response:

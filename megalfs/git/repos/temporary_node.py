@@ -39,7 +39,14 @@ def temporary_node(home: Path, settings: Settings) -> Iterator[Path]:
     root = Root.open(home, create=True)
     key = root.load_key() or SigningKey(secrets.token_bytes(32))
     own = Settings(
-        dht=settings.dht, discover=False, durable=False, sync_lfs_bytes_max=0, limit_down=settings.limit_down
+        dht=settings.dht,
+        discover=False,
+        durable=False,
+        sync_lfs_bytes_max=0,
+        limit_down=settings.limit_down,
+        bitcoin=settings.bitcoin,
+        bitcoin_cookie=settings.bitcoin_cookie,
+        names_from=settings.names_from,
     )
     started, stopped = Future[None](), Future[None]()
 

@@ -1,0 +1,1 @@
+"""Names on Bitcoin: following the chain, registering, and resolving names in URLs."""

@@ -1,0 +1,80 @@
+"""Keeps the table of names in step with the best chain of a Bitcoin node."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from megalfs.core.registry import CONFIRMATIONS_MIN, MAINNET_START, RegisteredName
+from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
+
+if TYPE_CHECKING:
+    from megalfs.net.bitcoin import BitcoinNode
+    from megalfs.store.registry_table import RegistryTable
+
+READ_S_MAX = 5.0  # at a time, so that a lookup answers during the first long read
+
+
+class StillReadingError(TemporaryError):
+    """The table is behind the chain. The next call goes on."""
+
+
+class UnregisteredError(NotFoundError):
+    """A name has no confirmed owner."""
+
+
+class NameChain:
+    """All methods block."""
+
+    def __init__(self, bitcoin: BitcoinNode, table: RegistryTable) -> None:
+        self.bitcoin, self.table = bitcoin, table
+
+    def follow(self) -> int:
+        """Undoes blocks that were replaced, and applies new ones. Returns the chain's height.
+
+        Raises:
+            StillReadingError: the time is up.
+            MegalfsError: the Bitcoin node fails, or is behind its network.
+        """
+        deadline_s = time.monotonic() + READ_S_MAX
+        while True:
+            tip, info = self.table.tip(), self.bitcoin.info()  # in this order: another process may append
+            if info.headers > info.blocks + 1:
+                raise TemporaryError(
+                    f"the Bitcoin node has only {info.blocks} of {info.headers} blocks so far"
+                )
+            height = tip[0] + 1 if tip else MAINNET_START if info.chain == "main" else 0
+            if tip and (tip[0] > info.blocks or self.bitcoin.block_hash(tip[0]) != tip[1]):
+                self.table.undo(tip)
+            elif height > info.blocks:
+                return info.blocks
+            else:
+                block = self.bitcoin.block(height)
+                if tip is None or block.parent == tip[1]:
+                    self.table.append(tip, (height, block.hash), block.texts)
+            if time.monotonic() > deadline_s:
+                raise StillReadingError(
+                    f"reading names on Bitcoin: block {height} of {info.blocks}",
+                    hint="`megalfs name lookup NAME` waits for the rest",
+                )
+
+    def lookup(self, service: str, name: str) -> RegisteredName:
+        """The owner of a name. A table that is behind still answers for the names that it has.
+
+        Raises:
+            UnregisteredError: the name has no owner, or too few confirmations.
+            MegalfsError: as `follow`.
+        """
+        failure: MegalfsError | None = None
+        try:
+            self.follow()
+        except MegalfsError as error:
+            failure = error
+        owner = self.table.find(service, name)
+        if owner is None:
+            raise failure or UnregisteredError(f"the name {name[:40]!r} is not registered on Bitcoin")
+        if owner.confirmations < CONFIRMATIONS_MIN:
+            raise failure or UnregisteredError(
+                f"the name {name!r} has only {owner.confirmations} of {CONFIRMATIONS_MIN} confirmations so far"
+            )
+        return owner
