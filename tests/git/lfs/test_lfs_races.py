@@ -58,7 +58,7 @@ class Forge:
     async def close(self) -> None:
         pass
 
-    async def request(self, method: str, url: str, *, data: Any, timeout: Any, **_: object) -> Response:
+    async def request(self, method: str, url: str, *, data: Any, **options: Any) -> Response:
         fault = (
             self._rng.choice(["stalls", "lost", "cut", 410, 429, 503])
             if self._rng.random() < self._fault_share
@@ -77,7 +77,7 @@ class Forge:
             self.batches += 1
             answer = Response(200, {"objects": [self._entry(each) for each in json.loads(data)["objects"]]})
         if fault == "lost":
-            await asyncio.sleep(timeout.sock_read)
+            await asyncio.sleep(options["timeout"].sock_read)
             raise TimeoutError
         if fault == "cut":
             raise aiohttp.ServerDisconnectedError
