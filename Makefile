@@ -2,6 +2,7 @@
 
 VENV := .venv
 BIN := $(VENV)/bin
+BASE := $(VENV)/.base
 DEPS := $(VENV)/.deps
 READY := $(VENV)/.ready
 RIVALS := $(VENV)/.rivals
@@ -25,6 +26,16 @@ help:  ## this list
 
 setup: $(READY)  ## .venv with megalfs, editable, and the tools that the other targets need
 
+# Enough to run megalfs: no test tools, and the scheduler stays Python. An isolated build would install mypy for nothing.
+$(BASE): pyproject.toml setup.py $(wildcard megalfs_ext/*.c megalfs_ext/*.h)
+	@echo "megalfs: making $(VENV)"
+	@python=$$(scripts/bootstrap) && "$$python" -m venv $(VENV)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile 'setuptools>=77'
+	@echo "megalfs: installing its libraries and compiling its kernels; this takes about a minute, once"
+	@MEGALFS_PURE=1 $(BIN)/python -m pip install --disable-pip-version-check --no-compile --no-build-isolation \
+		--config-settings editable_mode=compat --editable .
+	@touch $@
+
 $(DEPS): pyproject.toml setup.py
 	@echo "megalfs: making $(VENV)"
 	@python=$$(scripts/bootstrap) && "$$python" -m venv $(VENV)
@@ -47,7 +58,7 @@ $(RIVALS): $(DEPS)
 		|| echo "megalfs: not all rivals can be installed here; each bench says what it skips"
 	@touch $@
 
-demo: $(READY)  ## a real model published, seeded by several nodes, pulled from all of them at once
+demo: $(or $(wildcard $(READY)),$(BASE))  ## a real model published, seeded by several nodes, pulled from all of them at once
 	@$(BIN)/python scripts/demo.py
 
 test: $(DEPS)  ## everything; TEST=path::name for some of it
@@ -105,5 +116,5 @@ sanitize: $(READY)  ## the kernels' tests under ASan and UBSan, in a build of th
 
 clean:  ## what was built; .venv and .cache stay
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
-	find megalfs megalfs_ext -name '*.so' -delete; rm -f $(READY)
+	find megalfs megalfs_ext -name '*.so' -delete; rm -f $(READY) $(BASE)
 	find megalfs megalfs_ext tests bench scripts -name __pycache__ -type d -prune -exec rm -rf {} +

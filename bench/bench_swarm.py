@@ -567,7 +567,7 @@ def play(
         try:
             import libtorrent  # noqa: F401
         except ImportError:
-            print("skipped: libtorrent (pip install 'megalfs[bench]')")
+            print("skipped: libtorrent (pip install '.[bench]')")
             return None
     directory.mkdir()
     touch_free_memory(directory, args.nodes * model.stat().st_size)

@@ -73,7 +73,7 @@ def rivals(directory: Path, model: Path) -> Iterator[Rival]:
         try:
             __import__(package)
         except ImportError:
-            print(f"skipped: {package} (pip install 'megalfs[bench]')")
+            print(f"skipped: {package} (pip install '.[bench]')")
             continue
         yield make(directory, model)
 

@@ -38,6 +38,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.manifest_fields import MANIFEST_BYTES_MAX
 from megalfs.net import reach, socks
+from megalfs.net.extras import add_packages
 from megalfs.net.signed_urls import sign_with
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ class Bucket(Struct, frozen=True):
         try:
             from megalfs.net.aws import connect
         except ImportError as error:
-            raise UsageError(f"{self.url} needs the extra s3", hint="pip install 'megalfs[s3]'") from error
+            raise UsageError(f"{self.url} needs the extra s3", hint=add_packages("boto3")) from error
         with _mapped(f"{self.url}/{name}"):
             yield connect(urlsplit(self.url).netloc)
 

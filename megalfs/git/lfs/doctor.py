@@ -20,6 +20,7 @@ from megalfs.git.lfs.server_url import plain_url, spelled_in
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_current, stub_path
 from megalfs.git.lfs.worktree import WorkTree
 from megalfs.net import socks
+from megalfs.net.extras import add_packages
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -122,7 +123,7 @@ def _text(path: Path) -> str:
 def _reach(sources: LfsServers) -> Iterator[Finding]:
     """Whether they can be asked: which answer a connection, and what a bucket needs."""
     if any(url.startswith(S3_SCHEME) for url in sources.servers) and find_spec("boto3") is None:
-        yield Finding("lfs-s3", "bad", "a bucket needs the extra s3", "pip install 'megalfs[s3]'")
+        yield Finding("lfs-s3", "bad", "a bucket needs the extra s3", add_packages("boto3"))
     urls = [url for url in (*sources.whom.trackers, *sources.servers) if not url.startswith(S3_SCHEME)]
     parts = [urlsplit(url) for url in urls]
     named = [(each.hostname or "", each.port or (443 if each.scheme == "https" else 80)) for each in parts]

@@ -28,8 +28,9 @@ from megalfs.net import reach
 NOWHERE = f"http://{NOBODY}/this-repository-needs-megalfs/"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}/[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
 _LFSCONFIG = """\
-# An ordinary URL of an LFS server. Its capital letter says that this repository uses megalfs: with
-# `pip install megalfs && megalfs lfs install`, large files also come from other machines that have them.
+# An ordinary URL of an LFS server. Its capital letter says that this repository uses megalfs: after
+# `megalfs lfs install`, large files also come from other machines that have them. megalfs is in no package index:
+# install it with `pipx install .` in a clone of its source, or with `pipx install git+URL`.
 # Without megalfs, a fork or another protocol needs its own server: git config lfs.url URL
 """
 

@@ -183,7 +183,7 @@ def test_without_any_server_whoever_has_no_megalfs_is_told_at_once(new_person: N
     failed = eve.try_git("clone", "-q", ann.directory / "work.git", "clone")
     assert failed.code == 128
     assert failed.err.count("Error downloading object") == 1, failed.err
-    assert "pip install megalfs" in eve.git("show", "HEAD:.lfsconfig", cwd=eve.directory / "clone")
+    assert "pipx install git+URL" in eve.git("show", "HEAD:.lfsconfig", cwd=eve.directory / "clone")
 
 
 def test_whoever_holds_an_object_tells_every_tracker_that_asks_for_it(new_person: NewPerson) -> None:
