@@ -1,11 +1,12 @@
 """Many small files: publish, the seeder's start, and a pull of the directory, beside what else moves a directory.
 
-    .venv/bin/python bench/bench_many.py [--files 10000] [--rounds 3]
+    .venv/bin/python bench/bench_many.py [--files 10000] [--rounds 3] [--few]
 
 Files of 1 to 20 KiB of noise, 250 to a directory; one seeder, everything on loopback and one disk. Each round
-runs every contender once, interleaved; whole processes, best and median. CPU seconds are of the client alone.
+runs every contender once, interleaved; whole processes, best and median. CPU and memory are those of the client.
 A round that is not counted comes first: it writes the bytecode, which an installed package has. `durable` is the
-default of megalfs: nothing has its name before it is on the disk; no rival waits for the disk.
+default of megalfs: nothing has its name before it is on the disk; no rival waits for the disk. Run it with two
+numbers of files to see how the costs grow.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import argparse
 import json
 import os
 import random
+import re
 import shutil
 import statistics
 import subprocess
@@ -44,6 +46,7 @@ class Contender:
     cwd: Path = Path()
     seconds: list[float] = field(default_factory=list)
     cpu_s: list[float] = field(default_factory=list)
+    peak_mb: float = 0.0
 
     def run(self, *, is_counted: bool) -> None:
         """Runs it once, to its end."""
@@ -59,6 +62,7 @@ class Contender:
         if is_counted:
             self.seconds.append(time.perf_counter() - started)
             self.cpu_s.append(used.ru_utime + used.ru_stime)
+            self.peak_mb = max(self.peak_mb, used.ru_maxrss * 1024 / 1e6)
 
 
 def make_files(directory: Path, count: int) -> int:
@@ -101,7 +105,7 @@ class Megalfs:
         return [sys.executable, "-m", "megalfs", "--root", str(self.directory / root), *map(str, argv)]
 
     def contenders(self, out: Path) -> list[Contender]:
-        """Pulls, durable and not; a pull of what is there; publish, new and known."""
+        """Pulls, durable and not; a pull of what is there; publish, new and known; status and ls."""
 
         def fresh() -> None:
             clear(out)
@@ -117,6 +121,9 @@ class Megalfs:
             Contender("megalfs pull, all there already", pull, lambda: None, hurried, out),
             Contender("megalfs publish", publish, lambda: clear(self.directory / "publisher"), self.environ),
             Contender("megalfs publish, unchanged", publish, lambda: None, self.environ),
+            Contender("megalfs status, node runs", self.argv("seed", "status"), environ=self.environ),
+            Contender("megalfs status, no node", self.argv("publisher", "status"), environ=self.environ),
+            Contender("megalfs ls", self.argv("publisher", "ls"), environ=self.environ),
         ]
 
 
@@ -139,7 +146,16 @@ def rivals(directory: Path, tree: Path, out: Path) -> tuple[list[Contender], Cal
     urls.write_text(
         "".join(f"url = http://127.0.0.1:{port}/{name}\noutput = {out / name}\n" for name in names)
     )
-    argv = ["curl", "-s", "--parallel", "--parallel-max", "16", "--create-dirs", "-K", str(urls)]
+    argv = [
+        "curl",
+        "--no-progress-meter",
+        "--parallel",
+        "--parallel-max",
+        "16",
+        "--create-dirs",
+        "-K",
+        str(urls),
+    ]
     found.append(Contender("curl --parallel, nginx (unverified)", argv, lambda: clear(out)))
 
     def end() -> None:
@@ -154,6 +170,9 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--files", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--few", action="store_true", help="without cp, curl and the pull that is not durable"
+    )
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="megalfs-bench-") as name:
         directory = Path(name)
@@ -162,6 +181,8 @@ def main() -> None:
         ours = Megalfs(directory, tree)
         others, end = rivals(directory, tree, out)
         contenders = [*others, *ours.contenders(out)]
+        if args.few:
+            contenders = [each for each in contenders if not re.search("^cp|^curl|not durable", each.name)]
         try:
             for number in range(-1, args.rounds):
                 for contender in contenders:
@@ -174,16 +195,26 @@ def main() -> None:
         print(
             f"{args.files} files, {size / 1e6:.0f} MB; seeder of known files ready after {ours.start_s:.2f} s"
         )
+        for root in ("publisher", "puller"):
+            files = [path.lstat() for path in (directory / root).rglob("*") if not path.is_dir()]
+            print(
+                f"root of the {root}: {len(files)} files, {sum(each.st_blocks for each in files) * 512 / 1e6:.1f} MB"
+            )
+        rsync_s = next(
+            (statistics.median(each.cpu_s) for each in others if each.name.startswith("rsync")), None
+        )
         rows = [
             [
                 each.name,
                 f"{min(each.seconds):.2f}",
                 f"{statistics.median(each.seconds):.2f}",
                 f"{statistics.median(each.cpu_s):.2f}",
+                f"{statistics.median(each.cpu_s) / rsync_s:.1f}" if rsync_s else "",
+                f"{each.peak_mb:.0f}" if each not in others else "",
             ]
             for each in contenders
         ]
-        print(table(["what", "s best", "s median", "CPU s of the client"], rows))
+        print(table(["what", "s best", "s median", "CPU s of the client", "CPU / rsync's", "peak MB"], rows))
 
 
 if __name__ == "__main__":

@@ -87,10 +87,10 @@ def _state(context: Context) -> Fields:
         running = running_node(root)
     except NotFoundError:
         from megalfs.store.blobs import Store
-        from megalfs.store.holdings import holdings
+        from megalfs.store.holdings import count_holdings
 
         with Store(root) as store:
-            found = {"root": str(root.path), "blobs": store.count(), "holdings": len(holdings(store))}
+            found = {"root": str(root.path), "blobs": store.count(), "holdings": count_holdings(store)}
         return {"running": False, **found, "pulls": pulls}
     answer = ask_node(root, running, "/v1/status")
     return {"running": True, "pid": running.owner.pid, **answer, "pulls": pulls}

@@ -22,6 +22,7 @@ TREE_BYTES_MAX = 64 << 20
 TREE_ENTRIES_MAX = 200_000  # the largest repositories on the hub have some 100,000 files
 _FIRST_LINE = b"megalfs tree 1\n"
 _VERSION = re.compile(rb"megalfs tree [1-9][0-9]{0,8}\n")
+_FIELDS = re.compile(rb"\n([0-9a-f]{64}) ([0-9]{1,19}) [x-] ([^\n]+)")
 _LINE = re.compile(r"([0-9a-f]{64}) (0|[1-9][0-9]{0,18}) ([x-]) ([^\n]+)\Z")
 
 
@@ -104,9 +105,14 @@ class Tree(Struct, frozen=True):
         return cls(tuple(_entry(line) for line in lines))
 
 
+def listed_files(encoded: bytes) -> list[tuple[bytes, bytes, bytes]]:
+    """The oid, size and path of each file as written; empty for other blobs. For display: paths are unchecked."""
+    return _FIELDS.findall(encoded) if encoded.startswith(_FIRST_LINE) else []
+
+
 def _entry(line: str) -> TreeEntry:
     found = _LINE.match(line)
     if found is None:
         raise IntegrityError(f"bad line in a tree: '{escape_for_terminal(line[:300])}'")
     oid, size, mode, path = found.groups()
-    return TreeEntry(path, mode == "x", Oid.parse(oid), int(size))
+    return TreeEntry(path, mode == "x", Oid(bytes.fromhex(oid)), int(size))

@@ -29,7 +29,7 @@ from megalfs.store.index import Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.sidecars import Sidecars
 from megalfs.store.stamp import ChangedError, Stamp, open_regular
-from megalfs.store.state import State, best_state, place_state
+from megalfs.store.state import State, best_states, place_state
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ class Store:
 
     def states(self) -> dict[Oid, State]:
         """The state of every blob, by a look at each of its files: some 10 microseconds each."""
-        return {oid: best_state(places, size) for oid, (size, places) in self.index.files().items()}
+        return best_states(self.index.files())
 
     def trees(self) -> list[Oid]:
         """The blobs that are directories here."""
@@ -159,14 +159,16 @@ class Store:
 
     def at(self, path: Path) -> Blob | None:
         """The blob that a file is known to hold: it is recorded, and its stamp is the very same."""
-        path = path.absolute()
-        found = self.index.place_at(path)
-        if found is None or found[1].is_suspect:
+        oid = self.oid_at(path)
+        return None if oid is None else self.index.blob(oid)
+
+    def oid_at(self, path: Path) -> Oid | None:
+        """As `at`, for the oid alone: a stat, and one query if the file exists."""
+        try:
+            stamp = Stamp.of(os.lstat(path))
+        except OSError:
             return None
-        with suppress(OSError):
-            if found[1].stamp == Stamp.of(path.lstat()):
-                return self.index.blob(found[0])
-        return None
+        return self.index.oid_at(path.absolute(), stamp)
 
     def open(self, oid: Oid) -> OpenBlob:
         """Opens a blob in the first place that has it; a changed place is withdrawn on the way.
@@ -175,24 +177,24 @@ class Store:
             NotFoundError: the blob is not known here.
             ChangedError: it was, and no file holds it now.
         """
-        blob = self.index.blob(oid)
-        if blob is None:
+        places = self.index.places(oid)
+        if not places and self.index.blob(oid) is None:
             raise NotFoundError(f"no blob {oid} here")
-        for place in blob.places:
+        for place in places:
             if not place.is_suspect:
-                opened = self._open_place(blob, place)
+                opened = self._open_place(oid, place)
                 if opened is not None:
                     return opened
         raise ChangedError(
             f"the files of {oid} changed or are gone", hint="megalfs publish takes them up again"
         )
 
-    def _open_place(self, blob: Blob, place: Place) -> OpenBlob | None:
+    def _open_place(self, oid: Oid, place: Place) -> OpenBlob | None:
         def withdraw() -> None:
-            self.withdraw(blob.oid, place.path)
+            self.withdraw(oid, place.path)
 
         def is_same(found: Stamp) -> bool:
-            return self._is_same(blob, place.path, fd, found)
+            return self._is_same(oid, place.path, fd, found)
 
         try:
             fd = open_regular(place.path)
@@ -204,22 +206,22 @@ class Store:
             withdraw()
             return None
         if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # a reboot: nobody touched it
-            with self._noting(blob.oid):
-                if self._is_still(blob.oid, place.path):
-                    self.index.put_place(blob.oid, Place(place.path, stamp))
-        return OpenBlob(fd, blob.oid, place.path, stamp, withdraw, is_same)
+            with self._noting(oid):
+                if self._is_still(oid, place.path):
+                    self.index.put_place(oid, Place(place.path, stamp))
+        return OpenBlob(fd, oid, place.path, stamp, withdraw, is_same)
 
-    def _is_same(self, blob: Blob, path: Path, fd: int, found: Stamp) -> bool:
+    def _is_same(self, oid: Oid, path: Path, fd: int, found: Stamp) -> bool:
         """Whether a file that was touched still holds the blob, as far as a few of its chunks tell."""
         if self._sampled.get(path) == found:
             return True
         from megalfs.store.verify import ChunkReader, sample_runs, sha256_of_fd
 
         try:
-            if blob.size <= SMALL_BYTES:  # all of it takes less than its manifest
-                is_same = sha256_of_fd(fd)[0] == blob.oid.raw
-            elif blob.manifests:
-                manifest = self.load_manifest(blob.manifests[0], blob.oid)
+            if found.size <= SMALL_BYTES:  # all of it takes less than its manifest
+                is_same = sha256_of_fd(fd)[0] == oid.raw
+            elif manifests := self.manifests(oid):
+                manifest = self.load_manifest(manifests[0], oid)
                 reader = ChunkReader(fd, manifest)
                 is_same = not any(reader.read(run)[1] for run in sample_runs(manifest))
             else:
@@ -338,7 +340,7 @@ class Store:
         Raises:
             PolicyError: a symlink, a directory, a FIFO, a device: never replaced.
         """
-        if not check_target(path) or self.at(path) is not None:
+        if not check_target(path) or self.oid_at(path) is not None:
             return True
         found = self.index.place_at(path.absolute())
         blob = self.index.blob(found[0]) if found is not None else None

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+from binascii import unhexlify
+from collections import Counter
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.tree import TREE_BYTES_MAX, Tree
+from megalfs.core.tree import TREE_BYTES_MAX, Tree, listed_files
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors
 from megalfs.store.gc import GcReport, half_done
 from megalfs.store.hf_found import check_ours, how_to_remove, repo_of
-from megalfs.store.state import State, state_of
+from megalfs.store.state import State
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -46,26 +48,41 @@ def holdings(store: Store) -> list[Holding]:
 
     Nor is what carries a git repository: `repo list` has these.
     """
-    blobs = {blob.oid: blob for blob in store.blobs()}
-    repos = store.root.host / "repos"
-    trees = {blob.oid: tree for blob in blobs.values() if (tree := tree_of(store, blob)) is not None}
-    found, covered = [], set[Path]()
-    for oid, tree in trees.items():
-        blob, states = blobs[oid], {}
-        for entry in tree.entries:
-            held = blobs.get(entry.oid)
-            states[entry.path] = state_of(held) if held is not None else State.MISSING
-            covered.update(directory / entry.path for directory in blob.directories)
-        worst = max(states.values(), key=list(State).index)
-        count = sum(state is State.WHOLE for state in states.values())
-        found.append(_holding(blob, blob.directories, tree.total_size, len(states), count, worst))
-    for blob in blobs.values():
-        paths = tuple(place.path for place in blob.places)
-        is_told = all(path in covered or path.is_relative_to(repos) for path in paths) and bool(paths)
-        if blob.oid not in trees and not is_told:
-            state = state_of(blob)
-            found.append(_holding(blob, paths, blob.size, 1, int(state is State.WHOLE), state))
+    trees, others = _listed(store)
+    states, found = store.states(), []
+    for blob, files in trees:
+        counts = Counter(states.get(Oid(unhexlify(oid)), State.MISSING) for oid, _, _ in files)
+        size, worst = sum(int(size) for _, size, _ in files), max(counts, key=list(State).index)
+        found.append(_holding(blob, blob.directories, size, len(files), counts[State.WHOLE], worst))
+    for blob in filter(None, map(store.find, others)):
+        paths, state = tuple(place.path for place in blob.places), states.get(blob.oid, State.MISSING)
+        found.append(_holding(blob, paths, blob.size, 1, int(state is State.WHOLE), state))
     return sorted(found, key=lambda holding: holding.added_s)
+
+
+def count_holdings(store: Store) -> int:
+    """The length of `holdings`, without a look at the users' files."""
+    trees, others = _listed(store)
+    return len(trees) + len(others)
+
+
+def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, bytes]]]], list[Oid]]:
+    """The trees with their files, and the other blobs that get a line of their own."""
+    trees, covered = [], set[bytes]()
+    for _, oid in store.index.below(store.root.blobs):
+        with suppress(MegalfsError):
+            files, blob = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)), store.find(oid)
+            if files and blob is not None:
+                trees.append((blob, files))
+                for directory in map(os.fsencode, blob.directories):
+                    covered.update(directory + b"/" + path for _, _, path in files)
+    repos = os.fsencode(store.root.host / "repos") + b"/"
+    others = {
+        oid
+        for oid, path in store.index.locations()
+        if path not in covered and not (path or b"").startswith(repos)
+    }
+    return trees, [Oid(oid) for oid in sorted(others - {blob.oid.raw for blob, _ in trees})]
 
 
 def _holding(blob: Blob, paths: tuple[Path, ...], size: int, files: int, held: int, state: State) -> Holding:

@@ -225,15 +225,14 @@ class Index:
         """How many blobs there are."""
         return int(self._ask("SELECT count(*) FROM blobs", ())[0][0])
 
-    def files(self) -> dict[Oid, tuple[int, list[Place]]]:
-        """The size of every blob, and the files that hold it: one query."""
-        query = f"SELECT {_PLACE_COLUMNS}, oid FROM places"  # noqa: S608 - constant
-        with self._lock:
-            sizes, rows = self._ask("SELECT oid, size FROM blobs", ()), self._ask(query, ())
-        found: dict[Oid, tuple[int, list[Place]]] = {Oid(oid): (size, []) for oid, size in sizes}
-        for row in rows:
-            found[Oid(row[7])][1].append(_place(row[:7]))
-        return found
+    def files(self) -> list[tuple[Any, ...]]:
+        """Each file of each blob: its oid, the blob's size, and a `PlaceRow`. A blob without files has None as path."""
+        query = "SELECT oid, blobs.size, path, dev, ino, places.size, mtime_ns, ctime_ns, suspect"
+        return self._ask(query + " FROM blobs LEFT JOIN places USING (oid)", ())
+
+    def locations(self) -> list[tuple[Any, ...]]:
+        """As `files`, with only the oid and the path."""
+        return self._ask("SELECT oid, path FROM blobs LEFT JOIN places USING (oid)", ())
 
     def _blob(self, row: tuple[bytes, int, int, int]) -> Blob:
         oid = Oid(row[0])
@@ -252,6 +251,12 @@ class Index:
         query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE path = ?"  # noqa: S608 - constant
         rows = self._ask(query, (os.fsencode(path),))
         return (Oid(rows[0][7]), _place(rows[0][:7])) if rows else None
+
+    def oid_at(self, path: Path, stamp: Stamp) -> Oid | None:
+        """The blob of a good file that was recorded with exactly this stamp."""
+        query = "SELECT oid, dev, ino, size, mtime_ns, ctime_ns FROM places WHERE path = ? AND NOT suspect"
+        rows = self._ask(query, (os.fsencode(path),))
+        return Oid(rows[0][0]) if rows and rows[0][1:] == stamp.fields() else None
 
     def below(self, directory: Path) -> list[tuple[Path, Oid]]:
         """The files below a directory that are recorded to hold a blob."""

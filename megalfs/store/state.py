@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import stat
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from megalfs.formats.ids import Oid
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+    from pathlib import Path
 
     from megalfs.store.index import Blob, Place
 
@@ -32,25 +34,38 @@ _RANK = {state: rank for rank, state in enumerate(State)}
 
 def state_of(blob: Blob) -> State:
     """The state of the best of a blob's files; one lstat each."""
-    return best_state(blob.places, blob.size)
+    states = (place_state(place, blob.size) for place in blob.places)
+    return min(states, key=_RANK.__getitem__, default=State.MISSING)
 
 
-def best_state(places: Iterable[Place], size: int) -> State:
-    """As `state_of`, of the files of a blob of `size` bytes."""
-    return min((place_state(place, size) for place in places), key=_RANK.__getitem__, default=State.MISSING)
+def best_states(files: Iterable[tuple[Any, ...]]) -> dict[Oid, State]:
+    """As `state_of` for every blob, from the rows of `Index.files`."""
+    states: dict[Oid, State] = {}
+    for raw, size, path, *stamp, doubt in files:
+        oid = Oid(raw)
+        before = states.get(oid)
+        if before is not State.WHOLE:
+            state = State.MISSING if path is None else _file_state(path, Stamp(*stamp), doubt, size)
+            states[oid] = state if before is None else min(before, state, key=_RANK.__getitem__)
+    return states
 
 
 def place_state(place: Place, size: int) -> State:
     """The state of one file of a blob of `size` bytes."""
+    return _file_state(place.path, place.stamp, place.is_suspect + place.is_refuted, size)
+
+
+def _file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> State:
+    """`doubt` is 1 for a suspect file and 2 for a refuted one."""
     try:
-        found = place.path.lstat()
+        found = os.lstat(path)
         is_link = stat.S_ISLNK(found.st_mode)
         if is_link:  # moved, and a link left behind: served once it was hashed where it lies now
-            found = place.path.stat()
+            found = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
     except OSError:
         return State.MISSING
     stamp = Stamp.of(found)
-    if not place.is_suspect and not is_link and place.stamp.is_untouched(stamp):
-        return State.WHOLE if os.access(place.path, os.R_OK) else State.UNREADABLE
-    is_known = place.is_refuted and place.stamp == stamp
+    if not doubt and not is_link and recorded.is_untouched(stamp):
+        return State.WHOLE if os.access(path, os.R_OK) else State.UNREADABLE
+    is_known = doubt > 1 and recorded == stamp
     return State.SUSPECT if stamp.size == size and not is_known else State.CHANGED

@@ -19,7 +19,7 @@ from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, read_json, write_json
-from megalfs.store.target import Directory
+from megalfs.store.target import Directory, make_parent
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -75,12 +75,29 @@ class TreeDirectory:
             if self._is_folder(path) or not self._files.keys().isdisjoint(parents_of(path)):
                 self._remove(path, oids)
 
+    def make_targets(self) -> list[Path]:
+        """Makes the subdirectories. Returns the path of each file, in the order of the tree.
+
+        Raises:
+            PolicyError: a symlink or a file stands where a directory must be.
+        """
+        parents: dict[str, Path] = {}
+        targets = []
+        for entry in self.tree.entries:
+            folder, _, name = entry.path.rpartition("/")
+            if folder not in parents:
+                parents[folder] = make_parent(self.path, entry.path).parent
+            targets.append(parents[folder] / name)
+        return targets
+
     def finish(self) -> list[str]:
         """All files are there: takes away what only earlier versions had, and says what else is in the directory."""
         earlier = self._earlier()
         for path, oids in self._dropped(earlier).items():
             self._remove(path, oids)
         self._write([self.oid])
+        if any("/" in path for path in self._paths):
+            self._unregister_directories()
         others = sorted(self._others())
         if not others:
             return []
@@ -92,6 +109,16 @@ class TreeDirectory:
         """Lets go of the directory."""
         if self.directory is not None:
             self.directory.close()
+
+    def _unregister_directories(self) -> None:
+        """Removes the root's note of each subdirectory that had partials and has none now."""
+        for note in self._store.root.partials.glob("*"):
+            with suppress(OSError):
+                directory = Path(os.fsdecode(note.read_bytes()))
+                if self.path in directory.parents and not any(
+                    is_own_file(each.name) for each in directory.iterdir()
+                ):
+                    note.unlink()
 
     def _is_folder(self, path: str) -> bool:
         """Whether the tree has files below a path. What is below it follows it: sets of all parents fill the memory."""
@@ -115,8 +142,9 @@ class TreeDirectory:
         """Files below the directory that this tree does not name."""
         for folder, folders, files in os.walk(self.path):
             folders.sort()
+            prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self.path).parts)
             for name in sorted(files):
-                path = (Path(folder) / name).relative_to(self.path).as_posix()
+                path = prefix + name
                 if path not in self._files and not is_own_file(name):
                     yield path
 
@@ -142,7 +170,7 @@ class TreeDirectory:
     def _dropped(self, earlier: Iterable[Oid]) -> dict[str, set[Oid]]:
         """What only earlier versions have: each path with the blobs that they had there."""
         found: dict[str, set[Oid]] = {}
-        for oid in earlier:
+        for oid in set(earlier) - {self.oid}:
             with suppress(MegalfsError):
                 for entry in Tree.decode(self._store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries:
                     if entry.path not in self._files:

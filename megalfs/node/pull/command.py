@@ -22,7 +22,7 @@ from megalfs.formats.ids import Oid
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.hf import HfPull
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
-from megalfs.node.pull.job import Job
+from megalfs.node.pull.job import Job, Jobs
 from megalfs.node.pull.names import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
 from megalfs.node.pull.small import SmallJobs, is_small
@@ -35,7 +35,7 @@ from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
 from megalfs.store.publish_tree import shard_notes
 from megalfs.store.stamp import ChangedError
-from megalfs.store.target import check_target, held_target, in_the_way, make_parent
+from megalfs.store.target import check_target, held_target, in_the_way
 from megalfs.store.tree_directory import TreeDirectory
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class PullSet:
         self._options = options
         self._cwd = cwd
         self._uses_lan = uses_lan
-        self._jobs: list[Job] = []
+        self._jobs = Jobs()
         self._turns: dict[Oid, asyncio.Lock] = {}
         self._unknown: list[tuple[str, MegalfsError]] = []  # targets that nobody could tell the files of
         self._trees: list[TreeDirectory] = []
@@ -86,7 +86,9 @@ class PullSet:
                         f"--layers and --experts are for models at {HF_SCHEME}, not for '{target}'"
                     )
             await self._run_all()
-            for job in [job for job in self._jobs if await asyncio.to_thread(_is_tree, job)]:
+            for job in [
+                job for job in self._jobs if job.tree is None and await asyncio.to_thread(_is_tree, job)
+            ]:
                 await self._unfold_late(job)
             for hub_pull in self._hub_pulls:
                 await asyncio.to_thread(hub_pull.finish)
@@ -132,8 +134,9 @@ class PullSet:
         slots = asyncio.Semaphore(PULLS_AT_ONCE)
         jobs = [job for job in self._jobs if not job.is_settled]
         small = [job for job in jobs if job.pull is None and is_small(job)]
-        work = [self._run_small(small, slots)] if len(small) > 1 else []
-        work += [self._run(job, slots) for job in jobs if not work or job not in small]
+        together = set(small) if len(small) > 1 else set()
+        work = [self._run_small(small, slots)] if together else []
+        work += [self._run(job, slots) for job in jobs if job not in together]
         results = await asyncio.gather(*work, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, MegalfsError):
@@ -179,7 +182,7 @@ class PullSet:
             needed = dest if dest is not None and self._options.is_dest_directory else target.parent
             if not (self._cwd / needed).is_dir():
                 raise NotFoundError(f"no such directory: {str(needed)!r}", hint="mkdir -p makes it")
-            self._jobs.append(Job(each, target, is_pointer=each.target is not None))
+            self._jobs.extend([Job(each, target, is_pointer=each.target is not None)])
 
     def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
         if wanted.target is not None and dest is None:
@@ -203,7 +206,9 @@ class PullSet:
             pull = Pull(self._node, self._request(wanted, path, is_pointer=True))
             self._helpers.append(pull)
             await pull.run()
-        tree = Tree.decode(await asyncio.to_thread(store.read_bytes, wanted.oid, bytes_max=TREE_BYTES_MAX))
+        tree = await asyncio.to_thread(
+            lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
+        )
         is_work_tree = any(
             (parent / ".git").exists() for parent in (directory.absolute(), *directory.absolute().parents)
         )
@@ -218,14 +223,13 @@ class PullSet:
         await asyncio.to_thread(holder.begin, may_mix=self._options.force)
         whom = replace(wanted.whom, origins=tuple(filter(_is_template, wanted.whom.origins)))
         jobs = []
-        for entry in tree.entries:
+        for entry, target in zip(tree.entries, await asyncio.to_thread(holder.make_targets), strict=True):
             each = Wanted(
                 oid=entry.oid,
-                name=Path(entry.path).name,
+                name=target.name,
                 size=entry.size,
                 whom=whom,
             )
-            target = make_parent(directory, entry.path)
             jobs.append(
                 Job(
                     each,
@@ -237,7 +241,7 @@ class PullSet:
                 )
             )
         await asyncio.to_thread(store.record_directory, wanted.oid, directory)
-        self._jobs += jobs  # all of them or none
+        self._jobs.extend(jobs)  # all of them or none
         self._trees.append(holder)
 
     def _is_known_tree(self, oid: Oid) -> bool:
@@ -255,7 +259,9 @@ class PullSet:
             store.drop_place(oid, job.target.absolute())
 
         await asyncio.to_thread(take_away)
-        self._jobs.remove(job)
+        others = [each for each in self._jobs if each is not job]
+        self._jobs = Jobs()
+        self._jobs.extend(others)
         await self._plan([replace(job.wanted, kind="tree")])
         await self._run_all()
 
@@ -277,7 +283,7 @@ class PullSet:
             jobs = await in_daemon_thread(pull.begin)
             if finding is not None and not all(job.target.exists() for job in jobs):
                 await finding
-            self._jobs += jobs
+            self._jobs.extend(jobs)
             self._hub_pulls.append(pull)
         except MegalfsError as error:
             self._unknown.append((text, error))
@@ -293,7 +299,7 @@ class PullSet:
 
     async def _run_small(self, jobs: Sequence[Job], slots: asyncio.Semaphore) -> None:
         """Together, as far as somebody has them; the rest as any other file."""
-        self._small = SmallJobs(self._node, self._settle, self._request_of)
+        self._small = SmallJobs(self._node, self._settle, self._request_of, self._may_replace)
         try:
             left = await self._small.run(jobs)
         except MegalfsError as error:  # of this machine: its index, its disk
@@ -320,10 +326,14 @@ class PullSet:
                     if await asyncio.to_thread(self._settle, job):
                         return
                     job.pull = Pull(self._node, self._request_of(job))
+                    self._jobs.watch(job)
                 await job.pull.run()
                 job.done(job.target.stat().st_size, job.pull.tally())
             except MegalfsError as error:
                 job.error = error
+
+    def _may_replace(self, job: Job) -> bool:
+        return job.is_pointer or self._options.force or self._node.store.may_replace(job.target)
 
     def _request_of(self, job: Job) -> PullRequest:
         is_executable = job.is_executable is True
@@ -367,16 +377,22 @@ class PullSet:
             return self._found_here(job, job.found.stat().st_size)
         # Of ours, when it leads to the blob.
         is_link = self._node.settings.link == "sym" and target.is_symlink()
-        at = store.at(target.resolve() if is_link else target)
-        if at is not None and at.oid == oid:
-            return self._found_here(job, at.size)
+        if is_link and store.oid_at(target.resolve()) == oid:
+            return self._found_here(job, target.stat().st_size)
         stands = check_target(target)
+        if stands and store.oid_at(target) == oid:
+            return self._found_here(job, target.stat().st_size)
         fits = stands and job.wanted.size in {None, target.stat().st_size}
         may_replace = not stands or (job.is_pointer and not fits) or store.may_replace(target)
         if fits and not may_replace and self._holds(target, oid):
             return self._found_here(job, target.stat().st_size)
         if not (may_replace or job.is_pointer or self._options.force):
             raise in_the_way(target)
+        return self._link_from_disk(job, stands=stands)
+
+    def _link_from_disk(self, job: Job, *, stands: bool) -> bool:
+        """Links or copies the blob from another file of this disk; False if there is none."""
+        store, target, oid = self._node.store, job.target, job.wanted.oid
         blob = store.find(oid)
         if blob is None or not blob.manifests or not store.recheck(oid, progress=self._stop.go_on):
             models = self._node.found
@@ -411,7 +427,7 @@ class PullSet:
                 progress=self._stop.go_on,
             )
         if not target.is_symlink():
-            store.adopt(target, store.load_manifest(blob.manifests[0], oid))
+            store.adopt_bare(target, oid)  # the blob has its manifests
         return self._found_here(job, blob.size)
 
     def _lies_there(self, job: Job, found: Path) -> bool:
@@ -430,6 +446,9 @@ class PullSet:
         target = job.target
         if job.is_executable is None:
             return
+        with suppress(OSError):
+            if job.is_executable == bool(target.lstat().st_mode & stat.S_IXUSR):
+                return
         with (
             held_target(target, job.below) as place,
             map_os_errors(f"cannot set the mode of {str(target)!r}"),
@@ -464,22 +483,9 @@ class PullSet:
 
     def snapshot(self) -> Snapshot:
         """How far all files are together."""
-        each = [job.snapshot() for job in self._jobs]
-        phases = [one.phase for job, one in zip(self._jobs, each, strict=True) if not job.is_settled]
-        current = next((job for job in self._jobs if job.final is None and job.pull is not None), None)
-        named = current.wanted if current is not None else self._latest
-        return Snapshot(
-            name=named.name if named is not None else "",
-            phase="fetching" if "fetching" in phases else (phases or ["done" if each else "finding"])[0],
-            bytes_total=sum(one.bytes_total for one in each),
-            bytes_verified=sum(one.bytes_verified for one in each),
-            bytes_fetched=sum(one.bytes_fetched for one in each),
-            bytes_wire=sum(one.bytes_wire for one in each),
-            bytes_reused=sum(one.bytes_reused for one in each),
-            bytes_origin=sum(one.bytes_origin for one in each),
-            peer_count=max((one.peer_count for one in each), default=0),
-            asked=self._asked(),
-        )
+        now = self._jobs.snapshot()
+        latest = "" if self._latest is None else self._latest.name
+        return replace(now, name=now.name or latest, asked=self._asked())
 
     def _asked(self) -> tuple[str, ...]:
         """Whom the latest file is asked of; while names are looked up, whom the user named."""

@@ -1,11 +1,13 @@
-"""One file of a command that pulls: what is wanted, where it goes, and what became of it."""
+"""The files of a pull command: what is wanted, where it goes, and how far it is."""
 
 from __future__ import annotations
 
+import threading
 from hashlib import sha256
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
@@ -14,7 +16,7 @@ from megalfs.store.files import map_os_errors, write_atomic
 from megalfs.store.target import check_target, in_the_way
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
     from megalfs.errors import MegalfsError
@@ -40,7 +42,7 @@ class Fetching(Protocol):
         """How far it is."""
 
 
-class Job(Struct):
+class Job(Struct, eq=False):
     """One file: what is wanted and where it goes; then the running pull, then what came from where."""
 
     wanted: Wanted
@@ -55,6 +57,7 @@ class Job(Struct):
     final: Tally | None = None
     error: MegalfsError | None = None
     size: int = 0
+    jobs: Jobs | None = None  # the totals that count it
 
     @property
     def path(self) -> Path:
@@ -69,6 +72,8 @@ class Job(Struct):
     def done(self, size: int, tally: Tally) -> None:
         """The file is at its place."""
         self.size, self.final = size, tally
+        if self.jobs is not None:
+            self.jobs.watch(self)
 
     def tally(self) -> Tally:
         """What has come by now."""
@@ -102,6 +107,79 @@ class Job(Struct):
     def facts(self) -> dict[str, object]:
         """What a script is told of a file that is done."""
         return {"oid": str(self.wanted.oid), "path": str(self.path), "size": self.size}
+
+
+class Jobs:
+    """The jobs of one command, with running totals. A snapshot visits only those that run or have just ended."""
+
+    def __init__(self) -> None:
+        self._all: list[Job] = []
+        self._lock = threading.Lock()
+        self._waiting: set[Job] = set()
+        self._watched: dict[Job, None] = {}
+        self._ended = Snapshot()  # the sum of the jobs that are no longer watched
+        self._waiting_bytes = 0
+        self._first_open = 0  # all jobs before it are settled
+
+    def __iter__(self) -> Iterator[Job]:
+        return iter(self._all)
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def extend(self, jobs: Iterable[Job]) -> None:
+        """Adds jobs in any state."""
+        with self._lock:
+            for job in jobs:
+                job.jobs = self
+                self._all.append(job)
+                if job.pull is None and job.final is None:
+                    self._waiting.add(job)
+                    self._waiting_bytes += job.wanted.size or 0
+                else:
+                    self._watched[job] = None
+
+    def watch(self, job: Job) -> None:
+        """Notes that a job has got its pull, or is done. Thread-safe."""
+        with self._lock:
+            if job in self._waiting:
+                self._waiting.remove(job)
+                self._waiting_bytes -= job.wanted.size or 0
+                self._watched[job] = None
+
+    def snapshot(self) -> Snapshot:
+        """How far all jobs are together, under the name of the first one that runs."""
+        with self._lock:
+            ended = [job for job in self._watched if job.is_settled]
+            for job in ended:
+                del self._watched[job]
+            self._ended = _sum([self._ended, *(job.snapshot() for job in ended)])
+            running = [job.snapshot() for job in self._watched]
+            while self._first_open < len(self._all) and self._all[self._first_open].is_settled:
+                self._first_open += 1
+            if any(each.phase == "fetching" for each in running):
+                phase = "fetching"
+            elif self._first_open < len(self._all):
+                phase = self._all[self._first_open].snapshot().phase
+            else:
+                phase = "done" if self._all else "finding"
+            return replace(
+                _sum([self._ended, Snapshot(bytes_total=self._waiting_bytes), *running]),
+                name=next((job.wanted.name for job in self._watched), ""),
+                phase=phase,
+                peer_count=max((each.peer_count for each in running), default=0),
+            )
+
+
+def _sum(snapshots: list[Snapshot]) -> Snapshot:
+    return Snapshot(
+        bytes_total=sum(each.bytes_total for each in snapshots),
+        bytes_verified=sum(each.bytes_verified for each in snapshots),
+        bytes_fetched=sum(each.bytes_fetched for each in snapshots),
+        bytes_wire=sum(each.bytes_wire for each in snapshots),
+        bytes_reused=sum(each.bytes_reused for each in snapshots),
+        bytes_origin=sum(each.bytes_origin for each in snapshots),
+    )
 
 
 def small_job(

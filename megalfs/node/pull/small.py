@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.bulk import ANSWER_BYTES_MAX, BULK_BYTES_MAX, BulkPlan
+from megalfs.core.bulk import ANSWER_BYTES_MAX, BULK_BYTES_MAX, OIDS_MAX, BulkPlan
 from megalfs.core.node_key import NodeKey
 from megalfs.core.tally import Tally
 from megalfs.errors import IntegrityError, MegalfsError, SpaceError, TemporaryError
@@ -52,7 +52,8 @@ READY_BYTES_MAX = 16 << 20
 GROUP_FILES_MIN = 512
 GROUP_BYTES_MIN = 8 << 20
 GATHER_S = 0.3
-RECORDED_LATE_MAX = 2000  # files that are there and in no index: a killed pull hashes them again
+RECORDED_LATE_MAX = 8192  # files that are there and in no index: a killed pull hashes them again
+RECORDING_SHARE = 0.1  # of the time: a transaction costs more in a large index, so it gets more files
 # How long a peer rests that had nothing of what it was asked for, or did not answer.
 REST_S_MIN = 0.25
 REST_S_MAX = 2.0
@@ -98,6 +99,7 @@ class BulkPull:
         self._files_min = files_min
         self.node = node
         self.peers = peers
+        self._names = {peer: str(peer) for peer in peers}
         self.sizes = sizes
         self.wanted = wanted
         self.wait_s = wait_s
@@ -154,12 +156,15 @@ class BulkPull:
         for asker in askers:
             asker.start()
         named: list[HashedFile] = []
+        record_at = 0.0
         try:
             while group := self._next_group(askers):
                 named += self._write(group)
                 is_idle = not self._names_first and not self._is_worth_writing()
-                if is_idle or len(named) >= RECORDED_LATE_MAX:
+                now = time.monotonic()
+                if (is_idle and now >= record_at) or len(named) >= RECORDED_LATE_MAX:
                     self._record(named)
+                    record_at = now + (time.monotonic() - now) / RECORDING_SHARE
         finally:
             self._record(named)
             self._end()
@@ -280,7 +285,7 @@ class BulkPull:
         return [] if self._stop.is_set() else group
 
     def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[HashedFile]:
-        files, targets = [], {}
+        files, targets = [], []
         for oid, content, peer in group:
             for index, target in enumerate(self.wanted[oid]):
                 try:
@@ -291,12 +296,12 @@ class BulkPull:
                 files.append(
                     NewFile(target.path, oid, content, target.is_executable, may_replace, target.below)
                 )
-                targets[target.path] = (target, "" if index else str(peer))
+                targets.append((target, "" if index else self._names[peer]))
             self.node.swarms.totals.bytes_received += len(content)
         durable = self.node.settings.durable and not self._names_first
         named, errors = write_group(self.node.store, files, durable=durable)
-        for path, (target, name) in targets.items():
-            why = errors.get(path)
+        for target, name in targets:
+            why = errors.get(target.path) if errors else None
             target.done(name if why is None else why)
             if isinstance(why, SpaceError):
                 self._full = why
@@ -321,6 +326,7 @@ class BulkPull:
 
 
 SETTLED_AT_ONCE = 256
+RUNS_MIN = 64
 # Whoever has some files of a directory, or the list of them, likely has them all: trackers are asked for these.
 ORACLES = 4
 
@@ -334,11 +340,16 @@ class SmallJobs:
     """Pulls jobs together. `settle` says whether a job needs no network, `request_of` what is asked of whom."""
 
     def __init__(
-        self, node: Node, settle: Callable[[Job], bool], request_of: Callable[[Job], PullRequest]
+        self,
+        node: Node,
+        settle: Callable[[Job], bool],
+        request_of: Callable[[Job], PullRequest],
+        may_replace: Callable[[Job], bool],
     ) -> None:
         self._node = node
         self._settle = settle
         self._request_of = request_of
+        self._may_replace = may_replace
         self._pulls: list[BulkPull] = []
 
     def tally(self) -> Tally:
@@ -351,11 +362,9 @@ class SmallJobs:
         wanted: list[Job] = []
         for start in range(0, len(jobs), SETTLED_AT_ONCE):
             wanted += await asyncio.to_thread(self._unsettled, jobs[start : start + SETTLED_AT_ONCE])
-        groups: dict[tuple[object, ...], list[Job]] = {}
-        for job in wanted:  # who is named for some files is told of no others
-            request = self._request_of(job)
-            key = (request.whom, request.uses_lan)
-            groups.setdefault(key, []).append(job)
+        groups: dict[Whom, list[Job]] = {}
+        for job in wanted:  # a peer that is named for some files learns of no others
+            groups.setdefault(job.wanted.whom, []).append(job)
         for group in groups.values():
             await self._pull(group)
         return [job for job in wanted if not job.is_settled]
@@ -373,16 +382,18 @@ class SmallJobs:
             return
         wanted: dict[Oid, list[BulkTarget]] = {}
         for job in jobs:
-            may_replace = self._request_of(job).may_replace
+            may_replace = partial(self._may_replace, job)
             target = BulkTarget(
                 job.target, job.is_executable is True, job.below, may_replace, partial(_done, job)
             )
             wanted.setdefault(job.wanted.oid, []).append(target)
         sizes = {job.wanted.oid: job.wanted.size for job in jobs if job.wanted.size is not None}
-        order = list(sizes)
-        # Those that pull the same have other files by then than we.
-        self._node.swarms.make_rng().shuffle(order)
-        pull = BulkPull(self._node, peers, {oid: sizes[oid] for oid in order}, wanted, request.wait_peers_s)
+        # Each puller takes another order, so they have files for each other. A run lies in few directories.
+        oids, step = list(sizes), min(OIDS_MAX, 1 + len(sizes) // RUNS_MIN)
+        runs = [oids[start : start + step] for start in range(0, len(oids), step)]
+        self._node.swarms.make_rng().shuffle(runs)
+        sizes = {oid: sizes[oid] for run in runs for oid in run}
+        pull = BulkPull(self._node, peers, sizes, wanted, request.wait_peers_s)
         self._pulls.append(pull)
         await pull.run()
         if pull.desertion is not None and not request.whom.origins and not request.located.origins:

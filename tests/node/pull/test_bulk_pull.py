@@ -90,6 +90,7 @@ def test_a_directory_of_small_files_travels_in_few_answers_and_on_from_there(sta
     assert len(summary["files"]) == len(contents)  # type: ignore[arg-type]
     assert list(summary["bytes_by_peer"]) == [seeder.address]  # type: ignore[call-overload]
     assert 0 < requests_of(seeder) < 20
+    assert sum(path.is_file() for path in first.root.rglob("*")) < 16
     # What came so is held like anything else: it is there for the next one when the seeder is gone.
     link = seeder.link
     seeder.stop()

@@ -1,0 +1,229 @@
+"""Small files share one record log: what it costs, and what it survives."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import signal
+from pathlib import Path
+
+import pytest
+from helpers_store import end, make_store, published, random_bytes, start
+
+from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
+from megalfs.core.signing import SigningKey, sign_manifest
+from megalfs.errors import NotFoundError
+from megalfs.formats.ids import Oid
+from megalfs.formats.profile import Profile
+from megalfs.store.blobs import Store
+from megalfs.store.find_chunk import ChunkFinder
+from megalfs.store.gc import collect
+from megalfs.store.holdings import count_holdings, holdings, remove
+from megalfs.store.ingest import hash_file, publish
+from megalfs.store.publishing import publish_path
+from megalfs.store.root import Root
+
+
+def make_files(directory: Path, count: int, size: int = 100) -> dict[Path, Oid]:
+    files = {}
+    for number in range(count):
+        path = directory / f"{number % 7}" / f"{number}.bin"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content := random_bytes(size, number) + directory.name.encode())
+        files[path] = Oid(hashlib.sha256(content).digest())
+    return files
+
+
+def assert_rebuilt_alike(store: Store) -> None:
+    before = store.blobs()
+    store.index.rebuild()
+    assert store.blobs() == before
+
+
+@pytest.mark.parametrize("size", [0, 1, 9, 10, 37, 99, 100, 999, 1000, 9999, 10_000, ONE_CHUNK_BYTES_MAX])
+def test_a_derived_manifest_equals_the_hashed_one(tmp_path: Path, size: int) -> None:
+    (tmp_path / "file").write_bytes(content := random_bytes(size))
+    with (tmp_path / "file").open("rb") as file:
+        hashed, derived = hash_file(file.fileno(), size), one_chunk_manifest(content)
+    assert (derived.id, derived.chunk_count, derived.encoded) == (
+        hashed.id,
+        hashed.chunk_count,
+        hashed.encoded,
+    )
+
+
+@pytest.mark.parametrize(("size", "profile"), [(100, None), (300_000, None), (100, Profile.sized("64K"))])
+def test_a_directory_adds_a_handful_of_files(tmp_path: Path, size: int, profile: Profile | None) -> None:
+    files = make_files(tmp_path / "data", 20, size)
+    with make_store(tmp_path) as store:
+        published(store, tmp_path / "first", b"makes the index")
+        store.root.public_key()
+        before = set(store.root.path.rglob("*"))
+        publish_path(store, tmp_path / "data", profile=profile)
+        assert len(set(store.root.path.rglob("*")) - before) <= 6
+        assert_rebuilt_alike(store)
+        key, chunks = store.root.load_or_create_key(), ChunkFinder(store)
+        for path, oid in files.items():
+            with path.open("rb") as file:
+                right = hash_file(file.fileno(), path.stat().st_size, profile=profile)
+            assert store.manifests(oid) == [right.id]
+            assert store.encoded_manifest(right.id, oid) == right.encoded
+            assert store.signatures(right.id, oid) == (sign_manifest(key, right.id),)
+            assert chunks.find("blake3", store.load_manifest(right.id, oid).blake3[0].tobytes())
+
+
+def test_only_changed_files_are_hashed_again(tmp_path: Path) -> None:
+    path, oid = make_files(tmp_path / "data", 10).popitem()
+    hashed: list[int] = []
+    with make_store(tmp_path) as store:
+        first = publish_path(store, tmp_path / "data")
+        log = store.index.log.path.read_bytes()
+        assert publish_path(store, tmp_path / "data", progress=hashed.append).oid == first.oid
+        assert (hashed, store.index.log.path.read_bytes()) == ([], log)
+        before = path.stat()
+        path.write_bytes(bytes(before.st_size))
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+        assert publish_path(store, tmp_path / "data", progress=hashed.append).oid != first.oid
+        assert hashed == [before.st_size]
+        assert not store.holds(oid)
+        assert_rebuilt_alike(store)
+
+
+def test_a_derived_manifest_comes_back_with_its_file(tmp_path: Path) -> None:
+    ((path, oid),) = make_files(tmp_path / "data", 1).items()
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        (manifest_id,), content = store.manifests(oid), path.read_bytes()
+        path.write_bytes(bytes(len(content)))
+        with pytest.raises(NotFoundError):
+            store.load_manifest(manifest_id, oid)
+        path.write_bytes(content)
+        assert store.recheck(oid)
+        assert store.load_manifest(manifest_id, oid).oid == oid
+
+
+def test_a_pulled_file_keeps_its_signatures_and_gets_ours_when_published(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    path = tmp_path / "data" / "file"
+    with make_store(tmp_path, "theirs") as theirs, make_store(tmp_path) as store:
+        manifest, ours = published(theirs, path, b"content"), store.root.load_or_create_key()
+        signature = sign_manifest(SigningKey(bytes(32)), manifest.id)
+        store.adopt(path, manifest, signatures=[signature])
+        store.adopt(path, manifest)
+        assert store.signatures(manifest.id, manifest.oid) == (signature,)
+        publish_path(store, path.parent)
+        store.repair()
+        assert set(store.signatures(manifest.id, manifest.oid)) == {
+            signature,
+            sign_manifest(ours, manifest.id),
+        }
+        store.refute(manifest.id, manifest.oid)
+        assert store.manifests(manifest.oid) == []
+        assert_rebuilt_alike(store)
+
+
+def test_every_change_survives_a_rebuild(tmp_path: Path) -> None:
+    directory = tmp_path / os.fsdecode(b"caf\xe9\n") / "data"
+    paths, oids = zip(*make_files(directory, 8).items(), strict=True)
+    (directory / "twin").write_bytes(paths[5].read_bytes())
+    with make_store(tmp_path) as store:
+        publish(store, paths[0])  # has sidecars before it is in a directory
+        publish_path(store, directory)
+        publish(store, paths[1])  # gets them afterwards
+        for change in (
+            lambda: [store.pin(oid) for oid in oids[:3]],
+            lambda: store.withdraw(oids[3]),
+            lambda: store.drop_place(oids[5], paths[5]),
+            lambda: [store.forget(oid) for oid in oids[:3]],
+            lambda: (paths[6].rename(paths[7]), publish_path(store, directory)),
+            lambda: collect(store),
+            lambda: remove(store, directory),
+        ):
+            before = store.blobs()
+            change()
+            assert store.blobs() != before
+            assert count_holdings(store) == len(holdings(store))
+            assert_rebuilt_alike(store)
+
+
+@pytest.mark.parametrize("damage", ["torn", "flipped", "zeros"])
+def test_a_damaged_line_costs_one_record(tmp_path: Path, damage: str) -> None:
+    oids = make_files(tmp_path / "data", 10).values()
+    later = make_files(tmp_path / "later", 3).values()
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        log = store.index.log.path.read_bytes()
+        flipped = log.replace(b" [104,0,", b" [104,1,", 1)
+        store.index.log.path.write_bytes(
+            {"torn": log[:-30], "flipped": flipped, "zeros": log[:-30] + bytes(4096)}[damage]
+        )
+        publish_path(store, tmp_path / "later")
+        store.repair()
+        assert sum(map(store.holds, oids)) == 9
+        assert all(map(store.holds, later))
+
+
+def test_the_log_does_not_grow_with_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("megalfs.store.record_log.COMPACT_BYTES_MIN", 0)
+    oids = make_files(tmp_path / "data", 5).values()
+    with make_store(tmp_path) as store, make_store(tmp_path) as other:
+        publish_path(store, tmp_path / "data")
+        size = store.index.log.path.stat().st_size
+        for writer, change in [(store, store.unpin), (other, other.pin)] * 8:
+            with writer.index.change():
+                for oid in oids:
+                    change(oid)
+            assert store.index.log.path.stat().st_size < 5 * size
+        assert_rebuilt_alike(store)
+
+
+def test_each_host_has_its_own_log(tmp_path: Path) -> None:
+    def host(name: str) -> Store:
+        return Store(
+            Root.open(
+                tmp_path / "home", create=True, machine=name * 32, is_network=True, local_base=tmp_path / name
+            )
+        )
+
+    oids = make_files(tmp_path / "data", 3).values()
+    with host("a") as first, host("b") as second:
+        tree = publish_path(first, tmp_path / "data").oid
+        assert second.repair() == 0
+        collect(second)
+        assert_rebuilt_alike(first)
+        for oid in (tree, *oids):
+            assert first.holds(oid)
+            assert first.load_manifest(first.manifests(oid)[0], oid).oid == oid
+
+
+KILLED = """
+    import os, signal, sys
+    from pathlib import Path
+    from unittest.mock import patch
+    from megalfs.store.blobs import Store
+    from megalfs.store.publishing import publish_path
+    from megalfs.store.root import Root
+    store = Store(Root.open(Path(sys.argv[1], "root"), create=False))
+    with patch(sys.argv[2], lambda *_: os.kill(os.getpid(), signal.SIGKILL)):
+        store.index.log.compact()
+        publish_path(store, Path(sys.argv[1], "later"))
+"""
+
+
+@pytest.mark.parametrize(
+    "step", ["files.sync", "files.fsync_dir", "record_log.RecordLog.append", "index.Index._commit"]
+)
+def test_a_kill_in_a_compaction_or_a_commit_loses_nothing(tmp_path: Path, step: str) -> None:
+    oids = make_files(tmp_path / "data", 2).values()
+    later = make_files(tmp_path / "later", 2).values()
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        for oid in [*oids, *oids]:
+            store.pin(oid)
+        before = store.blobs()
+    assert end(start(KILLED, tmp_path, f"megalfs.store.{step}")) == -signal.SIGKILL
+    with make_store(tmp_path) as store:
+        assert store.blobs() == before
+        publish_path(store, tmp_path / "later")
+        assert all(map(store.holds, later))
+        assert_rebuilt_alike(store)
