@@ -15,10 +15,11 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from megalfs.core.places import is_loopback, place_fault
+from megalfs.core.places import is_loopback, meanings, place_fault
 from megalfs.core.relaying import split_relayed
 from megalfs.errors import PolicyError
 from megalfs.formats.hostport import HostPort
@@ -55,14 +56,35 @@ def guide(url: str) -> None:
 
 
 def lead(url: str, target: str) -> None:
-    """`url` sends us on to `target`."""
-    host, port = key = _key(url)
-    if key not in _guides or not host or socks.is_used_for(host):
+    """Checks a redirect that a guide, or a server that it led to, answers with. Blocks.
+
+    Raises:
+        PolicyError: a public server redirects to an inner address.
+    """
+    if _key(url) not in _guides or not (sources := _addresses(url)):
         return
-    with suppress(OSError):
-        found = {str(entry[4][0]) for entry in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
-        if found and all(map(is_loopback, found)):
-            _led.add(_key(target))
+    if is_named(url) and all(map(is_loopback, sources)):
+        _led.add(_key(target))
+    elif all(map(_is_public, sources)) and not is_named(target):
+        if not all(map(_is_public, _addresses(target))):
+            raise PolicyError(
+                f"{_key(url)[0]} is a public server, and redirects to the inner address {_key(target)[0]}",
+                hint="if it is your mirror, set hub_upstream to its inner address",
+            )
+        _guides.add(_key(target))
+
+
+def _addresses(url: str) -> list[str]:
+    """The addresses of a URL's host; none if only a proxy resolves it."""
+    host, port = _key(url)
+    if host and not socks.is_used_for(host):
+        with suppress(OSError, UnicodeError):
+            return [str(entry[4][0]) for entry in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    return []
+
+
+def _is_public(address: str) -> bool:
+    return all(each.is_global for each in meanings(ip_address(address.partition("%")[0])))
 
 
 def _key(place: Place) -> tuple[str, int]:

@@ -103,3 +103,18 @@ def test_a_name_that_leads_back_is_looked_at_when_it_is_dialled() -> None:
             reach.open_socket("localhost", server.getsockname()[1], 5.0)
         with pytest.raises(BlockingIOError):
             server.accept()
+
+
+def test_only_an_inner_hub_may_redirect_to_inner_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is resolved or dialled."""
+    hosts = {"hub": "3.0.0.1", "cdn": "3.0.0.2", "mirror": "10.0.0.1", "storage": "10.0.0.2"}
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, **_: [(0, 0, 0, "", (hosts[host], port))])
+    for table in ("_named", "_guides", "_led"):
+        monkeypatch.setattr(reach, table, set())
+    reach.guide("http://hub")
+    reach.guide("http://mirror")
+    reach.lead("http://mirror/x", "http://storage/x")
+    reach.lead("http://hub/x", "http://cdn/x")
+    for source in ("http://hub/x", "http://cdn/x"):
+        with pytest.raises(PolicyError, match="inner address storage"):
+            reach.lead(source, "http://storage/x")

@@ -161,7 +161,8 @@ def next_step(view: PullView) -> Try | Compare | StreamBlob | Wait | GiveUp:
         return _try_untrusted(view, view.local)
     hashing_s = HASHING_S + view.size / HASHING_BYTES_PER_S
     is_hashing = PeerAnswer.NOT_YET in view.answers.values() and view.age_s < hashing_s
-    if is_hashing and view.has_origins:
+    awaits_tracker = view.is_asking_trackers and view.age_s < GATHER_S
+    if (is_hashing or awaits_tracker) and view.has_origins:
         return Wait()
     needs_origin = view.has_origins and not view.is_asking
     may_get_offer = view.idle_s < view.wait_peers_s and _may_find_peer(view, usable=frozenset())

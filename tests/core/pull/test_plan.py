@@ -29,6 +29,7 @@ ANN, BOB = HostPort("ann", 7427), HostPort("bob", 7427)
 FALSE = Candidate(ManifestId(b"f" * 32), (ANN,), 1 << 30, None, True)
 TRUE = Candidate(ManifestId(b"t" * 32), (BOB,), 1 << 30, None, True)
 GROWING = Candidate(ManifestId(b"g" * 32), (), 1 << 30, None, False)
+VOUCHED = replace(TRUE, is_vouched=True)
 TICK_S = 0.25
 
 
@@ -65,6 +66,9 @@ def first_action(known, attempt=None, *, decide=next_step, piece_every_s=1e9):
         ({"has_origins": True, "growing": GROWING}, 0, Try(GROWING)),
         ({"has_origins": True, "growing": GROWING, "local": TRUE}, 0, Try(TRUE)),
         ({"has_origins": True, "growing": GROWING, "answers": {ANN: NOT_YET}}, 3, Try(GROWING)),
+        ({"has_origins": True, "answers": {ANN: NOT_YET}, "size": 5000 << 20}, 53, StreamBlob()),
+        ({"has_origins": True, "growing": GROWING, "is_asking_trackers": True}, 0.5, Try(GROWING)),
+        ({"has_origins": True, "growing": GROWING, "ranked": [VOUCHED], "is_read": True}, 0, Try(VOUCHED)),
         ({"has_origins": True, "growing": GROWING, "ranked": [TRUE], "is_read": True}, 0, Try(GROWING)),
     ],
 )
