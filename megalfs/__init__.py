@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         publish_async,
         pull,
         pull_async,
+        unpublish,
     )
     from megalfs.models import (
         Tensors,
@@ -85,6 +86,7 @@ __all__ = [
     "safe_open",
     "snapshot_download",
     "snapshot_download_async",
+    "unpublish",
 ]
 
 

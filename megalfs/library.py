@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial, wraps
 from pathlib import Path
 from queue import SimpleQueue
@@ -22,15 +22,19 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 
 from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path
 from megalfs.core.excerpt import Numbers, Share
+from megalfs.core.link import Link
 from megalfs.core.tally import Snapshot
 from megalfs.core.whom import Whom
 from megalfs.errors import CancelledByUserError, ConfigError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.profile import Profile
+from megalfs.node.control import SeedOptions, close_unpublished, hand_over
 from megalfs.node.local_node import own_addresses
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullOptions, PullSummary
+from megalfs.store import unpublishing
 from megalfs.store.blobs import Store, store_for_pull
+from megalfs.store.files import one_spelling
 from megalfs.store.publishing import PublishedLink, publish_link, size_of
 from megalfs.store.root import Root
 
@@ -48,11 +52,13 @@ __all__ = [
     "publish_async",
     "pull",
     "pull_async",
+    "unpublish",
 ]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Texts = str | Iterable[str]
+PullTarget = str | os.PathLike[str] | Link | PublishedLink
 Progress = Callable[[Snapshot], None]
 
 log = logging.getLogger(__name__)
@@ -60,8 +66,8 @@ log = logging.getLogger(__name__)
 logging.getLogger("megalfs").addHandler(logging.NullHandler())
 
 
-def listed(texts: Texts) -> tuple[str, ...]:
-    return (texts,) if isinstance(texts, str) else tuple(texts)
+def listed(*given: Texts) -> tuple[str, ...]:
+    return tuple(text for texts in given for text in ([texts] if isinstance(texts, str) else texts))
 
 
 def settings_with(**given: object) -> Settings:
@@ -179,13 +185,17 @@ def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
 
 
 async def pull_async(
-    target: str | os.PathLike[str] | Iterable[str | os.PathLike[str]],
+    target: PullTarget | Iterable[PullTarget],
     dest: str | os.PathLike[str] | None = None,
     *,
     peer: Texts = (),
     tracker: Texts = (),
     origin: Texts = (),
     key: Texts = (),
+    peers: Texts = (),
+    trackers: Texts = (),
+    origins: Texts = (),
+    keys: Texts = (),
     force: bool = False,
     link: str | None = None,
     wait_peers: float | str | None = None,
@@ -207,9 +217,10 @@ async def pull_async(
 
     Args:
         target: one or more of what the command takes: a link, an oid, a published name, a pointer file, a directory,
-            `hf://org/model`.
+            `hf://org/model`; or the result of `publish`.
         dest: a file, or a directory that exists; None: the target's name, in the current directory.
         peer, tracker, origin, key: whom to ask besides those in the settings: `HOST:PORT`, URLs, `did:key:...`.
+            The plurals mean the same.
         wait_peers, linger: seconds, or a text such as "5m".
         limit_up, limit_down: bytes per second, or a text such as "200M".
         layers, experts: what is needed of a model at `hf://`, such as "0-39".
@@ -221,6 +232,7 @@ async def pull_async(
     Raises:
         MegalfsError: as `megalfs.errors` says. What arrived is kept: the same call goes on from there.
     """
+    tracker = listed(tracker, trackers)
     settings = settings_with(
         share=share, discover=discover, link=link, listen=listen, advertise=advertise,
         limit_up=limit_up, limit_down=limit_down, trackers=listed(tracker) or None,
@@ -228,7 +240,7 @@ async def pull_async(
     options = PullOptions(
         dest=None if dest is None else Path(dest),
         is_dest_directory=dest is not None and os.fspath(dest).endswith(os.sep),
-        whom=_whom(peer, tracker, origin, key),
+        whom=_whom(listed(peer, peers), tracker, listed(origin, origins), _keys(listed(key, keys), root)),
         force=force,
         listen=None if listen is None else settings.listen,
         proxies=proxies(os.environ),
@@ -236,18 +248,39 @@ async def pull_async(
         wait_lost_s=WAIT_LOST_S if wait_peers is None else _seconds(wait_peers),
         linger_s=_seconds(linger),
         share=_share(layers, experts),
-        hf=HfAccess.of(
-            os.environ,
-            settings.hub_upstream,
-            proxies=proxies(os.environ),
-            include=listed(include),
-            exclude=listed(exclude),
-        ),
+        hf=_hub_access(settings, include, exclude),
     )
-    targets = [target] if isinstance(target, str | os.PathLike) else target
-    return await pull_here(
-        [os.fspath(each) for each in targets], options, settings, root=root, on_progress=on_progress
+    return await pull_here(_targets(target), options, settings, root=root, on_progress=on_progress)
+
+
+def _hub_access(settings: Settings, include: Texts, exclude: Texts) -> HfAccess:
+    return HfAccess.of(
+        os.environ,
+        settings.hub_upstream,
+        proxies=proxies(os.environ),
+        include=listed(include),
+        exclude=listed(exclude),
     )
+
+
+def _targets(target: PullTarget | Iterable[PullTarget]) -> list[str]:
+    if isinstance(target, PublishedLink):
+        target = target.link
+    if isinstance(target, Link):
+        return [str(target)]
+    if isinstance(target, str | os.PathLike):
+        return [os.fspath(target)]
+    return [text for each in target for text in _targets(each)]
+
+
+def _keys(texts: Sequence[str], root: str | os.PathLike[str] | None) -> list[str]:
+    """Replaces the names of `megalfs name set` by their keys."""
+    if all(text == "all" or str(text).startswith(("did:", "12D3KooW")) for text in texts):
+        return list(texts)
+    from megalfs.store.repos import Repos
+
+    with closing(Repos(Root.open(_root_path(root), create=True))) as repos:
+        return [str(repos.nodes.names().get(text, text)) for text in texts]
 
 
 async def pull_here(
@@ -283,6 +316,8 @@ def publish(
     name: str | None = None,
     chunk_size: str | None = None,
     reader: Texts = (),
+    readers: Texts = (),
+    exclude: Texts = (),
     root: str | os.PathLike[str] | None = None,
     on_progress: Progress | None = None,
 ) -> PublishedLink:
@@ -294,16 +329,18 @@ def publish(
         name: sign this name for it, so that others can pull by name.
         chunk_size: the average, such as "1M"; see `megalfs publish --help`.
         reader: only these keys get it from now on, `did:key:...`; "all": everybody does again. None given: as before.
+        readers: the same as `reader`.
+        exclude: gitignore patterns for files of a directory.
         on_progress: called now and then. What it raises ends the work.
 
     Returns:
-        Its `link` is what others pull: `str(link)`.
+        A `PublishedLink`. `pull` takes it as it is, and `str(result.link)` is the text for others.
 
     Raises:
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
     place = Path(path)
-    total, hashed, current = size_of(place), 0, place.name
+    total, hashed, current = size_of(place, listed(exclude)), 0, place.name
 
     def begin(file: str) -> None:
         nonlocal current
@@ -324,8 +361,23 @@ def publish(
             peers=own_addresses(store.root, settings_with()),
             progress=add,
             at=begin,
-            readers=_readers(reader),
+            readers=_readers(_keys(listed(reader, readers), root)),
+            exclude=listed(exclude),
         )
+
+
+def unpublish(path: str | os.PathLike[str], *, root: str | os.PathLike[str] | None = None) -> list[Path]:
+    """Stops serving a file or directory and deletes nothing; as `megalfs unpublish`. Returns the files.
+
+    Raises:
+        NotFoundError: nothing is published there.
+    """
+    with _store(root) as store:
+        result = unpublishing.unpublish(store, one_spelling(Path(path)))
+        close_unpublished(store.root)
+    for copy in result.copies:
+        log.warning("the same bytes are still served from %s", copy)
+    return list(result.files)
 
 
 def _readers(reader: Texts) -> list[NodeKey] | None:
@@ -343,6 +395,8 @@ async def publish_async(
     name: str | None = None,
     chunk_size: str | None = None,
     reader: Texts = (),
+    readers: Texts = (),
+    exclude: Texts = (),
     root: str | os.PathLike[str] | None = None,
     on_progress: Progress | None = None,
 ) -> PublishedLink:
@@ -356,7 +410,14 @@ async def publish_async(
             loop.call_soon_threadsafe(tell, now)
 
         return asyncio.to_thread(
-            publish, path, name=name, chunk_size=chunk_size, reader=reader, root=root, on_progress=go_on
+            publish,
+            path,
+            name=name,
+            chunk_size=chunk_size,
+            reader=listed(reader, readers),
+            exclude=exclude,
+            root=root,
+            on_progress=go_on,
         )
 
     return await _stoppable(work, on_progress)
@@ -370,9 +431,11 @@ class Node:
 
     Where no `with` can stand, as over several cells of a notebook, `start` and `close` do the same.
 
+    If another process runs a node on this root, that node serves the files, and `close` leaves it running.
+
     Attributes:
         links: what others pull, one for each path.
-        address: `HOST:PORT` of this node.
+        address: the `HOST:PORT` that others dial.
         key: `did:key:...` of this node.
     """
 
@@ -380,6 +443,8 @@ class Node:
         self,
         *paths: str | os.PathLike[str],
         tracker: Texts = (),
+        trackers: Texts = (),
+        exclude: Texts = (),
         discover: bool | None = None,
         listen: str | None = None,
         advertise: str | None = None,
@@ -398,10 +463,13 @@ class Node:
         self.links: list[str] = []
         self.address = self.key = ""
         self._paths = [Path(path) for path in paths]
-        self._settings = settings_with(
-            trackers=listed(tracker) or None, discover=discover, listen=listen, advertise=advertise,
-            limit_up=limit_up, limit_down=limit_down,
-        )  # fmt: skip
+        self._exclude = listed(exclude)
+        given = {
+            "trackers": listed(tracker, trackers) or None, "discover": discover, "listen": listen,
+            "advertise": advertise, "limit_up": limit_up, "limit_down": limit_down,
+        }  # fmt: skip
+        self._settings = settings_with(**given)
+        self._given = {name for name, value in given.items() if value is not None}
         self._root = root
         self._thread: threading.Thread | None = None
         self._stop: Callable[[], None] = lambda: None
@@ -410,21 +478,31 @@ class Node:
         """Returns when every path is published and served.
 
         Raises:
-            BusyError: the port is taken, or another node serves this root.
+            BusyError: the port is taken, or the node that already runs cannot obey the options.
             MegalfsError: a path cannot be published.
         """
+        root = Root.open(_root_path(self._root), create=True)
+        running = root.read_node()
+        if running is None or running.owner == root.owner() or "listen" in self._given:
+            published = self._start_own()
+        else:
+            for line in hand_over(root, running, SeedOptions.of(self._settings, self._given)):
+                log.warning("%s", line)
+            published = [publish(path, exclude=self._exclude, root=self._root) for path in self._paths]
+        self.links = [str(each.link) for each in published]
+        self.address, self.key = str(own_addresses(root, self._settings)[0]), str(root.public_key())
+        return self
+
+    def _start_own(self) -> Sequence[PublishedLink]:
         ready: Future[NodeInfo] = Future()
         self._thread = threading.Thread(target=self._serve, args=(ready,), name="megalfs-node", daemon=True)
         self._thread.start()
         atexit.register(self.close)
         try:
-            info = ready.result()
+            return ready.result().blobs
         except BaseException:
             self.close()
             raise
-        self.links = [str(blob.link) for blob in info.blobs]
-        self.address, self.key = str(HostPort(info.host, info.port)), str(info.key)
-        return self
 
     def _serve(self, ready: Future[NodeInfo]) -> None:
         from megalfs.git.lfs.service import git_services
@@ -437,6 +515,7 @@ class Node:
                 store=store,
                 settings=self._settings,
                 paths=self._paths,
+                exclude=self._exclude,
                 listen=self._settings.listen or HostPort("0.0.0.0", 0),  # noqa: S104 - to be reached
                 ports=None if self._settings.listen else PULL_PORTS,
                 on_ready=ready.set_result,

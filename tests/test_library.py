@@ -151,3 +151,15 @@ def test_what_is_for_some_is_not_for_others(home: Path) -> None:
         assert [status(), status(reader=reader), status(), status(reader="all")] == [200, 404, 404, 200]
     with pytest.raises(UsageError):
         megalfs.publish("plan.bin", reader=["all", reader])
+
+
+def test_pull_takes_what_publish_returns(home: Path) -> None:
+    (home / "plan.bin").write_bytes(b"plan")
+    with megalfs.Node(listen="0.0.0.0:0") as node:
+        assert not node.address.startswith("0.0.0.0")
+        published = megalfs.publish("plan.bin")
+        for number, target in enumerate((published, published.link, [published])):
+            megalfs.pull(target, f"got{number}", peers=[node.address], root=home / "other", share=False)
+            assert (home / f"got{number}").read_bytes() == b"plan"
+        assert megalfs.unpublish("plan.bin") == [home / "plan.bin"]
+        assert ask(node.address, f"/v1/file/{published.oid}").status == 404

@@ -49,6 +49,8 @@ def add_commands(commands: Commands) -> None:
     )
     rm.add_argument("targets", nargs="+", metavar="TARGET", help=TARGET_HELP)
     rm.add_argument("-f", "--force", action="store_true", help="also what changed since, and every copy")
+    text = "on a terminal: also a file that was published here and never pulled"
+    rm.add_argument("--original", action="store_true", help=text)
     rm.add_argument("-n", "--dry-run", action="store_true", help="only say what would go")
     for name, run, text in (
         ("pin", _pin, "remember a file even when gc finds it gone"),
@@ -350,11 +352,29 @@ def _rm(context: Context) -> int:
                 raise PolicyError(
                     f"{target} belongs to the Hub's clients", hint=how_to_remove(Path(repo.folder))
                 )
+            if ui.is_interactive and not args.original:
+                _refuse_original(store, target, is_forced=args.force)
             report = remove(store, to_remove(store, target), is_forced=args.force, is_dry=args.dry_run)
             for path in (*report.places, *report.partials):
                 ui.answer({"path": str(path), "dry_run": args.dry_run}, str(path))
             ui.note(f"{target}: {_freed(report)}")
     return 0
+
+
+def _refuse_original(store: Store, target: str, *, is_forced: bool) -> None:
+    """A person who wants to stop sharing must not lose the only copy."""
+    import shlex
+
+    from megalfs.node.pull.targets import to_remove
+    from megalfs.store.holdings import remove
+    from megalfs.store.unpublishing import first_original
+
+    doomed = remove(store, to_remove(store, target), is_forced=is_forced, is_dry=True).places
+    if (original := first_original(store, doomed)) is not None:
+        raise PolicyError(
+            f"{str(original)!r} is your original: it was published here, not pulled",
+            hint=f"megalfs unpublish {shlex.quote(target)} stops serving it; rm --original deletes it",
+        )
 
 
 def _freed(report: GcReport) -> str:
@@ -366,10 +386,13 @@ def _freed(report: GcReport) -> str:
 def _gc(context: Context) -> int:
     from megalfs.store.gc import collect
     from megalfs.store.hf_found import left_in
+    from megalfs.store.path_marks import sweep_pulled
 
     ui, is_dry = context.ui, bool(context.args.dry_run)
     with context.store(create=False) as store:
         report = collect(store, is_dry=is_dry)
+        if not is_dry:
+            sweep_pulled(store.root)
     for place in context.hub_caches():
         for path in left_in(place):
             report.remove(path)

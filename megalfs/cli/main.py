@@ -33,6 +33,7 @@ from megalfs.cli import (
     publish,
     pull,
     repo,
+    send,
     serve,
     unpublish,
     versions,
@@ -192,7 +193,7 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     parser.set_defaults(run=show_help, parser=parser)
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
     families = (
-        *(publish, unpublish, pull, serve, keep, versions, fleet, inspect),
+        *(publish, unpublish, pull, send, serve, keep, versions, fleet, inspect),
         *(auth, persona, config, lfs, repo, issue, patch, names, mango),
     )
     for family in {"publish": [publish], "pull": [pull]}.get(command, families):

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_many, bucket, chunk_size, reader, readers, word
+from megalfs.cli.pipes import STDIN, source_path, with_stdin_saved
 from megalfs.cli.ui import count_text, rate_text, size_text, time_text
-from megalfs.errors import UsageError
+from megalfs.errors import NotFoundError, UsageError
 
 if TYPE_CHECKING:
+    import argparse
+
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.cli.progress import HashProgress
@@ -29,8 +33,7 @@ def add_commands(commands: Commands) -> None:
     parser = add_command(
         commands, "publish", _publish, "offer files where they lie; prints the link that pull takes"
     )
-    parser.add_argument("paths", nargs="*", type=Path, metavar="PATH", help="a file, or a directory as one")
-    parser.add_argument("--name", metavar="NAME", help="sign this name for it: others can pull by name")
+    add_paths(parser, nargs="*")
     parser.add_argument(
         "--version",
         type=word,
@@ -55,20 +58,47 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be published")
 
 
-def _publish(context: Context) -> int:
-    from megalfs.store.publishing import size_of
+def add_paths(parser: argparse.ArgumentParser, *, nargs: str) -> None:
+    """The arguments of every command that publishes."""
+    text = "a file, a directory, or - for stdin"
+    parser.add_argument("paths", nargs=nargs, type=source_path, metavar="PATH", help=text)
+    parser.add_argument("--name", metavar="NAME", help="sign this name for it: others can pull by name")
+    add_exclude(parser)
 
-    name: str | None = context.args.name
+
+def add_exclude(parser: argparse.ArgumentParser) -> None:
+    """Adds `--exclude`."""
+    text = "leave these files of a directory out, as a .megalfsignore there does; the rules are gitignore's"
+    add_many(parser, "--exclude", str, "PATTERN", text)
+
+
+def check_name(name: str | None, paths: Sequence[Path]) -> None:
+    """Raises UsageError unless `--name` is valid and has one PATH."""
     if name is not None:
         from megalfs.core.names import parse_name
 
         parse_name(name)
-        if context.args.version is not None and not context.args.paths:
-            from megalfs.cli.versions import publish_version
+        if len(paths) != 1:
+            raise UsageError(f"--name names one PATH, here are {len(paths)}")
 
-            return publish_version(context, name, context.args.version)
-        if len(context.args.paths) != 1:
-            raise UsageError(f"--name names one PATH, here are {len(context.args.paths)}")
+
+def unpublished_here(context: Context) -> frozenset[str]:
+    """The paths that the user unpublished. Creates no root."""
+    from megalfs.store.path_marks import unpublished_paths
+
+    with suppress(NotFoundError):
+        return unpublished_paths(context.root(create=False))
+    return frozenset()
+
+
+def _publish(context: Context) -> int:
+    name: str | None = context.args.name
+    if name is not None and context.args.version is not None and not context.args.paths:
+        from megalfs.cli.versions import publish_version
+        from megalfs.core.names import parse_name
+
+        return publish_version(context, parse_name(name), context.args.version)
+    check_name(name, context.args.paths)
     if context.args.version is not None:
         raise UsageError("--version goes with --name, and without a PATH", hint="megalfs versions NAME")
     if not context.args.paths:
@@ -76,14 +106,28 @@ def _publish(context: Context) -> int:
     if not context.args.dry_run:
         return publish_paths(
             context,
-            context.args.paths,
+            with_stdin_saved(context, context.args.paths),
             name=name,
             profile=context.args.chunk_size,
             readers=readers(context.args.reader),
             to=context.args.to,
         )
-    for path, size in {path: size_of(path) for path in context.args.paths}.items():
-        context.ui.answer({"path": str(path), "bytes": size, "dry_run": True}, f"{path} {size_text(size)}")
+    return _dry_run(context)
+
+
+def _dry_run(context: Context) -> int:
+    from megalfs.store.publishing import left_out_note, size_of
+    from megalfs.store.scan import Scan, scan
+
+    if STDIN in context.args.paths:
+        raise UsageError("--dry-run does not read stdin")
+    exclude, unpublished = context.args.exclude, unpublished_here(context)
+    for path, size in {path: size_of(path, exclude, unpublished) for path in context.args.paths}.items():
+        found = scan(path, exclude, unpublished) if path.is_dir() else Scan(path)
+        if left_out := found.count_left_out():
+            context.ui.note(left_out_note(found, left_out))
+        facts = {"path": str(path), "bytes": size, "left_out": left_out, "dry_run": True}
+        context.ui.answer(facts, f"{path} {size_text(size)}")
     return 0
 
 
@@ -95,18 +139,21 @@ def publish_paths(
     profile: Profile | None = None,
     to: str | None = None,
     readers: Sequence[NodeKey] | None = None,
+    before_last_link: Callable[[], None] = lambda: None,
 ) -> int:
     """Publishes each, and says how others get it.
 
     Args:
         to: the bucket that it is sent to as well.
+        before_last_link: prints notes once everything is published.
     """
     from megalfs.cli.progress import HashProgress
     from megalfs.node.local_node import own_addresses
     from megalfs.store.publishing import PublishedLink, link_of, publish_path, size_of
 
     context.warn_of_unanswered(readers or ())
-    sizes = {path: size_of(path) for path in paths}
+    exclude, unpublished = context.args.exclude, unpublished_here(context)
+    sizes = {path: size_of(path, exclude, unpublished) for path in paths}
     with (
         context.store(create=True) as store,
         HashProgress(context.ui, "publish", total=sum(sizes.values()) * (1 if to is None else 2)) as progress,
@@ -114,12 +161,13 @@ def publish_paths(
         peers = own_addresses(store.root, context.settings())
         for path in sizes:
             started_s = time.monotonic()
+            progress.set_name(path.absolute().name)
             entry = publish_path(
                 store,
                 path,
                 profile=profile,
                 progress=progress.add,
-                at=progress.set_name,
+                exclude=exclude,
                 readers=readers,
             )
             link = link_of(store, entry, name=name, peers=peers)
@@ -127,6 +175,8 @@ def publish_paths(
                 context.ui.warn(note)
             if to is not None:
                 _send(context.ui, store, entry, link, to, name=name, progress=progress)
+            if path == next(reversed(sizes)):
+                before_last_link()
             if context.ui.is_json:
                 fields = record_of(PublishedLink.of(entry, link))
                 fields["readers"] = [str(key) for key in entry.readers]
@@ -165,13 +215,7 @@ def show_link(ui: Ui, link: Link, *, name: str | None = None, origin: str | None
     target = str(link.short()) if called is None or not link.peers else f"{called} --peer {link.peers[-1]}"
     if origin is not None:
         target = f"{link.short() if called is None else f'{called} --key {link.key}'} --origin {origin}"
-    command = f"megalfs pull {target}"
-    if ui.out.isatty() and not ui.is_quiet:
-        ui.note("on the other machine, type:")
-        ui.result(command)
-    else:
-        ui.result(str(link.short()))
-        ui.note(f"on the other machine, type: {command}")
+    ui.command_for_others(f"megalfs pull {target}", str(link.short()))
 
 
 def record_of(blob: PublishedLink) -> dict[str, object]:
@@ -186,6 +230,7 @@ def record_of(blob: PublishedLink) -> dict[str, object]:
         "kind": blob.link.kind,
         "files": blob.files,
         "bytes": blob.bytes_total,
+        "left_out": blob.left_out,
     }
 
 

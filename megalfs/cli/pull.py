@@ -16,6 +16,7 @@ from megalfs.cli.arguments import (
     peer,
     seconds,
 )
+from megalfs.cli.pipes import check_one_file, for_output, with_stdin_lines, write_stdout
 from megalfs.cli.ui import count_text, rate_text, share_text, size_text, time_text
 from megalfs.errors import MegalfsError
 
@@ -38,9 +39,11 @@ def add_commands(commands: Commands) -> None:
         "targets",
         nargs="+",
         metavar="TARGET",
-        help="a pointer file, a directory of them, a link, an oid, a published name, or hf://org/model",
+        help="a pointer file, a directory of them, a link, an oid, a published name, or hf://org/model; - reads stdin",
     )
-    dest = "a file, a directory for files, or a tree's directory (the TARGET's name, here; for hf:// the Hub's cache)"
+    dest = (
+        "a file, a directory for files, a tree's directory, or - for stdout (here; for hf:// the Hub's cache)"
+    )
     parser.add_argument("-o", "--output", type=str, metavar="DEST", help=dest)
     _add_sources(parser)
     parser.add_argument(
@@ -86,11 +89,14 @@ def add_commands(commands: Commands) -> None:
 def _add_sources(parser: argparse.ArgumentParser) -> None:
     add_many(parser, "--peer", peer, "HOST:PORT", "a node to ask")
     add_many(parser, "--origin", origin, "URL", "a plain HTTP server, or s3://BUCKET/PREFIX")
-    text = "accept names that the owner of this key gives, wherever they are heard of"
+    text = "accept names signed by this key from any source"
     add_many(parser, "--key", node_key, "KEY", text)
 
 
 def _pull(context: Context) -> int:
+    context.args.targets = with_stdin_lines(context.args.targets)
+    if context.args.output == "-":
+        check_one_file(len(context.args.targets))
     if context.args.dry_run:
         return _dry_run(context)
     settings = context.settings()
@@ -102,17 +108,20 @@ def _pull(context: Context) -> int:
     args = context.args
     with (
         store_for_pull(lambda: context.root_path, context.ui.note) as store,
+        for_output(context, store, _options(context, settings)) as options,
         Progress(context.ui, "pull") as progress,
     ):
 
         def show(summary: PullSummary) -> None:
             progress.close()
-            _print(context, summary)
+            if args.output == "-":
+                write_stdout(summary)
+            show_summary(context, summary)
 
         async def work(stop: asyncio.Event) -> PullSummary:
             return await pull_targets(
                 args.targets,
-                _options(context, settings),
+                options,
                 store=store,
                 settings=settings,
                 on_progress=progress.update,
@@ -165,7 +174,8 @@ def _options(context: Context, settings: Settings) -> PullOptions:
     )
 
 
-def _print(context: Context, summary: PullSummary) -> None:
+def show_summary(context: Context, summary: PullSummary) -> None:
+    """Prints the files of a finished pull, and its figures."""
     ui = context.ui
     for line in summary.notes:
         ui.note(line)
@@ -174,7 +184,7 @@ def _print(context: Context, summary: PullSummary) -> None:
     if ui.is_json:
         ui.record(_done(summary))
         return
-    for file in summary.files:
+    for file in summary.files if context.args.output != "-" else ():
         ui.result(str(file.path))
     ui.note(_totals(summary))
 

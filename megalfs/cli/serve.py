@@ -20,11 +20,13 @@ from megalfs.cli.arguments import (
     node_address,
     word,
 )
-from megalfs.cli.publish import publish_paths, record_of, show_link
+from megalfs.cli.pipes import STDIN, with_stdin_saved
+from megalfs.cli.publish import add_paths, check_name, record_of, show_link, unpublished_here
 from megalfs.cli.ui import count_text, size_text
-from megalfs.errors import BusyError
+from megalfs.errors import BusyError, UsageError
 
 if TYPE_CHECKING:
+    import argparse
     import asyncio
     import socket
 
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.node.api import NodeInfo
     from megalfs.node.node import ServiceFactory
+    from megalfs.store.blobs import Store
     from megalfs.store.publishing import PublishedLink
 
 DEFAULT_PORT = 7427
@@ -43,19 +46,26 @@ def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
     listen_help = f"where to listen (0.0.0.0:{DEFAULT_PORT})"
     seed = add_command(commands, "seed", _seed, "publish files and serve them")
-    seed.add_argument("paths", nargs="+", type=Path, metavar="PATH", help="a file or directory")
+    _add_published(seed, nargs="+")
     add_sharing(seed, listen_help=listen_help)
     tracker = add_command(commands, "tracker", _tracker, "tell peers about each other; serves no files")
+    tracker.set_defaults(name=None, exclude=[], watch=False)
     add_address(tracker, listen_help=listen_help)
     status = add_command(commands, "status", _status, "what is being pulled, and what the node here is doing")
     status.add_argument("--watch", action="store_true", help="again every second, until interrupted")
     _add_node(commands, listen_help)
 
 
+def _add_published(parser: argparse.ArgumentParser, *, nargs: str) -> None:
+    add_paths(parser, nargs=nargs)
+    text = "publish PATH again whenever its files have changed and then been still for 10 s"
+    parser.add_argument("--watch", action="store_true", help=text)
+
+
 def _add_node(commands: Commands, listen_help: str) -> None:
     actions = add_group(commands, "node", "the node of this root")
     start = add_command(actions, "start", _start, "serve what is published, until SIGTERM")
-    start.add_argument("paths", nargs="*", type=Path, metavar="PATH", help="publish these first")
+    _add_published(start, nargs="*")
     add_sharing(start, listen_help=listen_help)
     start.add_argument("--alias", type=word, metavar="NAME", help="what this node calls itself")
     start.add_argument(
@@ -69,51 +79,72 @@ def _add_node(commands: Commands, listen_help: str) -> None:
     start.add_argument(
         "--cert-path", type=Path, metavar="DIR", help="where its certificate is kept (the root)"
     )
-    add_command(actions, "stop", _stop, "ask the node of this root to drain and end")
+    add_command(actions, "stop", _stop, "ask the node or tracker of this root to drain and end")
     add_command(actions, "list", _list, "the node of this root, and the peers it knows")
     add_command(actions, "info", _info, "key, address and process of the node of this root")
 
 
+def _paths(context: Context) -> list[Path]:
+    args = context.args
+    check_name(args.name, args.paths)
+    if args.watch and (not args.paths or STDIN in args.paths):
+        raise UsageError("--watch needs a file or a directory")
+    return with_stdin_saved(context, args.paths)
+
+
 def _seed(context: Context) -> int:
+    from megalfs.cli.seed import seed_by_node
+
+    paths = _paths(context)
     with context.store(create=True) as store:
         running = store.root.read_node()
-    if running is not None and context.args.listen is None:
-        context.ui.note(f"the node that runs here already (pid {running.owner.pid}) serves it from now on")
-        return publish_paths(context, context.args.paths)
-    return _serve(context, context.args.paths, is_tracker=False)
+        if running is not None and context.args.listen is None:
+            return seed_by_node(context, store, running, paths)
+    return _serve(context, paths, is_tracker=False)
 
 
 def _start(context: Context) -> int:
-    return _serve(context, context.args.paths, is_tracker=False, has_links=True)
+    return _serve(context, _paths(context), is_tracker=False, has_links=True)
 
 
 def _tracker(context: Context) -> int:
     return _serve(context, [], is_tracker=True)
 
 
-def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_links: bool = False) -> int:
-    settings = context.settings()
+def _prepare(context: Context) -> None:
+    """Sets up the process of a server, and checks what must not fail later."""
     import megalfs_ext
-    from megalfs.cli.process import allow_many_files, obey_hangups
-    from megalfs.cli.progress import HashProgress
-    from megalfs.cli.running import run_until_signal
-    from megalfs.formats.hostport import HostPort
-    from megalfs.git.lfs.service import git_services
+    from megalfs.cli.process import allow_many_files
     from megalfs.net.cluster import read_secrets
-    from megalfs.node.api import run_node
-    from megalfs.node.fleet import FleetService
-    from megalfs.node.versions import VersionsService
-    from megalfs.store.publishing import size_of
 
+    settings = context.settings()
     _begin_log(context, serves=False)
     allow_many_files()
     if megalfs_ext.kernels("sha256").default == "reference":
         context.ui.warn("files are hashed in Python, a thousand times slower: megalfs doctor says what to do")
     read_secrets(settings.cluster_secret)  # a server without it would be a stranger to its own cluster
+
+
+def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_links: bool = False) -> int:
+    settings, args = context.settings(), context.args
+    from megalfs.cli.process import obey_hangups
+    from megalfs.cli.progress import HashProgress
+    from megalfs.cli.running import run_until_signal
+    from megalfs.cli.seed import watch, watchers
+    from megalfs.formats.hostport import HostPort
+    from megalfs.git.lfs.service import git_services
+    from megalfs.net.tasks import Tasks
+    from megalfs.node.api import run_node
+    from megalfs.node.fleet import FleetService
+    from megalfs.node.versions import VersionsService
+    from megalfs.store.publishing import size_of
+
+    _prepare(context)
     chosen = context.args.listen or settings.listen
     listen = chosen or HostPort("0.0.0.0", DEFAULT_PORT)  # noqa: S104 - others are served
-    total = sum(map(size_of, paths))
-    with context.store(create=True) as store, HashProgress(context.ui, "publish", total=total) as progress:
+    total = sum(size_of(path, args.exclude, unpublished_here(context)) for path in paths)
+    progress = HashProgress(context.ui, "publish", total=total, name=paths[0].name if len(paths) == 1 else "")
+    with context.store(create=True) as store, progress:
         if not is_tracker:
             store.root.check_writable()
         if not is_tracker and (running := store.root.read_node()) is not None:
@@ -121,11 +152,14 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 f"a node runs here already (pid {running.owner.pid})",
                 hint="it serves what is published; megalfs node stop ends it",
             )
+        watched, watching = watchers(context, store, paths), Tasks()
 
-        def show(info: NodeInfo) -> None:
+        def show(stop: asyncio.Event, info: NodeInfo) -> None:
             progress.close()
             _begin_log(context, serves=True)
-            _print_ready(context, info, is_tracker=is_tracker)
+            _print_ready(context, store, info, is_tracker=is_tracker)
+            if watched:
+                watching.start(watch(context, store, watched, stop))
 
         async def work(stop: asyncio.Event) -> None:
             await run_node(
@@ -137,11 +171,12 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 # Others find a node by what it tells them; a tracker only where they expect it.
                 ports=range(DEFAULT_PORT, DEFAULT_PORT + 21) if chosen is None and not is_tracker else None,
                 opened=_handed_over(context),
-                on_ready=show,
+                on_ready=lambda info: show(stop, info),
                 stop=stop,
                 tracker_only=is_tracker,
                 progress=progress.add,
-                at=progress.set_name,
+                name=args.name,
+                exclude=args.exclude,
                 services=[
                     *(_links(context) if has_links else git_services()),
                     FleetService,
@@ -210,7 +245,8 @@ def _hub(context: Context) -> ServiceFactory:
     return lambda node: HubGateway(node, HfCache.of(context.environ), context.proxies())
 
 
-def _print_ready(context: Context, info: NodeInfo, *, is_tracker: bool) -> None:
+def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: bool) -> None:
+    from megalfs.cli.seed import show_others
     from megalfs.formats.hostport import HostPort
     from megalfs.net.sockets import reachable_host
 
@@ -235,9 +271,11 @@ def _print_ready(context: Context, info: NodeInfo, *, is_tracker: bool) -> None:
         ui.note(
             f"port {DEFAULT_PORT} is another program's: who asks this machine by name has to add :{info.port}"
         )
+    if info.blobs:
+        show_others(context, store, [blob.path for blob in info.blobs])
     if not ui.is_json:
         for blob in info.blobs:
-            show_link(ui, blob.link)
+            show_link(ui, blob.link, name=context.args.name)
 
 
 def _what(blobs: Sequence[PublishedLink]) -> str:
@@ -250,26 +288,26 @@ def _what(blobs: Sequence[PublishedLink]) -> str:
 
 
 def _stop(context: Context) -> int:
-    from megalfs.node.local_node import running_node
+    from megalfs.node.local_node import running_server
 
     root = context.root(create=False)
-    pid = running_node(root).owner.pid
+    pid, role = running_server(root).owner.pid, "node" if root.read_node() else "tracker"
     os.kill(pid, signal.SIGTERM)
     deadline_s = time.monotonic() + STOP_S_MAX
     pause = threading.Event()
-    while root.read_node() is not None:
+    while any(each and each.owner.pid == pid for each in (root.read_node(), *root.read_trackers())):
         if time.monotonic() > deadline_s:
-            raise BusyError(f"the node (pid {pid}) still runs after {STOP_S_MAX:.0f} s", hint=f"kill {pid}")
+            raise BusyError(f"the {role} (pid {pid}) still runs after {STOP_S_MAX:.0f} s", hint=f"kill {pid}")
         pause.wait(0.02)
-    context.ui.note(f"stopped the node (pid {pid})")
+    context.ui.note(f"stopped the {role} (pid {pid})")
     return 0
 
 
 def _info(context: Context) -> int:
-    from megalfs.node.local_node import running_node
+    from megalfs.node.local_node import running_server
 
     root = context.root(create=False)
-    running = running_node(root)
+    running = running_server(root)
     public = root.public_key()
     facts: dict[str, object] = {
         "key": public.did,

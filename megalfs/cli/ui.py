@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 PREFIX = "megalfs: "
 COLUMNS = 80
+ERASE_BELOW = "\x1b[J"
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
@@ -57,6 +58,11 @@ class Ui:
         return self.err.isatty() and not self.is_quiet and not self.is_json
 
     @property
+    def is_interactive(self) -> bool:
+        """Whether a person reads the output: a terminal, and neither `--json` nor `--quiet`."""
+        return (self.out.isatty() or self.err.isatty()) and not self.is_quiet and not self.is_json
+
+    @property
     def columns(self) -> int:
         """How wide the terminal is; one that does not say, such as a serial console, has 80."""
         with suppress(OSError, ValueError):
@@ -87,6 +93,15 @@ class Ui:
             self.record(document)
         else:
             self.result(line)
+
+    def command_for_others(self, command: str, value: str) -> None:
+        """Shows what to type on another machine. Without a terminal, stdout has the value alone."""
+        if self.out.isatty() and not self.is_quiet:
+            self.note("on the other machine, type:")
+            self.result(command)
+        else:
+            self.result(value)
+            self.note(f"on the other machine, type: {command}")
 
     def clear_screen(self) -> None:
         """Starts a fresh page, where stdout is a terminal."""
@@ -165,6 +180,8 @@ class Ui:
         """The cursor goes back to the beginning: who writes past this class overwrites progress, not the reverse."""
         if text or over:
             blanks = " " * (_columns(over) - _columns(text))
+            if _columns(over) >= self.columns:  # the window became narrower, and the old line wrapped
+                blanks = ERASE_BELOW
             self.err.write(f"\r{text}{blanks}\r")
             self.err.flush()
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -115,8 +115,7 @@ async def run_pull(
             if settings.share and reads_origin:  # others may be about to read the same origin
                 node.neighbours.announce(host, node.port)
             await node.neighbours.browse(host)
-        if not await _ends_before(stop, asyncio.create_task(pulls.run(targets, names))):
-            raise CancelledByUserError("stopped", exit_code=143)
+        await unless_stopped(stop, pulls.run(targets, names))
         on_progress(pulls.snapshot())
         summary = pulls.summary(loop.time() - started)
         if on_done is not None:
@@ -178,6 +177,14 @@ async def _ends_before(stop: asyncio.Event, work: asyncio.Task[Any]) -> bool:
     return False
 
 
+async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
+    """The result of the work. Raises CancelledByUserError if `stop` is set first."""
+    task = asyncio.create_task(work)
+    if not await _ends_before(stop, task):
+        raise CancelledByUserError("stopped", exit_code=143)
+    return task.result()
+
+
 async def _until_out(node: Node, stop: asyncio.Event, *, within_s: float) -> None:
     """Until others have what this node read of an origin for all of them; no longer than the pull itself took."""
     with contextlib.suppress(TimeoutError):
@@ -217,13 +224,14 @@ async def run_node(
     ports: range | None = None,
     opened: socket.socket | None = None,
     progress: Callable[[int], None] | None = None,
-    at: Callable[[str], None] | None = None,
+    name: str | None = None,
+    exclude: Sequence[str] = (),
     on_start: Callable[[Node], None] = lambda _: None,
 ) -> None:
     """Serves what is published, and `paths` once they are, until `stop` is set; then drains.
 
     Args:
-        progress, at: told of `paths` as `publish_path` tells, from a thread.
+        progress, name, exclude: for `paths`, as in `publish_link`.
         ports: instead of the port of `listen`, the first of these that is free, else any.
         opened: a socket that listens already, instead of `listen`.
         on_start: told of the node as soon as it listens.
@@ -235,16 +243,18 @@ async def run_node(
     if store.root.has_moved and not tracker_only:
         key = await _key_after_move(store, settings, key)
     node = Node(store, settings, key, services=services, is_tracker=tracker_only)
-    beside = Tasks()
+    beside, record = Tasks(), None
     await node.start(listen, http=http_server, ports=ports, opened=opened)
     try:
         on_start(node)
         if not tracker_only:
             _write_node(node)
             node.reached.listeners.append(partial(_write_node, node))
+        elif not store.root.is_read_only:
+            record = store.root.write_tracker(listen=str(HostPort(node.host, node.port)), http_port=node.port)
         if settings.discover and not tracker_only:
             node.neighbours.announce(listen.host, node.port)
-        publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, at))
+        publishing = asyncio.create_task(_publish_all(node, paths, stop, progress, name, exclude))
         if await _ends_before(stop, publishing):
             node.is_ready = True
             node.look_after_files()
@@ -258,6 +268,8 @@ async def run_node(
         await beside.close()
         await node.close()
         store.root.clear_node()
+        if record is not None:
+            record.unlink(missing_ok=True)
 
 
 async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> SigningKey:
@@ -295,22 +307,20 @@ async def _publish_all(
     paths: Sequence[Path],
     stop: asyncio.Event,
     progress: Callable[[int], None] | None,
-    at: Callable[[str], None] | None,
+    name: str | None,
+    exclude: Sequence[str],
 ) -> list[PublishedLink]:
-    def telling(tell: Callable[[T], None] | None) -> Callable[[T], None]:
-        def go_on(what: T) -> None:
-            # A thread cannot be cancelled, and the process ends only with it: hours later, of a large file.
-            if stop.is_set():
-                raise CancelledByUserError("stopped", exit_code=143)
-            if tell is not None:
-                tell(what)
+    def go_on(size: int) -> None:
+        # A thread cannot be cancelled, and the process ends only with it: hours later, for a large file.
+        if stop.is_set():
+            raise CancelledByUserError("stopped", exit_code=143)
+        if progress is not None:
+            progress(size)
 
-        return go_on
-
-    published = [
-        await asyncio.to_thread(publish_link, node.store, path, progress=telling(progress), at=telling(at))
-        for path in paths
-    ]
+    publish = partial(
+        publish_link, node.store, name=name, exclude=exclude, progress=go_on, at=lambda _: go_on(0)
+    )
+    published = [await asyncio.to_thread(publish, path) for path in paths]
     if published:
         await node.reached.settle()
         if (place := node.reached.is_missed_by) is not None:

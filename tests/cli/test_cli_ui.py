@@ -229,3 +229,14 @@ def test_a_rate_is_that_of_the_last_seconds() -> None:
         if tenth == 50:
             assert "10.0 MiB/s eta 5s" in terminal.screen[0]
     assert " 0 B/s waiting for a source" in terminal.screen[0]
+
+
+def test_progress_leaves_nothing_after_the_window_became_narrower(monkeypatch: pytest.MonkeyPatch) -> None:
+    err = io.StringIO()
+    ui, screen = Ui(err=err), pyte.Screen(20, 5)
+    ui.show_below("=" * 70)
+    before = len(err.getvalue())
+    monkeypatch.setattr(Ui, "columns", 20)
+    ui.show_below("short")
+    pyte.Stream(screen).feed("=" * 70 + "\x1b[H" + err.getvalue()[before:])  # the terminal rewrapped the line
+    assert ("".join(screen.display).strip(), screen.cursor.y) == ("short", 0)

@@ -213,10 +213,20 @@ def find_blob(store: Store, text: str) -> Blob:
         with suppress(OSError):  # a name that no file can have
             blob = _blob_of(store, read_target(text, cwd=Path()))
     if blob is None:
+        _check_digits(store, text)
         raise NotFoundError(
             f"nothing like that was published or pulled here: {text!r}", hint=_near(store, text)
         )
     return blob
+
+
+def _check_digits(store: Store, text: str) -> None:
+    """Raises NotFoundError for too few digits of a SHA-256, and names the blobs that begin with them."""
+    if re.fullmatch(r"[0-9a-fA-F]{1,5}", text) and (found := store.index.oids(text.lower())):
+        raise NotFoundError(
+            f"{text!r} is too short: type at least 6 digits of a SHA-256",
+            hint=f"did you mean {' or '.join(str(oid)[:12] for oid in found[:3])}?",
+        )
 
 
 def _near(store: Store, text: str) -> str:
@@ -269,6 +279,7 @@ def to_remove(store: Store, text: str) -> Oid | Path:
     if target.kind == "name" and (blob := _named(store, text)) is not None:
         return blob.oid
     short = find_short(store, text)
+    _check_digits(store, text)
     return path if short is None else short.oid
 
 

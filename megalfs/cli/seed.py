@@ -1,0 +1,101 @@
+"""The parts of `megalfs seed` beyond starting a node: using a running node, naming what else is served, `--watch`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.cli.publish import publish_paths, record_of, show_link, unpublished_here
+from megalfs.cli.running import run_until_signal
+from megalfs.cli.ui import count_text, list_text, size_text
+from megalfs.errors import CancelledByUserError
+from megalfs.net.tasks import wait_at_most
+from megalfs.node.control import SeedOptions, hand_over
+from megalfs.node.local_node import own_addresses
+from megalfs.store.files import one_spelling
+from megalfs.store.publishing import PublishedLink, link_of, size_of
+from megalfs.store.republishing import STILL_S, Republisher
+from megalfs.store.unpublishing import served_besides
+
+if TYPE_CHECKING:
+    from megalfs.cli.context import Context
+    from megalfs.store.blobs import Store
+    from megalfs.store.root import RunningNode
+
+POLL_S = 1.0
+
+
+def seed_by_node(context: Context, store: Store, running: RunningNode, paths: Sequence[Path]) -> int:
+    """Publishes for the node that already runs. With `--watch` the command stays."""
+    ui, args = context.ui, context.args
+    for path in paths:
+        size_of(path, args.exclude, unpublished_here(context))  # a bad path must not change the node
+    settings, sources = context.settings_with_sources()
+    given = {name for name, source in sources.items() if source == "flag"}
+    given |= {name for name in ("trackers", "limit_up", "limit_down") if sources[name].startswith("MEGALFS_")}
+    options = SeedOptions.of(settings, given)
+    for line in hand_over(store.root, running, options):
+        ui.warn(line)
+    watched = watchers(context, store, paths)
+
+    def show_node() -> None:
+        ui.note(f"the node that runs here already (pid {running.owner.pid}) serves it from now on")
+        if options.trackers or options.limit_up or options.limit_down:
+            ui.note("the node uses these trackers and limits for all its files, until it stops")
+        show_others(context, store, paths)
+
+    publish_paths(context, paths, name=args.name, before_last_link=show_node)
+    if watched:
+        run_until_signal(ui, lambda stop: watch(context, store, watched, stop))
+    return 0
+
+
+def show_others(context: Context, store: Store, paths: Sequence[Path]) -> None:
+    """A node serves its whole root. Names what the user did not name."""
+    if not context.ui.is_quiet and (others := served_besides(store, list(map(one_spelling, paths)))):
+        context.ui.note(f"also served: {list_text(others)}")
+        context.ui.note("megalfs ls lists everything; megalfs unpublish PATH stops serving one")
+
+
+def watchers(context: Context, store: Store, paths: Sequence[Path]) -> list[Republisher]:
+    """One for each path with `--watch`, else none."""
+    return [Republisher(store, path, context.args.exclude) for path in paths if context.args.watch]
+
+
+async def watch(context: Context, store: Store, watched: Sequence[Republisher], stop: asyncio.Event) -> None:
+    """Publishes new versions and prints their links until `stop` is set."""
+
+    def go_on(_size: int) -> None:
+        if stop.is_set():
+            raise CancelledByUserError("stopped", exit_code=0)
+
+    context.ui.note(f"watching: a change is published once the files have been still for {STILL_S:.0f} s")
+    pause_s = POLL_S
+    while not await wait_at_most(pause_s, stop):
+        started = time.monotonic()
+        try:
+            for each in watched:
+                await asyncio.to_thread(_poll, context, store, each, go_on)
+        except CancelledByUserError:
+            return
+        pause_s = min(STILL_S, max(POLL_S, 10 * (time.monotonic() - started)))  # large directories less often
+
+
+def _poll(context: Context, store: Store, watched: Republisher, progress: Callable[[int], None]) -> None:
+    entry = watched.poll(time.monotonic, progress)
+    if entry is None:
+        return
+    ui, name = context.ui, context.args.name
+    link = link_of(store, entry, name=name, peers=own_addresses(store.root, context.settings()))
+    for note in entry.notes:
+        ui.warn(note)
+    ui.note(
+        f"published {entry.path} again: {count_text(entry.files, 'file')}, {size_text(entry.bytes_total)}"
+    )
+    if ui.is_json:
+        ui.record(record_of(PublishedLink.of(entry, link)))
+    else:
+        show_link(ui, link, name=name)

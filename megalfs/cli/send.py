@@ -1,0 +1,162 @@
+"""`megalfs send` and `megalfs receive`: one transfer, with a code that can be read out on the phone."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.cli.arguments import add_command, add_many, host_port, http_url, rate, seconds
+from megalfs.cli.pipes import STDIN, for_output, save_stdin, source_path, write_stdout
+from megalfs.cli.publish import add_exclude
+from megalfs.cli.pull import show_summary
+from megalfs.cli.ui import count_text, size_text
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from megalfs.cli.arguments import Commands
+    from megalfs.cli.context import Context
+    from megalfs.core.tally import Snapshot
+    from megalfs.store.blobs import Store
+    from megalfs.store.publishing import PublishedLink
+
+WAIT_SENDER_S = 15.0
+
+
+def add_commands(commands: Commands) -> None:
+    """Adds `send` and `receive`."""
+    send = add_command(commands, "send", _send, "give a file to one person; prints a short code")
+    send.add_argument("path", type=source_path, metavar="PATH", help="a file, a directory, or - for stdin")
+    add_exclude(send)
+    text = "where to listen (ports 7428-7447, then any)"
+    send.add_argument("--listen", type=host_port, metavar="HOST:PORT", help=text)
+    receive = add_command(
+        commands, "receive", _receive, "fetch the file that a code of megalfs send stands for"
+    )
+    receive.add_argument("code", nargs="+", metavar="CODE", help="with dashes or spaces")
+    text = "a file, a directory, or - for stdout (the sender's name for it, here)"
+    receive.add_argument("-o", "--output", type=str, metavar="DEST", help=text)
+    receive.add_argument("--force", action="store_true", help="replace existing files")
+    text = f"how long to look for the sender ({WAIT_SENDER_S:.0f})"
+    receive.add_argument("--wait-peers", type=seconds, default=WAIT_SENDER_S, metavar="SECONDS", help=text)
+    for parser, limit in ((send, "--limit-up"), (receive, "--limit-down")):
+        add_many(parser, "--tracker", http_url, "URL", "a relay that both sides name; one network needs none")
+        parser.add_argument(limit, type=rate, metavar="RATE", help="bytes per second, such as 20M (any)")
+        parser.add_argument(
+            "--no-discover", action="store_true", help="do not use the local network's discovery"
+        )
+
+
+@contextmanager
+def _temporary_store() -> Iterator[Store]:
+    """The user's own root never learns of the files, so its node cannot serve them, even after a crash."""
+    import tempfile
+
+    from megalfs.store.blobs import Store
+    from megalfs.store.root import Root
+
+    with (
+        tempfile.TemporaryDirectory(prefix="megalfs-") as name,
+        Store(Root.open(Path(name), create=True)) as store,
+    ):
+        yield store
+
+
+def _send(context: Context) -> int:
+    from megalfs.cli.progress import Progress
+    from megalfs.cli.running import run_until_signal
+    from megalfs.node.api import unless_stopped
+    from megalfs.node.handoff.sender import SendingNode
+    from megalfs.node.handoff.settings import check_can_meet
+
+    ui, settings = context.ui, context.settings()
+    check_can_meet(settings)
+    with _temporary_store() as store, ExitStack() as stack:
+        sent = _hash(context, store)
+        what = (
+            f"{sent.link.name or sent.path} ({count_text(sent.files, 'file')}, {size_text(sent.bytes_total)})"
+        )
+        progress: Progress | None = None
+
+        def show(now: Snapshot) -> None:
+            nonlocal progress
+            progress = progress or stack.enter_context(Progress(ui, "send"))
+            progress.update(now)
+
+        async def work(stop: asyncio.Event) -> None:
+            node = SendingNode(store, settings, sent, show)
+            try:
+                await unless_stopped(stop, node.open(context.args.listen))
+                ui.note(f"sending {what}; the code works once, for 10 minutes; ctrl-c stops")
+                _show_code(context, str(node.code))
+                await unless_stopped(stop, node.wait())
+            finally:
+                await node.close()
+
+        run_until_signal(ui, work)
+    if ui.is_json:
+        ui.record({"event": "done", "files": sent.files, "bytes": sent.bytes_total})
+    ui.note(f"sent {what}")
+    return 0
+
+
+def _hash(context: Context, store: Store) -> PublishedLink:
+    from megalfs.cli.progress import HashProgress
+    from megalfs.cli.publish import unpublished_here
+    from megalfs.store.path_marks import mark_unpublished
+    from megalfs.store.publishing import PIPED, PublishedLink, link_of, publish_path, size_of
+
+    path, exclude, unpublished = context.args.path, context.args.exclude, unpublished_here(context)
+    if path == STDIN:
+        path = save_stdin(context, store.root.path / PIPED)
+    for each in unpublished:
+        mark_unpublished(store.root, Path(each))
+    with HashProgress(
+        context.ui, "hash", total=size_of(path, exclude, unpublished), name=path.name
+    ) as progress:
+        entry = publish_path(store, path, exclude=exclude, progress=progress.add)
+    for note in entry.notes:
+        context.ui.warn(note)
+    return PublishedLink.of(entry, link_of(store, entry, name=None, peers=()))
+
+
+def _show_code(context: Context, code: str) -> None:
+    """Without a terminal, stdout has the code alone."""
+    ui, trackers = context.ui, context.settings().trackers
+    command = f"megalfs receive {code}" + "".join(f" --tracker {shlex.quote(each)}" for each in trackers)
+    if ui.is_json:
+        ui.record({"event": "code", "code": code, "trackers": list(trackers)})
+    else:
+        ui.command_for_others(command, code)
+
+
+def _receive(context: Context) -> int:
+    from megalfs.cli.progress import Progress
+    from megalfs.cli.running import run_until_signal
+    from megalfs.node.api import unless_stopped
+    from megalfs.node.handoff.protocol import SendCode
+    from megalfs.node.handoff.receiver import receive
+    from megalfs.node.handoff.settings import check_can_meet
+    from megalfs.node.pull.request import PullOptions
+
+    args, settings = context.args, context.settings()
+    code = SendCode.parse(" ".join(args.code))
+    check_can_meet(settings)
+    wanted = PullOptions(
+        dest=None if args.output is None else Path(args.output),
+        is_dest_directory=bool(args.output) and args.output.endswith(os.sep),
+        force=args.force,
+        wait_peers_s=args.wait_peers,
+    )
+    with _temporary_store() as store, for_output(context, store, wanted) as options:
+        with Progress(context.ui, "receive") as progress:
+            work = receive(code, options, store=store, settings=settings, on_progress=progress.update)
+            summary = run_until_signal(context.ui, lambda stop: unless_stopped(stop, work)).value
+        if args.output == "-":
+            write_stdout(summary)
+    show_summary(context, summary)
+    return 0

@@ -1,0 +1,1 @@
+"""`send` and `receive`: one transfer between two machines whose users share a short code."""

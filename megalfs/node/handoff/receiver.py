@@ -1,0 +1,184 @@
+"""The receiver: finds the sender by the code's number, proves the code, and pulls from that sender alone."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.core.link import Link
+from megalfs.core.whom import Whom
+from megalfs.errors import IntegrityError, MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError
+from megalfs.net import reach
+from megalfs.net.tasks import Tasks
+from megalfs.node.handoff.protocol import (
+    BEGIN,
+    OPEN,
+    REPORT,
+    KeyExchange,
+    ReceiverState,
+    SendBegin,
+    SendCode,
+    SendOpen,
+    SendReport,
+    receiver_proof,
+    sender_proof,
+)
+from megalfs.node.handoff.settings import isolated
+from megalfs.node.node import Node
+from megalfs.node.pull.command import PullSet
+from megalfs.node.pull.names import Names
+
+if TYPE_CHECKING:
+    from megalfs.config import Settings
+    from megalfs.core.tally import Snapshot
+    from megalfs.formats.hostport import HostPort
+    from megalfs.node.pull.request import PullOptions, PullSummary
+    from megalfs.store.blobs import Store
+
+INTERVAL_S = 0.25
+REPORT_S_MAX = 5.0
+
+
+async def receive(
+    code: SendCode,
+    options: PullOptions,
+    *,
+    store: Store,
+    settings: Settings,
+    on_progress: Callable[[Snapshot], None],
+) -> PullSummary:
+    """Fetches what a code stands for. `store` is a temporary one, so no node serves the files afterwards.
+
+    Raises:
+        NotFoundError: no sender has this number.
+        NotAuthorisedError: the words are wrong.
+        MegalfsError: as a pull.
+    """
+    reach.name(settings.trackers)
+    node = Node(store, isolated(settings), store.root.load_or_create_key())
+    try:
+        place, secret = await _Search(node, code).run(settings.trackers, options.wait_peers_s)
+        link = await _open(node, place, secret)
+        return await _pull(node, place, link, options, on_progress)
+    finally:
+        await node.close()
+
+
+class _Search:
+    """Asks all candidates at once. The first one that knows the number is the sender."""
+
+    def __init__(self, node: Node, code: SendCode) -> None:
+        self._node = node
+        self._code = code
+        self._asked: set[HostPort] = set()
+        self._keys: set[bytes] = set()
+        self._errors: dict[str, str] = {}
+        self._found: asyncio.Queue[tuple[HostPort, bytes]] = asyncio.Queue()
+        self._tasks = Tasks()
+
+    async def run(self, trackers: Sequence[str], wait_s: float) -> tuple[HostPort, bytes]:
+        """The sender's address, and the secret of the key exchange."""
+        settings, neighbours = self._node.settings, self._node.neighbours
+        try:
+            for tracker in trackers:
+                self._tasks.start(self._ask_tracker(tracker))
+            if settings.discover:
+                await neighbours.browse(settings.listen.host if settings.listen else "")
+                neighbours.listen(self._add)
+            async with asyncio.timeout(wait_s):
+                return await self._found.get()
+        except TimeoutError:
+            if self._errors:
+                raise TemporaryError("; ".join(self._errors.values())) from None
+            where = " or ".join(
+                [*["on this local network"] * settings.discover, *(f"at {t}" for t in trackers)]
+            )
+            raise NotFoundError(
+                f"no sender has the number {self._code.number} {where}",
+                hint="a code works once, for 10 minutes; between networks both sides add the same --tracker URL",
+            ) from None
+        finally:
+            neighbours.unlisten(self._add)
+            await self._tasks.close()
+
+    async def _ask_tracker(self, tracker: str) -> None:
+        silent = self._errors[tracker] = f"the tracker {tracker} does not answer"
+        while True:
+            try:
+                self._add(await self._node.announcer.ask(tracker, self._code.topic))
+                self._errors.pop(tracker, None)
+            except MegalfsError as error:
+                self._errors[tracker] = f"{silent}: {error}"
+            await asyncio.sleep(INTERVAL_S)
+
+    def _add(self, places: Sequence[HostPort]) -> None:
+        for place in set(places) - self._asked:
+            self._asked.add(place)
+            self._tasks.start(self._begin(place))
+
+    async def _begin(self, place: HostPort) -> None:
+        node = self._node
+        with suppress(MegalfsError):  # most nodes of a LAN are not the sender
+            key = (await node.hub.connect(place.host, place.port)).key
+            if key.raw in self._keys:
+                return  # a second exchange, by another address, would replace the sender's first secret
+            self._keys.add(key.raw)
+            exchange = KeyExchange(self._code, key, node.key.public, is_sender=False)
+            answer = await node.calls.ask(
+                place, BEGIN, SendBegin(self._code.number, exchange.message), SendBegin
+            )
+            self._found.put_nowait((place, exchange.finish(answer.message)))
+
+
+async def _open(node: Node, place: HostPort, secret: bytes) -> Link:
+    """Proves the code to this one sender. Every further proof would give an impostor another guess."""
+    hint = "ask the sender for a new code"
+    try:
+        answer = await node.calls.ask(place, OPEN, SendOpen(receiver_proof(secret)), SendOpen)
+    except NotAuthorisedError as error:
+        raise NotAuthorisedError("the code is wrong, and the sender has cancelled it", hint=hint) from error
+    if not hmac.compare_digest(answer.proof, sender_proof(secret, answer.link)):
+        raise NotAuthorisedError("the machine that answered does not know the code", hint=hint)
+    link = Link.parse(answer.link)
+    return Link(oid=link.oid, name=link.name, size=link.size, manifest=link.manifest, kind=link.kind)
+
+
+async def _pull(
+    node: Node, place: HostPort, link: Link, options: PullOptions, on_progress: Callable[[Snapshot], None]
+) -> PullSummary:
+    started, whom = node.now(), Whom(peers=(place,))
+    pulls = PullSet(node, replace(options, whom=whom), Path.cwd(), uses_lan=False)
+    state: ReceiverState = "pulling"
+
+    async def report() -> None:
+        now = pulls.snapshot()
+        on_progress(now)
+        with suppress(MegalfsError, TimeoutError):
+            async with asyncio.timeout(REPORT_S_MAX):
+                await node.calls.ask(place, REPORT, SendReport(state, now.bytes_verified), SendReport)
+
+    reporting = Tasks()
+    reporting.start(_repeat(report))
+    try:
+        await pulls.run([str(link)], Names(node.calls, node.record_questions, whom))
+        state = "done"
+    except BaseException as error:
+        is_local = isinstance(error, MegalfsError) and not isinstance(error, TemporaryError | IntegrityError)
+        state = "declined" if is_local and not pulls.snapshot().bytes_fetched else "failed"
+        raise
+    finally:
+        await reporting.close()
+        await report()
+    return pulls.summary(node.now() - started)
+
+
+async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await asyncio.sleep(INTERVAL_S)
+        await work()

@@ -1,0 +1,69 @@
+"""`seed` beside a running node, pipes, and the messages that guide a new user."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from processes import Megalfs, ask, free_port, wait_until
+
+from megalfs import Node
+from megalfs.config import load
+from megalfs.core.signing import SigningKey
+
+New = Callable[[str], Megalfs]
+
+
+def test_a_running_node_takes_the_options_or_refuses(new_node: New) -> None:
+    ann, hub = map(new_node, ("ann", "hub"))
+    for name in (".env", "model", "more"):
+        (ann.directory / name).write_text(name)
+    node, tracker = ann.seed(".env"), hub.serve("tracker")
+
+    missing = ann.run("seed", "nosuch")
+    assert (missing.code, "from now on" in missing.err) == (3, False)
+    refused = ann.run("seed", "model", "--advertise", "127.0.0.1:9")
+    assert (refused.code, "restart for --advertise" in refused.err) == (8, True)
+    done = ann.ok("seed", "model", "--tracker", tracker.address, "--limit-up", "1M", "--json")
+    assert f"also served: {ann.directory / '.env'}\n" in done.err
+    route, port = f"/v1/peers/{done.records[0]['oid']}", str(node.ready["port"]).encode()
+    wait_until(lambda: port in ask(tracker.address, route).body, "the tracker lists the node")
+
+    with Node(ann.directory / "more", root=ann.root) as library:
+        assert library.address == node.address
+        assert ask(node.address, f"/v1/file/{library.links[0][8:72]}").body == b"more"
+    assert "stopped the tracker" in hub.ok("node", "stop").err
+    assert tracker.wait().code == 0
+
+
+def test_stdin_and_stdout(new_node: New) -> None:
+    ann, bob = map(new_node, ("ann", "bob"))
+    (ann.directory / "-").write_text("a file")
+    node = ann.seed("./-")
+    link = ann.run("publish", "-", stdin=b"a pipe").out
+    assert bob.run("pull", "-", "-o", "-", stdin=link.encode()).out == "a pipe"
+    assert bob.ok("pull", node.link, "-o", "-").out == "a file"
+    assert not (bob.directory / "-").exists()
+    assert not bob.ok("ls").out
+
+
+def test_a_silent_tracker_is_named(megalfs: Megalfs) -> None:
+    tracker = f"http://127.0.0.1:{free_port()}"
+    done = megalfs.run("pull", "0" * 64, "--tracker", tracker, "--wait-peers", "100ms")
+    assert (done.code, f"{tracker} does not answer" in done.err) == (5, True)
+
+
+def test_a_name_stands_for_its_key(megalfs: Megalfs) -> None:
+    key = str(SigningKey(bytes(32)).public)
+    (megalfs.directory / "plan").write_text("plan")
+    assert megalfs.run("publish", "plan", "--reader", "bob").code == 2
+    megalfs.ok("name", "set", "bob", key)
+    assert key in megalfs.ok("publish", "plan", "--reader", "bob", "--json").records[0]["readers"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_settings_from_windows(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "config.toml"
+    path.write_bytes('rack = "r12"\r\n'.encode(encoding))
+    assert load(flags={}, environ={}, files=[path]).rack == "r12"
