@@ -42,6 +42,7 @@ ENTRIES = {
     "megalfs": "megalfs.cli.main",
     "git-remote-p2p": "megalfs.git.repos.remote_helper",
     "git-remote-megalfs": "megalfs.git.repos.remote_helper",
+    "git-remote-gittorrent": "megalfs.git.repos.gittorrent_helper",
     "git-remote-mega": "megalfs.git.repos.remote_helper",
     "git-remote-mango": "megalfs.git.mango.mango_helper",
 }

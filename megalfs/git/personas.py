@@ -199,8 +199,11 @@ def create_persona(home: Path, name: str, server: HostPort | None) -> Persona:
             git_as_user("config", "--file", str(persona.gitconfig), *pair)
         for section in _includes(key):
             git_as_user("config", "--global", f"{section}.path", str(persona.gitconfig))
-        text = f'# The settings of this persona. No other file applies.\nsocks = "{server or ""}"\ndiscover = false\n'
-        write_atomic(persona.path / PERSONA_FILE, text.encode(), durable=True)
+        # The usual ports stay with the user's own node, which the user's programs expect there.
+        own = {"socks": server or "", "listen": "0.0.0.0:0", "addr": "127.0.0.1:0" if server else ""}
+        lines = ["# The settings of this persona. No other file applies.", "discover = false"]
+        lines += [f'{setting} = "{value}"' for setting, value in own.items()]
+        write_atomic(persona.path / PERSONA_FILE, "\n".join([*lines, ""]).encode(), durable=True)
     return persona
 
 

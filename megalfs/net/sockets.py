@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.net import socks
 
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
@@ -78,6 +79,8 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
     """
     if bound not in {"0.0.0.0", "::"}:  # noqa: S104 - compared
         return bound
+    if socks.server():
+        return socks.LOOPBACK
     for there in (*towards, *_ELSEWHERE):
         if (bound == "::" or ":" not in there) and (found := _route_from(there)):
             return found

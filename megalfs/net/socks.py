@@ -113,7 +113,12 @@ def url(scheme: str = "socks5h") -> str:
 
 def git_settings(proxy: str) -> dict[str, str]:
     """The settings by which git and git-lfs use a `proxy_url`. ssh and git:// would connect directly."""
-    return {"http.proxy": proxy, "protocol.ssh.allow": "never", "protocol.git.allow": "never"}
+    return {
+        "http.proxy": proxy,
+        "protocol.ssh.allow": "never",
+        "protocol.git.allow": "never",
+        "core.sshCommand": "false",
+    }
 
 
 @contextmanager

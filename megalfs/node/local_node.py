@@ -7,7 +7,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from megalfs.errors import NotAuthorisedError, NotFoundError, TemporaryError
+from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.hostport import HostPort
 
 if TYPE_CHECKING:
@@ -100,6 +100,12 @@ def post_machine(
         NotFoundError: there is none.
         NotAuthorisedError: that is not for this user.
     """
+    from megalfs.config import SYSTEM_FILE, load
+
+    if settings.socks and not load(flags={}, environ={}, files=[SYSTEM_FILE]).socks:
+        raise PolicyError(
+            f"the machine's node would not use the SOCKS server {settings.socks}", hint="megalfs node start"
+        )
     return _ask_machine(settings, "POST", path, timeout_s, json.dumps(body).encode())
 
 

@@ -29,17 +29,20 @@ from megalfs.core.repos.announcements import FileBody, NodeBody, announce, parse
 from megalfs.core.repos.bundle_protocol import Chunk, Start
 from megalfs.core.repos.bundle_protocol import decode as decode_bundle
 from megalfs.core.repos.bundle_protocol import encode as encode_bundle
+from megalfs.core.repos.cards import Card
 from megalfs.core.repos.gossip_frames import Announce, Want
 from megalfs.core.repos.gossip_frames import decode as decode_gossip
 from megalfs.core.repos.gossip_frames import encode as encode_gossip
 from megalfs.core.repos.notes import Note, NoteAuthor
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId, RepoUrl
+from megalfs.core.repos.server_urls import ServerUrl
 from megalfs.core.signing import SigningKey
 from megalfs.core.topology import Labels
 from megalfs.core.tracker import Announcement
 from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import MegalfsError
+from megalfs.formats import bencode
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.formats.layout import Plain
@@ -105,6 +108,15 @@ def between_nodes() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
         "repository url": (
             lambda data: RepoUrl.parse(data.decode("latin-1")),
             [f"p2p://{PRIVATE.public}/tiny.git?addr=127.0.0.1:9&via=quic".encode()],
+        ),
+        "dht packet": (bencode.decode, [b"d1:rd2:id3:abc6:valuesl6:abcdefee1:ti7ee"]),
+        "card": (
+            lambda data: Card.parse([data]),
+            Card("Ann", "", body.addresses, {"a": {"main": "a" * 40}}).encode(),
+        ),
+        "server url": (
+            lambda data: ServerUrl.parse(data.decode("latin-1")),
+            [b"gittorrent://a:b@example.org:8443/c"],
         ),
         "lfs offer": (parse_offer, [b'{"oid":"%s","size":5,"http":["127.0.0.1:7427"]}' % str(OID).encode()]),
     }

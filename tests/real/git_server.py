@@ -20,7 +20,9 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         repository = TOP / ("/".join(path.split("/")[1:3]).removesuffix(".git") + ".git")
         if (repository / "private").exists() and self.headers.get("Authorization") != LOGIN:
-            self.wfile.write(b'HTTP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm="git"\r\n\r\n')
+            self.wfile.write(
+                b'HTTP/1.0 401 No\r\nContent-Length: 0\r\nWWW-Authenticate: Basic realm="git"\r\n\r\n'
+            )
             return
         environ = os.environ | {
             "GIT_PROJECT_ROOT": str(TOP), "GIT_HTTP_EXPORT_ALL": "1", "REMOTE_USER": "ann", "PATH_INFO": path,

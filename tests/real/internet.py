@@ -18,7 +18,7 @@ import pytest
 from certificates import write_certificate
 from machines import Lan, Machine
 from processes import Running, wait_until
-from real.parts import LIBTORRENT, need
+from real.parts import LIBTORRENT, MICROSOCKS, need
 
 from megalfs.core.node_key import NodeKey
 from megalfs.formats.hostport import HostPort
@@ -150,3 +150,11 @@ def run_on(machine: Machine, work: Coroutine[Any, Any, T]) -> T:
 
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(run).result()
+
+
+def start_socks(machine: Machine, host: str = "", port: int = 1080) -> str:
+    """Starts microsocks; returns its address."""
+    address = f"{host or machine.address}:{port}"
+    machine.start(f"{need(MICROSOCKS)}/microsocks -i {host or machine.address} -p {port}")
+    wait_until(lambda: address in machine.ok("ss -Hltn").out, "microsocks listens")
+    return address

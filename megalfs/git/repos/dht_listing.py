@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from itertools import zip_longest
 from pathlib import Path
 
@@ -27,6 +26,8 @@ from megalfs.git.repos.mirrors import Mirrors
 from megalfs.store.repos import Repos
 
 TAGS_MAX = 64
+
+_known_refs: dict[Path, tuple[object, list[tuple[str, str]]]] = {}
 
 
 class Listed(Struct, frozen=True):
@@ -80,8 +81,14 @@ def listing(repos: Repos, own: NodeKey, card_of: Callable[[NodeKey], Card | None
     return found
 
 
-@lru_cache(maxsize=TARGETS_MAX)
-def _newest_refs(git_dir: Path, _version: object) -> list[tuple[str, str]]:
+def _newest_refs(git_dir: Path, version: object) -> list[tuple[str, str]]:
+    """Ids and names of branches and tags. git is asked again when `version` changes."""
+    if git_dir not in _known_refs or _known_refs[git_dir][0] != version:
+        _known_refs[git_dir] = version, _read_refs(git_dir)
+    return _known_refs[git_dir][1]
+
+
+def _read_refs(git_dir: Path) -> list[tuple[str, str]]:
     words = (
         "for-each-ref",
         "--sort=-creatordate",

@@ -40,7 +40,6 @@ class DhtPublisher:
     """Publishes this node's card, the cards of keys whose repositories it keeps, and its announcements."""
 
     def __init__(self, node: Node, repos: Repos, p2p: P2p, finder: Finder) -> None:
-        self.is_on = finder.is_on and not node.settings.allow_keys
         self._node = node
         self._repos = repos
         self._p2p = p2p
@@ -61,9 +60,14 @@ class DhtPublisher:
         node.calls.serve(calls.ANNOUNCE_FOR, AnnounceFor, self._announce_for)
         node.reached.listeners.append(self._moved)
 
+    @property
+    def is_on(self) -> bool:
+        """Whether the settings allow publishing. `allow_keys` may change while the node runs."""
+        return self._finder.is_on and not self._node.settings.allow_keys
+
     def start(self) -> None:
         """Begins to publish, if the settings allow it."""
-        if self.is_on:
+        if self._finder.is_on:
             self._tasks.start(self._run())
 
     async def close(self) -> None:
@@ -102,9 +106,13 @@ class DhtPublisher:
         await self._node.reached.settle()
         while True:
             self._changed.clear()
+            if not self.is_on:
+                self._listed = []
+                await wait_at_most(self._node.settings.sync_interval_s, self._changed)
+                continue
             try:
                 await self._plan()
-                while await self._write_due() and not self._changed.is_set():
+                while self.is_on and await self._write_due() and not self._changed.is_set():
                     pass
             except MegalfsError as error:
                 log.warning("the DHT: %s", error)

@@ -162,7 +162,10 @@ class Finder:
                 is_reached = True
                 await asyncio.to_thread(self._repos.nodes.put_address, key, visit.address)
             states = await self.states_in(visit, target, name) if name else []
-            for signed in (own := [each for each in states if each.state.creator == key]):
+            own = [
+                each for each in states if each.state.creator == key and not await self._is_old(each.state)
+            ]
+            for signed in own:
                 await asyncio.shield(self._sync.found(signed, visit.key))
             return 0.0 if visit.key == key else OTHERS_S if own else None
 
@@ -173,6 +176,10 @@ class Finder:
         finally:
             card.cancel()
         return is_reached
+
+    async def _is_old(self, state: RepoState) -> bool:
+        known = await asyncio.to_thread(self._repos.states.newest, state.repo)
+        return any(each.state.seq > state.seq for each in known)
 
     async def card_addresses(self, target: bytes) -> Sequence[HostPort]:
         """The addresses on the card at a target."""
