@@ -10,6 +10,7 @@ COMPILED := $(wildcard megalfs_ext/*.c megalfs_ext/*.h megalfs/core/*.py megalfs
 SIM_SEEDS ?= 300
 FUZZ_SECONDS ?= 60
 ROUNDS ?= 500
+MINUTES ?= 60
 SEED ?=
 TEST ?=
 TEST_WORKERS ?= 3
@@ -99,13 +100,15 @@ bench: $(READY) $(RIVALS)  ## kernels, publish and pull beside their rivals: the
 bench-swarm: $(READY) $(RIVALS)  ## many receivers on shaped links, against what theory allows; needs root
 	$(BIN)/python bench/bench_swarm.py
 	$(BIN)/python bench/bench_hub.py
+	$(BIN)/python bench/bench_growth.py
 
 sim: $(READY)  ## SIM_SEEDS simulated swarms with loss and crashes; then 64, 1,000 and 10,000 nodes (half an hour)
 	SIM_SEEDS=$(SIM_SEEDS) $(BIN)/python -m pytest -q $(wildcard tests/core/*/test_sim*.py) tests/node/pull/test_growing.py
 	$(BIN)/python bench/sim.py
 
-soak: $(READY)  ## ROUNDS of kill -9 at random moments, from SEED: then nothing may be lost, stuck or left over
+soak: $(READY)  ## ROUNDS of kill -9 at random moments, then MINUTES of a cluster with random faults; SEED repeats a run
 	$(BIN)/python tests/soak/soak.py --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python tests/soak/cluster.py --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 fuzz: $(READY)  ## every parser on random input, FUZZ_SECONDS each
 	@for target in tests/fuzz/fuzz_*.py; do \

@@ -1,12 +1,13 @@
-"""`megalfs unpublish`: stop serving files, and keep them on the disk."""
+"""`megalfs unpublish`: stop serving files, or withdraw a name. Files stay on the disk."""
 
 from __future__ import annotations
 
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.cli.arguments import add_command
+from megalfs.cli.arguments import add_command, bucket
 from megalfs.cli.ui import count_text, list_text
 from megalfs.errors import NotFoundError
 
@@ -19,17 +20,35 @@ if TYPE_CHECKING:
 
 def add_commands(commands: Commands) -> None:
     """Adds `unpublish`."""
-    parser = add_command(commands, "unpublish", _unpublish, "stop serving files; they stay on the disk")
-    text = "a file or directory, a link, or the first digits of a SHA-256"
+    parser = add_command(
+        commands, "unpublish", _unpublish, "stop serving files, or withdraw a name; deletes nothing"
+    )
+    text = "a file or directory, a published name, a link, or the first digits of a SHA-256"
     parser.add_argument("targets", nargs="+", metavar="TARGET", help=text)
+    parser.add_argument(
+        "--name", action="store_true", help="each TARGET is a name: withdraw it, and go on serving its files"
+    )
+    parser.add_argument(
+        "--to", type=bucket, metavar="URL", help="withdraw the names in s3://BUCKET/PREFIX too"
+    )
     parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be unpublished")
 
 
 def _unpublish(context: Context) -> int:
+    from megalfs.cli.versions import withdraw_published
+    from megalfs.store.naming import is_published
+
     with context.store(create=False) as store:
         for target in context.args.targets:
-            _unpublish_files(context, store, target)
-    context.ui.note("copies on other machines remain, and those machines may still serve them")
+            if not (context.args.name or is_published(store, target)):
+                _unpublish_files(context, store, target)
+                continue
+            withdraw_published(context, store, target)
+            if not context.args.name and Path(target).exists():  # the word means both
+                with suppress(NotFoundError):
+                    _unpublish_files(context, store, f"./{target}")
+    if not context.args.name:
+        context.ui.note("copies on other machines remain, and those machines may still serve them")
     return 0
 
 

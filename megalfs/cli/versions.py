@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,7 @@ from megalfs.errors import BusyError, NotFoundError, PartialError, UsageError
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.core.names import NameRecord, SignedName
+    from megalfs.core.names import SignedName
     from megalfs.core.rollout import Rollout
     from megalfs.store.blobs import Store
 
@@ -20,6 +21,7 @@ ASK_S_MAX = 60.0
 ID_DIGITS = 12
 SHOWN_MAX = 4
 ROLLOUT_S = 3600.0
+FIRST_REPORT_S = 30.0  # a running machine reports to its tracker within this time
 
 
 def add_commands(commands: Commands) -> None:
@@ -83,7 +85,7 @@ def publish_version(context: Context, name: str, version: str) -> int:
         NotFoundError: there is no such version, or nobody has it whole any more.
     """
     from megalfs.core.keep import HUB_NAMES
-    from megalfs.store.naming import known_records
+    from megalfs.store.naming import known_records, sign_name
 
     if name.startswith(HUB_NAMES):
         raise UsageError(f"'{name}' follows the Hub, and cannot be published")
@@ -100,23 +102,36 @@ def publish_version(context: Context, name: str, version: str) -> int:
         records = [
             each.record for each in known_records(store, name) if str(each.record.oid) == found[0]["oid"]
         ]
-        signed = _sign(store, records[-1], context.args.to)
+        signed = sign_name(store, records[-1], send=_sender(context))
     date = time.strftime("%Y-%m-%d", time.gmtime(found[0]["seq"]))
     fields = {"name": name, "oid": str(signed.record.oid), "seq": signed.record.seq, "key": str(signed.key)}
     context.ui.answer(fields, f"{name} is the version {str(signed.record.oid)[:ID_DIGITS]} of {date} again")
     return 0
 
 
-def _sign(store: Store, meaning: NameRecord, to: str | None, *, is_withdrawn: bool = False) -> SignedName:
-    """Signs the next record of a name. With `to`, that bucket gets the record too."""
-    from megalfs.store.naming import sign_name
+def withdraw_published(context: Context, store: Store, name: str) -> None:
+    """Withdraws a name that this root published; raises NotFoundError for any other."""
+    from megalfs.core.keep import without_channel
+    from megalfs.store.naming import published_record, withdraw_name
 
-    signed = sign_name(store, meaning, is_withdrawn=is_withdrawn)
-    if to is not None:
-        from megalfs.net.s3 import Bucket
+    is_dry, main = context.args.dry_run, without_channel(name)
+    record = (
+        published_record(store, name) if is_dry else withdraw_name(store, name, send=_sender(context)).record
+    )
+    context.ui.answer({"name": name, "oid": str(record.oid), "seq": record.seq, "dry_run": is_dry}, name)
+    effect = "machines keep the version that they have" if main == name else f"its machines go back to {main}"
+    context.ui.note(f"{'would withdraw' if is_dry else 'withdrew'} the name {name}; {effect}")
+    if not is_dry and context.args.to is None and store.root.read_node() is None:
+        context.ui.warn("other machines learn of this only from a node that runs here: megalfs node start")
 
-        Bucket(to).put_name(signed)
-    return signed
+
+def _sender(context: Context) -> Callable[[SignedName], None] | None:
+    """Sends records to the bucket of `--to`."""
+    if context.args.to is None:
+        return None
+    from megalfs.net.s3 import Bucket
+
+    return Bucket(context.args.to).put_name
 
 
 def _rollout(context: Context) -> int:
@@ -125,7 +140,7 @@ def _rollout(context: Context) -> int:
     from megalfs.cli.ui import count_text
     from megalfs.core.keep import without_channel
     from megalfs.core.rollout import Rollout
-    from megalfs.store.naming import published_record
+    from megalfs.store.naming import published_record, sign_name, withdraw_name
 
     channel = context.args.channel
     name = without_channel(channel)
@@ -140,8 +155,8 @@ def _rollout(context: Context) -> int:
         if published_record(store, channel).oid != record.oid:
             raise BusyError(f"{channel} was published again meanwhile", hint=f"megalfs rollout {channel}")
         # In this order, so that the channel's machines never fall back to the previous version.
-        signed = _sign(store, replace(record, name=name), context.args.to)
-        _sign(store, record, context.args.to, is_withdrawn=True)
+        signed = sign_name(store, replace(record, name=name), send=_sender(context))
+        withdraw_name(store, channel, send=_sender(context))
     context.ui.note(f"{channel} works on {count_text(len(rollout.done), 'machine')}")
     fields = {"name": name, "oid": str(record.oid), "seq": signed.record.seq, "machines": rollout.done}
     context.ui.answer(fields, f"{name} is now the version {rollout.version}")
@@ -157,9 +172,11 @@ def _await_channel(context: Context, rollout: Rollout) -> None:
     """
     from megalfs.cli.fleet import watch_fleet
 
+    began = time.monotonic()
     for document in watch_fleet(context):
         rollout.observe(document, now=time.monotonic())
-        if rollout.failed or not rollout.waiting:
+        is_early = not rollout.done and time.monotonic() < began + FIRST_REPORT_S
+        if rollout.failed or not (rollout.waiting or is_early):
             break
         if context.ui.has_bars:
             context.ui.show_below("; ".join(rollout.waiting)[: context.ui.columns - 1])

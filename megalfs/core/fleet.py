@@ -201,13 +201,12 @@ def brought_up(seen: list[Seen], signed: Mapping[Name, int]) -> list[Seen]:
     newest = dict(signed)
     for each in seen:
         for kept in each.state.kept:
-            newest[kept.name, kept.key] = max(kept.seq, newest.get((kept.name, kept.key), 0))
-
-    # A channel goes back to a lower `seq` when it is withdrawn, so only the records decide.
-    newest |= {name: seq for name, seq in signed.items() if seq and without_channel(name[0]) != name[0]}
+            # A channel goes back to a lower `seq` when it is withdrawn, so only its records count.
+            if without_channel(kept.name) == kept.name:
+                newest[kept.name, kept.key] = max(kept.seq, newest.get((kept.name, kept.key), 0))
 
     def as_it_is(kept: Kept) -> Kept:
-        seq = newest[kept.name, kept.key]
+        seq = newest.get((kept.name, kept.key)) or kept.seq
         is_old = kept.key and kept.state == "ready" and kept.have != seq
         # With a reason why it does not follow any more, such as a wrong clock, it will not come.
         return replace(kept, seq=seq, state="failed" if kept.why else "fetching", done=0) if is_old else kept

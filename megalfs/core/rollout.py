@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from megalfs.core.fleet import SILENT_S
-from megalfs.errors import TemporaryError
+from megalfs.errors import NotFoundError, TemporaryError
 
 PATIENCE_S = 60.0  # for failures that pass: a restart, a lost peer, or a report about the previous version
 
@@ -55,7 +55,11 @@ class Rollout(Struct):
             return "this machine or the tracker runs a megalfs without roll-outs", 0.0
         is_current = kept.get("version") == self.version
         if kept["state"] == "failed":
-            is_final = is_current and kept["code"] not in {0, TemporaryError.exit_code}
+            is_final = is_current and kept["code"] not in {
+                0,
+                NotFoundError.exit_code,
+                TemporaryError.exit_code,
+            }
             return kept["why"], 0.0 if is_final else PATIENCE_S
         if not is_current or kept["state"] != "ready":
             return kept["why"] or "the version has not arrived yet", None

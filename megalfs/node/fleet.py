@@ -282,10 +282,13 @@ class FleetService:
         is_full = self._fleet.full_at is not None and now < self._fleet.full_at + SILENT_S
         return _Known(host_name(), seen[:count], events, has_more=count < len(seen), is_full=is_full)
 
-    def _signed(self, seen: list[Seen]) -> dict[Name, int]:
+    def _signed(self, seen: list[Seen], only_key: str = "") -> dict[Name, int]:
         """The newest versions that this node knows of what most machines follow, its own and those it was told."""
         followed = Counter(
-            (kept.name, kept.key) for each in seen for kept in each.state.kept if kept.key and kept.seq
+            (kept.name, kept.key)
+            for each in seen
+            for kept in each.state.kept
+            if kept.key and kept.seq and only_key in {"", kept.key}
         )
         found: dict[Name, int] = {}
         for (name, key), _ in followed.most_common(NAMES_MAX):
@@ -308,7 +311,9 @@ class FleetService:
         while page.has_more and page.seen and len(seen) < NODES_MAX:
             page = await ask(_Wanted(after=seen[-1].order, takes_pages=True))
             seen += page.seen
-        return replace(page, seen=seen)
+        # A publisher knows of a new version a moment before its tracker does.
+        own = await asyncio.to_thread(self._signed, seen, str(self._node.key.public))
+        return replace(page, seen=await asyncio.to_thread(brought_up, seen, own))
 
     async def _ask(self) -> _Known:
         """What the first tracker knows that answers; where this node is the tracker, what we know."""

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from megalfs.core.names import NameRecord, SignedName
+from megalfs.core.names import NameRecord, SignedName, parse_name
 from megalfs.core.pathrules import escape_for_terminal
-from megalfs.errors import NotFoundError
+from megalfs.errors import NotFoundError, UsageError
 from megalfs.store.name_history import has_history, read_history, remember_name
 
 if TYPE_CHECKING:
@@ -24,12 +25,19 @@ NAME_LIFE_S = 366 * 86400  # a name that nobody publishes again is followed for 
 CLOCK_S = 60  # clocks of machines differ by seconds
 
 
-def sign_name(store: Store, meaning: NameRecord, *, is_withdrawn: bool = False) -> SignedName:
+def sign_name(
+    store: Store,
+    meaning: NameRecord,
+    *,
+    is_withdrawn: bool = False,
+    send: Callable[[SignedName], None] | None = None,
+) -> SignedName:
     """Signs and stores the next record of a name.
 
     Args:
         meaning: name, oid, size, manifest and kind count; its dates do not.
         is_withdrawn: the name means nothing any more: the record has expired as soon as it is signed.
+        send: gets the record first. If it raises, nothing changes here, and the command can be repeated.
     """
     private = store.root.load_or_create_key()
     known = store.name(private.public, meaning.name)
@@ -53,6 +61,8 @@ def sign_name(store: Store, meaning: NameRecord, *, is_withdrawn: bool = False) 
         expires=min(seq, now_s) if is_withdrawn else seq + NAME_LIFE_S,
     )
     signed = SignedName.sign(private, record)
+    if send is not None:
+        send(signed)
     if known is not None and not has_history(store.root, meaning.name):
         remember_name(store.root, known)  # signed by a release that kept no history
     store.put_name(signed)
@@ -63,17 +73,21 @@ def _date(at: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
 
 
-def withdraw_name(store: Store, name: str) -> SignedName:
+def withdraw_name(store: Store, name: str, *, send: Callable[[SignedName], None] | None = None) -> SignedName:
     """Takes back a name that this root published; machines keep the files that they have.
 
     Raises:
         NotFoundError: it published none of that name.
     """
-    return sign_name(store, published_record(store, name), is_withdrawn=True)
+    return sign_name(store, published_record(store, name), is_withdrawn=True, send=send)
 
 
 def is_published(store: Store, name: str) -> bool:
-    """Whether this root has published a name and has not withdrawn it."""
+    """Whether this root has published a name and has not withdrawn it. Any text may be passed."""
+    try:
+        parse_name(name)
+    except UsageError:
+        return False
     known = store.name(store.root.public_key(), name)
     return known is not None and not known.record.is_withdrawn
 

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from sysconfig import get_path
 
 import pytest
 from kept_models import HOLDER, READER, configure, leads_to, publish, versions, write_model
@@ -179,7 +178,8 @@ def test_all_users_of_a_machine_have_one_node(lan: Lan) -> None:
     """The service keeps models for everybody: all see them, root and the group `megalfs` say which."""
     gpu = lan.make("gpu", user=4001)
     # The environment's Python may lie in root's home.
-    megalfs = f"env HOME=/nowhere PYTHONPATH={REPOSITORY}:{get_path('purelib')} /usr/bin/python3 -m megalfs"
+    libraries = Path(pytest.__file__).parents[1]
+    megalfs = f"env HOME=/nowhere PYTHONPATH={REPOSITORY}:{libraries} /usr/bin/python3 -m megalfs"
     if gpu.run(f"{megalfs} --version").code:
         pytest.skip("other users cannot run this Python")
     service = f"env MEGALFS_KEEP_DIR={gpu.home}/models {megalfs} --root {gpu.home}/root"
@@ -193,7 +193,7 @@ def test_all_users_of_a_machine_have_one_node(lan: Lan) -> None:
 
     def types(name: str, line: str) -> Done:
         gpu.user = users[name]
-        return gpu.run(line.replace("megalfs", megalfs))
+        return gpu.run(line.replace("megalfs ", f"{megalfs} "))
 
     refused = types("eve", "megalfs keep m")
     assert refused.code == 7
@@ -201,6 +201,9 @@ def test_all_users_of_a_machine_have_one_node(lan: Lan) -> None:
     path = types("bob", "megalfs keep m").out.strip()
     assert types("eve", f"cat {path}").out == "the model"
     assert path in types("eve", "megalfs keep").out
+    pinned = types("root", "megalfs keep m --as job").out
+    assert types("eve", "megalfs keep --as job --wait 1m").out == pinned != ""
+    assert types("root", "megalfs drop --as job").code == 0
     assert types("eve", "megalfs status").out.startswith("ready on ")
     assert types("eve", "megalfs drop m").code == 7
     assert types("root", "megalfs drop m").code == 0

@@ -31,15 +31,19 @@ def test_a_prometheus_finds_what_the_dashboard_shows(megalfs: Megalfs, tmp_path:
     word.write_text("let-me-look\n")
     (megalfs.directory / "model").write_text("the model")
     oid = megalfs.ok("publish", "model", "--json").records[0]["oid"]
+    tracker = megalfs.serve("tracker")
+    tracker.stop()
     megalfs.environ |= {
         "MEGALFS_KEEP": "nobody-knows-this",
         "MEGALFS_ALLOW_KEYS": megalfs.ok("auth", "show").out.split()[0],
+        "MEGALFS_TRACKERS": f"http://{tracker.address}",
         "MEGALFS_READ_TOKEN": str(word),
     }
     node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
     assert ask(node.address, "/metrics").status == 401
     login = {"Authorization": "Bearer let-me-look"}
     assert [ask(node.address, path, login).status for path in ("/", f"/v1/file/{oid}")] == [200, 401]
+    wait_until(lambda: "tracker silent" in node.err or "is asked again" in node.err, "the log reports it")
     port = free_port()
     job = {
         "job_name": "megalfs", "scrape_interval": "1s", "static_configs": [{"targets": [node.address]}],

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import signal
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
+from gateways import behind_gateway
 from helpers_p2p import P2pNode
 from last_version import last
+from machines import Lan, lan
 from processes import REPOSITORY, Megalfs, wait_until
+from s3_server import KEYS, s3
+from stand_in_hub import StandInHub, example
 
-__all__ = ["last"]
+__all__ = ["lan", "last", "s3"]
 
 WAYS = ["old to new", "new to old"]
+Makers = tuple[Callable[..., P2pNode], Callable[..., P2pNode]]
 
 
 @pytest.fixture(params=WAYS)
@@ -43,7 +51,7 @@ def content(node: Megalfs, version: int) -> None:
 
 
 def test_machines_of_both_keep_a_model(
-    pair: tuple[Callable[..., P2pNode], Callable[..., P2pNode]],
+    pair: Makers,
 ) -> None:
     """Pulls, names, trackers, wishes and the fleet."""
     gives, takes = pair
@@ -71,7 +79,7 @@ def test_machines_of_both_keep_a_model(
     assert len(pulled.out.split()) == 2
 
 
-def test_repositories_between_both(pair: tuple[Callable[..., P2pNode], Callable[..., P2pNode]]) -> None:
+def test_repositories_between_both(pair: Makers) -> None:
     """Cloned, pulled and followed."""
     gives, takes = pair
     ann = gives("ann").start()
@@ -105,10 +113,82 @@ def test_a_root_of_the_last_version_is_taken_over(last: Path, tmp_path: Path) ->
         other = Megalfs(tmp_path / "other")
         other.ok("pull", str(link), "--peer", running.address)
         assert (other.directory / "m" / "config.json").read_text() == "1"
+        content(node, 2)
+        node.ok("publish", "m", "--name", "m")
+        config = node.root / "models" / "m" / "config.json"
+        wait_until(lambda: config.read_text() == "2", "the new version of megalfs switches the model")
+        assert len(node.ok("versions", "m", "--json").records) == 2
         running.stop()
         (node.root / "repos.sqlite").write_bytes(before)
         node.environ = kept
-        node.serve("node", "start", "--addr", "127.0.0.1:0")
+        running = node.serve("node", "start", "--addr", "127.0.0.1:0")
         assert node.ok("keep", "m").out.strip().endswith("m")
+        assert config.read_text() == "2"
+        other.ok("pull", "m", "--peer", running.address)
+        assert (other.directory / "m" / "config.json").read_text() == "2"
     finally:
         node.close()
+
+
+def test_one_version_continues_the_pull_of_the_other(pair: Makers) -> None:
+    gives, takes = pair
+    store, first, second = gives("store").megalfs, gives("first").megalfs, takes("second").megalfs
+    weights = Random(1).randbytes(30_000_000)
+    (store.directory / "w").write_bytes(weights)
+    seeder = store.seed("w")
+    pull = ("pull", seeder.link, "-o", first.directory / "w", "--json")
+    running = first.start(*pull, "--limit-down", "1M")
+    wait_until(
+        lambda: any(each.get("bytes_verified", 0) > 2e6 for each in running.records), "a part has arrived"
+    )
+    running.stop(signal.SIGINT)
+    second.root = first.root
+    assert 0 < second.ok(*pull).records[-1]["bytes_fetched"] < len(weights)
+    assert (first.directory / "w").read_bytes() == weights
+
+
+def test_a_private_file_stays_private_in_a_copy_by_the_other_version(pair: Makers) -> None:
+    gives, takes = pair
+    owner, reader, stranger = gives("owner").megalfs, takes("reader").megalfs, gives("stranger").megalfs
+    (owner.directory / "w").write_bytes(Random(1).randbytes(2_000_000))
+    copy = reader.serve("node", "start", "--addr", "127.0.0.1:0")
+    oid = owner.ok("publish", "w", "--reader", copy.ready["key"], "--json").records[0]["oid"]
+    source = owner.serve("node", "start", "--addr", "127.0.0.1:0")
+    reader.ok("pull", oid, "--peer", source.address, "-o", "w")
+    assert stranger.run("pull", oid, "--peer", source.address, "--peer", copy.address).code == 3
+
+
+def test_a_bucket_that_the_other_version_filled(pair: Makers, s3: str) -> None:
+    store, gpu = (
+        make(name, AWS_ENDPOINT_URL=s3, **KEYS).megalfs for make, name in zip(pair, "ab", strict=True)
+    )
+    content(store, 1)
+    store.ok("publish", "m", "--name", "m", "--to", "s3://models/team")
+    gpu.ok("pull", "m", "--key", store.ok("auth", "show", "-q").out.strip(), "--origin", "s3://models/team")
+    assert (gpu.directory / "m" / "config.json").read_text() == "1"
+
+
+def test_a_model_of_the_hub_comes_from_the_other_version(pair: Makers) -> None:
+    with StandInHub().running() as hub:
+        hub.add("acme/minilm", example())
+        ann, bob = (
+            make(name, MEGALFS_HUB_UPSTREAM=hub.url).megalfs for make, name in zip(pair, "ab", strict=True)
+        )
+        ann.ok("pull", "hf://acme/minilm")
+        peer = ann.serve("node", "start", "--addr", "127.0.0.1:0").address
+        summary = bob.ok("pull", "hf://acme/minilm", "--peer", peer, "-o", "model", "--json").records[-1]
+    assert summary["bytes_by_peer"][peer] > 0
+    assert {name: (bob.directory / "model" / name).read_bytes() for name in example()} == example()
+
+
+@pytest.mark.parametrize("old", [("relay", "bob"), ("ann",)])
+def test_a_relay_connects_both_versions(lan: Lan, last: Path, old: tuple[str, ...]) -> None:
+    relay, ann, bob = lan["relay"], behind_gateway(lan, "ann", 1), behind_gateway(lan, "bob", 2)
+    for name in old:
+        lan[name].environ["PYTHONPATH"] = str(last)
+    megalfs = f"{sys.executable} -m megalfs"
+    relay.start(f"env MEGALFS_RELAY=true {megalfs} tracker", until="ctrl-c stops")
+    ann.ok("head -c 2000000 /dev/urandom > w")
+    seeder = ann.start(f"{megalfs} seed w --tracker http://relay:7427", until="megalfs pull")
+    bob.ok(f"{megalfs} pull {seeder.out.strip()} --tracker http://relay:7427")
+    assert (bob.home / "w").read_bytes() == (ann.home / "w").read_bytes()

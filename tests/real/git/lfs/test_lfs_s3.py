@@ -83,8 +83,7 @@ def test_without_the_extra_one_line_says_what_to_install(new_person: NewPerson, 
     ann.commit(work, {"a.bin": content(3, 100_000)})
     refused = ann.try_git("push", "origin", "main", cwd=work)
     assert (
-        f"a.bin ({oid_of(content(3, 100_000))}): {URL} needs the extra s3; pip install boto3"
-        in refused.err
+        f"a.bin ({oid_of(content(3, 100_000))}): {URL} needs the extra s3; pip install boto3" in refused.err
     )
     shutil.rmtree(work / ".git/lfs/objects")
     (ann.root / "lfs" / oid_of(content(3, 100_000))).unlink()
