@@ -114,7 +114,8 @@ def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
     try:
         if argv[:1] == ["help"]:
             argv = [*argv[1:], "--help"]
-        args, unknown = make_parser(*argv[:1]).parse_known_args(argv)
+        command = argv[2:3] if argv[:1] == ["--root"] else argv[:1]
+        args, unknown = make_parser(*command).parse_known_args(argv)
         if unknown:
             raise _unrecognised(args.parser, unknown)
         ui = Ui(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, is_debug=args.debug)
