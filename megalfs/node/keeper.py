@@ -42,7 +42,6 @@ from megalfs.core.keep import (
 )
 from megalfs.core.link import Link
 from megalfs.core.node_key import NodeKey
-from megalfs.core.tally import Snapshot
 from megalfs.errors import MegalfsError, SpaceError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.net.tasks import Tasks, wait_at_most
@@ -84,7 +83,6 @@ RETRY_S = 10.0
 # A small model has come by then. So many begin at once: each has connections and threads, and 2,000 had no memory left.
 BEGINNING_S = 20.0
 BEGINNING_MAX = 8
-LOOK_SHARE = 50  # of the time that it took to see how far a version is
 PATHS = ("/v1/local/keep", "/v1/local/drop")
 ANSWER_S_MAX = 5.0  # who waits for a name asks again then, and shows how far it is meanwhile
 
@@ -97,20 +95,10 @@ class _Fetch(Struct):
     task: asyncio.Task[None]
     needed: int = 0  # bytes that it takes from the disk, in all
     since: float = 0.0
-    _latest: Snapshot | None = None
-    _next_at: float = 0.0
-
-    def snapshot(self) -> Snapshot:
-        """How far it is, by the last look: with 50,000 files a look takes a tenth of a second."""
-        now = time.monotonic()
-        if self._latest is None or now >= self._next_at:
-            self._latest = self.pulls.snapshot()
-            self._next_at = now + LOOK_SHARE * (time.monotonic() - now)
-        return self._latest
 
     def taken(self) -> int:
         """Bytes that have come and are on the disk now."""
-        return self.snapshot().bytes_fetched
+        return self.pulls.snapshot().bytes_fetched
 
 
 class Keeper:
@@ -325,7 +313,7 @@ class Keeper:
             is_asked = is_followed and wanted.key != self._own_key
             return _ready(state, wanted, unknown, self._node.last_answers.silent_since if is_asked else None)
         if (fetch := self._fetches.get(wanted.path)) is not None:
-            now = fetch.snapshot()
+            now = fetch.pulls.snapshot()
             rate = now.bytes_fetched / max(self._node.now() - fetch.since, 1.0)
             # A retry that has received nothing yet still shows why the last attempt failed.
             last = None if now.bytes_fetched else self._failures.get(wanted.path)
