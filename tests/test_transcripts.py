@@ -44,8 +44,8 @@ DOCUMENTS = [
 PROMPT = re.compile(r"(?:<!-- )?(?P<machine>[a-z][a-z0-9]*)\$ (?P<command>.*?)(?: -->)?")
 FILE = re.compile(r"<!-- file: (?P<path>\S+) (?P<size>\d+) bytes -->")
 HUB = re.compile(r"<!-- hub: (?P<model>\S+) for (?P<machines>.+) -->")
-# Keys in both spellings, ids of repositories, names of commits in full and in short.
-EXAMPLE = re.compile(r"did:(?:key|repo):z\w{40,}|12D3KooW\w{44}|\b[0-9a-f]{40}\b")
+# Keys in both spellings, ids of repositories, codes of `send`, names of commits in full and in short.
+EXAMPLE = re.compile(r"did:(?:key|repo):z\w{40,}|12D3KooW\w{44}|\b\d{4}(?:-[a-z]{3,8}){3}\b|\b[0-9a-f]{40}\b")
 STOPPED_BY_CTRL_C = "ctrl-c stops"
 COLUMNS = 400  # a page does not wrap its lines
 

@@ -176,7 +176,7 @@ def add_commands(commands: Commands) -> None:
     remove.add_argument("repo", metavar="REPO", help="a name or id")
     add_command(actions, "list", _list, "the repositories of this node, and those it heard of")
     pushes = add_command(actions, "log", _log, "who pushed what to a repository of this node")
-    _add_repo(pushes)
+    _add_repo(pushes, default="this one")
     clone = add_command(actions, "clone", _clone, "clone a repository from whoever has it")
     _add_repo(clone)
     clone.add_argument(
@@ -269,6 +269,8 @@ def _share(context: Context, path: Path) -> int:
             # Else those that this node answers would hand it on to everybody.
             readers=readers(args.reader) if args.reader else sorted(context.settings().allow_keys) or None,
         )
+        if repos.access.readers(repo.id) and not args.reader:
+            _note_private(context, repo)
     if incomplete := not_copied(Path(repo.path)):
         context.ui.warn(incomplete)
     _wake(context)
@@ -306,6 +308,11 @@ def _check_persona(context: Context, path: Path) -> None:
             states = [signed.state for repo in repos.all() for signed in repos.states.newest(repo.id)]
         public = [oid for state in states for oid in state.refs.values()]
         persona.check_commits(tree.git_dir, shared_refs(tree.git_dir).values(), public)
+
+
+def _note_private(context: Context, repo: Repo) -> None:
+    if not repo.is_external and not context.settings().allow_keys:
+        context.ui.note(f"{repo.name} stays private; megalfs repo add . --reader all, typed in it, opens it")
 
 
 def _invite(context: Context) -> int:
@@ -395,7 +402,8 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
         repo = find_repository(repos, context.args.repo)
         if repo.is_external:
             raise PolicyError(f"only the creator of {repo.name!r} says who may push: {repo.creator}")
-        keys = set(repos.access.writers(repo.id))
+        keys = writers = set(repos.access.writers(repo.id))
+        listed = set(repos.access.readers(repo.id))
         keys = keys | set(context.args.keys) if is_added else keys - set(context.args.keys)
         repos.access.set_writers(repo.id, sorted(keys))
         if not is_added and (readers := repos.access.readers(repo.id)):
@@ -403,8 +411,17 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
                 repo.id, {repo.creator, *readers} - (set(context.args.keys) - {repo.creator})
             )
     _wake(context)
-    count = "1 key" if len(keys) == 1 else f"{len(keys)} keys"
-    context.ui.note(f"{count} beside the owner may push to {repo.name}")
+    for key in () if is_added else context.args.keys:
+        rights = ["read"] * (bool(listed) and key in listed | writers) + ["push to"] * (key in writers)
+        if key == repo.creator:
+            context.ui.note(f"{key} owns {repo.name} and keeps all rights")
+        elif rights:
+            context.ui.note(f"{key} may no longer {' or '.join(rights)} {repo.name}")
+        else:
+            context.ui.note(f"{key} was not listed for {repo.name}" + ("" if listed else ", which is public"))
+    if is_added or keys != writers:
+        count = "1 key" if len(keys) == 1 else f"{len(keys)} keys"
+        context.ui.note(f"{count} beside the owner may push to {repo.name}")
     return 0
 
 
@@ -440,6 +457,8 @@ def _list(context: Context) -> int:
             else:
                 for line in repo_lines(fields):
                     context.ui.result(line)
+                if fields["readers"]:
+                    _note_private(context, repo)
         _list_mirrors(context, repos, left_out)
     return 0
 
@@ -593,7 +612,7 @@ def _find(context: Context, repos: Repos) -> Repo:
 
     text = context.args.repo_id or context.args.repo
     if not text:
-        raise UsageError("which repository?", hint="megalfs repo list shows them")
+        return _repository_here(repos)
     if ":" not in text or text.startswith("did:repo:"):
         return find_repository(repos, text)
     from megalfs.config import api_proxies
@@ -607,6 +626,17 @@ def _find(context: Context, repos: Repos) -> Repo:
     if not found:
         raise NotFoundError(f"this node has not heard of {url}", hint=f"git clone {shlex.quote(text)}")
     return found[0]
+
+
+def _repository_here(repos: Repos) -> Repo:
+    """The shared repository around the current directory. A fork counts before its origin."""
+    from megalfs.git.repos.origin import WorkTree, origin_of
+
+    if (tree := WorkTree.find(Path())) is not None:
+        with suppress(NotFoundError):
+            own = (repo for repo in repos.all() if repo.path == str(tree.git_dir))
+            return next(own, None) or origin_of(repos, tree)
+    raise UsageError("which repository?", hint="megalfs repo list shows them")
 
 
 def _bring(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = False) -> None:

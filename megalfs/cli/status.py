@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from megalfs.cli.ui import count_text, rate_text, share_text, size_text, time_text
 from megalfs.errors import NotFoundError, TemporaryError
 from megalfs.formats.hostport import HostPort
-from megalfs.node.local_node import ask_node, running_node
+from megalfs.node.local_node import ask_node, running_server
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
@@ -41,7 +41,7 @@ def show_status(context: Context) -> int:
 def list_nodes(context: Context) -> int:
     """One line per node: this one first, then the peers it is connected to."""
     root = context.root(create=False)
-    running = running_node(root)
+    running = running_server(root)
     state = ask_node(root, running, "/v1/status")
     nodes: list[Fields] = [{"node": _address(state), "key": state["key"], "self": True}]
     peers = {str(peer["peer"]): peer for swarm in _each(state, "swarms") for peer in _each(swarm, "peers")}
@@ -84,7 +84,7 @@ def _state(context: Context) -> Fields:
         raise error from None
     pulls = _pulls(root)
     try:
-        running = running_node(root)
+        running = running_server(root)
     except NotFoundError:
         from megalfs.store.blobs import Store
         from megalfs.store.holdings import count_holdings
@@ -93,7 +93,8 @@ def _state(context: Context) -> Fields:
             found = {"root": str(root.path), "blobs": store.count(), "holdings": count_holdings(store)}
         return {"running": False, **found, "pulls": pulls}
     answer = ask_node(root, running, "/v1/status")
-    return {"running": True, "pid": running.owner.pid, **answer, "pulls": pulls}
+    local = [{"pid": each.owner.pid, "port": each.http_port} for each in root.read_trackers()]
+    return {"running": True, "pid": running.owner.pid, **answer, "pulls": pulls, "local_trackers": local}
 
 
 def _pulls(root: Root) -> list[Fields]:
@@ -137,6 +138,8 @@ def _lines(state: Fields) -> list[str]:
         f" {count_text(int(_number(state, 'blobs')), 'file')}, {count_text(int(_number(state, 'sessions')), 'peer')},"
         f" sent {_moved(state, 'bytes_out')}, received {_moved(state, 'bytes_in')}",
     ]
+    trackers = _each(state, "local_trackers")
+    lines += [f"a tracker runs here on port {each['port']} (pid {each['pid']})" for each in trackers]
     if relays := cast("list[str]", state.get("relays")):
         lines.insert(1, f"waits at {' and '.join(relays)} for those who cannot dial it")
     if models := cast("list[str]", state.get("models")):

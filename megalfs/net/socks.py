@@ -18,6 +18,7 @@ from megalfs.config import load, root_path
 from megalfs.core.places import is_loopback
 from megalfs.errors import ConfigError, NotFoundError, PolicyError
 from megalfs.formats.hostport import HostPort
+from megalfs.net.extras import add_packages
 
 if TYPE_CHECKING:
     import aiohttp
@@ -128,7 +129,7 @@ def _mapped() -> Iterator[None]:
         yield
     except ImportError as error:
         raise ConfigError(
-            f"the setting socks needs {error.name}", hint="pip install 'megalfs[socks]'"
+            f"the setting socks needs {error.name}", hint=add_packages("python-socks", "aiohttp-socks")
         ) from error
     except Exception as error:
         kind = type(error)

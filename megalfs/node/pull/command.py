@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shlex
 import stat
 from collections.abc import Sequence
 from contextlib import suppress
@@ -33,6 +34,7 @@ from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_found, is_in_cache, take_up_found
 from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
+from megalfs.store.path_marks import mark_pulled
 from megalfs.store.publish_tree import shard_notes
 from megalfs.store.stamp import ChangedError
 from megalfs.store.target import check_target, held_target, in_the_way
@@ -65,6 +67,7 @@ class PullSet:
         self._small: SmallJobs | None = None
         self._whom: dict[Whom, Whom] = {}
         self._stop = StopSignal()
+        self._targets: Sequence[str] = ()
         self._notes: list[str] = []
         self._latest: PullRequest | None = None
 
@@ -76,6 +79,7 @@ class PullSet:
         Raises:
             MegalfsError: of the only file that failed; PartialError when some of several did.
         """
+        self._targets = targets
         try:
             await self._plan(await self._resolve([t for t in targets if not t.startswith(HF_SCHEME)], names))
             for target in targets:
@@ -109,15 +113,25 @@ class PullSet:
         for target in targets:
             try:
                 found = await self._read(target, names, patient_until)
-            except UsageError:
+            except UsageError as error:
+                error.hint = self._dest_hint(target) or error.hint
                 raise
             except MegalfsError as error:
+                error.hint = self._dest_hint(target) or error.hint
                 self._unknown.append((target, error))
                 continue
             if not found:
                 self._notes.append(f"{target}: no pointer files there, nothing to do")
+                self._notes += filter(None, [self._dest_hint(target)])
             wanted += found
         return wanted
+
+    def _dest_hint(self, target: str) -> str | None:
+        """The last of several TARGETs may be meant as the destination, as with cp."""
+        is_last = len(self._targets) > 1 and target == self._targets[-1]
+        if not is_last or self._options.dest is not None or ":" in target:
+            return None
+        return f"every argument is a TARGET; to name the destination, type -o {shlex.quote(target)}"
 
     async def _read(self, target: str, names: Names, patient_until: float) -> tuple[Wanted, ...]:
         """What one TARGET means; who is asked for a name may still be starting."""
@@ -162,7 +176,7 @@ class PullSet:
     async def _plan(self, wanted: Sequence[Wanted]) -> None:
         """Makes the jobs; a tree is pulled first and unfolded."""
         dest = self._options.dest
-        is_directory = dest is not None and (self._cwd / dest).is_dir()
+        is_directory = dest is not None and (self._options.is_dest_directory or (self._cwd / dest).is_dir())
         if dest is not None and not is_directory and len(wanted) > 1:
             raise UsageError(
                 f"-o {str(dest)!r} is not a directory, and there are {len(wanted)} files to pull"
@@ -179,9 +193,12 @@ class PullSet:
                     self._unknown.append((each.name, error))
                 continue
             target = self._target(each, dest, is_directory=is_directory)
-            needed = dest if dest is not None and self._options.is_dest_directory else target.parent
-            if not (self._cwd / needed).is_dir():
-                raise NotFoundError(f"no such directory: {str(needed)!r}", hint="mkdir -p makes it")
+            if not target.parent.is_dir():
+                with map_os_errors(f"cannot make the directory {str(target.parent)!r}"):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+            is_named = each.target is None or len(wanted) == 1  # not each of a thousand pointer files
+            if is_named and not self._node.store.holds(each.oid, at=target):
+                mark_pulled(self._node.store.root, target, each.oid)
             self._jobs.extend([Job(each, target, is_pointer=each.target is not None)])
 
     def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
@@ -240,6 +257,8 @@ class PullSet:
                     below=holder.directory,
                 )
             )
+        if store.index.directory_at(directory) != wanted.oid:
+            mark_pulled(store.root, directory, wanted.oid)
         await asyncio.to_thread(store.record_directory, wanted.oid, directory)
         self._jobs.extend(jobs)  # all of them or none
         self._trees.append(holder)
@@ -485,7 +504,8 @@ class PullSet:
         """How far all files are together."""
         now = self._jobs.snapshot()
         latest = "" if self._latest is None else self._latest.name
-        return replace(now, name=now.name or latest, asked=self._asked())
+        directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
+        return replace(now, name=now.name or latest, asked=self._asked(), directory=directory)
 
     def _asked(self) -> tuple[str, ...]:
         """Whom the latest file is asked of; while names are looked up, whom the user named."""

@@ -282,15 +282,15 @@ def test_a_name_that_no_file_can_have(scene: Scene) -> None:
 
 @pytest.mark.parametrize("dest", ["nowhere/got.bin", "nowhere/"])
 @pytest.mark.parametrize("is_here", [False, True])
-def test_a_directory_that_is_not_there(
+def test_missing_parent_directories_are_made(
     new_node: Callable[[str], Megalfs], scene: Scene, dest: str, *, is_here: bool
 ) -> None:
     leecher = new_node("leecher")
     if is_here:
         pulled(leecher, scene.oid("tiny.json"), *scene.peer)
-    error = error_of(pull(leecher, scene.oid("tiny.json"), *scene.peer, target=dest), 3)
-    assert "no such directory: " in error["message"]
-    assert not (leecher.directory / "nowhere").exists()
+    assert pull(leecher, scene.oid("tiny.json"), *scene.peer, target=dest).code == 0
+    name = dest.partition("/")[2] or scene.oid("tiny.json")
+    assert [path.name for path in (leecher.directory / "nowhere").iterdir()] == [name]
 
 
 @pytest.mark.parametrize("name", ["tiny.json", "sharded"])
