@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -33,6 +34,7 @@ def test_a_running_node_takes_the_options_or_refuses(new_node: New) -> None:
     with Node(ann.directory / "more", root=ann.root) as library:
         assert library.address == node.address
         assert ask(node.address, f"/v1/file/{library.links[0][8:72]}").body == b"more"
+    assert "a tracker runs here" in hub.ok("status").out
     assert "stopped the tracker" in hub.ok("node", "stop").err
     assert tracker.wait().code == 0
 
@@ -52,6 +54,28 @@ def test_a_silent_tracker_is_named(megalfs: Megalfs) -> None:
     tracker = f"http://127.0.0.1:{free_port()}"
     done = megalfs.run("pull", "0" * 64, "--tracker", tracker, "--wait-peers", "100ms")
     assert (done.code, f"{tracker} does not answer" in done.err) == (5, True)
+
+
+def test_hints_for_a_destination_and_for_too_few_digits(megalfs: Megalfs) -> None:
+    (megalfs.directory / "plan").write_text("plan")
+    oid = str(megalfs.ok("publish", "plan", "--json").records[0]["oid"])
+    assert "-o outdir" in megalfs.run("pull", oid, "outdir").err
+    assert "at least 6 digits" in megalfs.run("info", oid[:3]).err
+
+
+def test_a_private_repository_says_how_to_open_it(megalfs: Megalfs) -> None:
+    key, work = str(SigningKey(bytes(32)).public), megalfs.directory / "tiny"
+    work.mkdir()
+    for command in ("init -q", "-c user.name=A -c user.email=a@example.org commit -qm one --allow-empty"):
+        subprocess.run(["git", *command.split()], cwd=work, check=True)
+    megalfs.environ["MEGALFS_ALLOW_KEYS"] = key
+    megalfs.ok("repo", "add", cwd=work)
+    del megalfs.environ["MEGALFS_ALLOW_KEYS"]
+    assert "repo add . --reader all" in megalfs.ok("repo", "add", cwd=work).err
+    node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
+    wait_until(lambda: "repo add . --reader all" in node.err, "the node says it too")
+    assert "tiny" in megalfs.ok("repo", "log", cwd=work).err
+    assert megalfs.ok("repo", "forbid", "tiny", key).err == f"megalfs: {key} may no longer read tiny\n"
 
 
 def test_a_name_stands_for_its_key(megalfs: Megalfs) -> None:
