@@ -52,21 +52,21 @@ MAIN = "main"
 
 
 class HubOptions(TypedDict, total=False):
-    """What the Hub's own functions take beside, and what means nothing here: calls may stay as they are."""
+    """Arguments of the Hub's own functions that are accepted and ignored, so that calls need no change."""
 
     library_name: str | None
     library_version: str | None
     user_agent: dict[str, str] | str | None
     headers: dict[str, str] | None
     etag_timeout: float
-    force_download: bool  # what is in the cache is checked, and comes again where it is wrong
+    force_download: bool  # cached files are verified, and downloaded again if they are wrong
     max_workers: int
     resume_download: bool | None  # huggingface_hub 0.x; downloads always resume
     local_dir_use_symlinks: bool | str  # huggingface_hub 0.x, which ignores it too
 
 
 class DryRunFileInfo(Struct, frozen=True):
-    """What a download would do with one file; with the names of huggingface_hub's class.
+    """The plan for one file, with the fields of huggingface_hub's class.
 
     Attributes:
         file_size: in bytes.
@@ -104,14 +104,14 @@ async def snapshot_download_async(
     """Fetches the files of a repository, as `huggingface_hub.snapshot_download`; returns their directory.
 
     Args:
-        tqdm_class: shows how far it is; None: the bar of `huggingface_hub` or `tqdm`, where one is installed.
+        tqdm_class: the progress bar; by default that of `huggingface_hub` or `tqdm`, if one is installed.
         dry_run: fetches nothing, and returns a `DryRunFileInfo` for each file.
-        on_progress: called some ten times a second. What it raises ends the work.
+        on_progress: called about ten times a second. An exception from it stops the download.
 
     Raises:
-        NotFoundError: there is no such repository or revision; or not here, where only this disk counts.
+        NotFoundError: there is no such repository or revision; offline, it is not on this disk.
         NotAuthorisedError: the Hub wants a token, or another one.
-        MegalfsError: as `megalfs.pull`. What arrived is kept: the same call goes on from there.
+        MegalfsError: as `megalfs.pull`. Received bytes are kept, and the same call resumes.
     """
     _check(others)
     access = _access(cache_dir, token, endpoint, include=allow_patterns or (), exclude=ignore_patterns or ())
@@ -201,7 +201,7 @@ class _Wanted(Struct, frozen=True):
     """A file of a revision, or with the path "" all that `access` names of it.
 
     Attributes:
-        directory: where it goes; None: the cache.
+        directory: the destination; None for the cache.
     """
 
     access: HfAccess
@@ -216,7 +216,7 @@ class _Wanted(Struct, frozen=True):
         return f"{HF_SCHEME}{self.repo.path}@{quote(self.revision, safe='')}/{glob.escape(self.path)}"
 
     def plan(self, *, is_forced: bool) -> list[DryRunFileInfo]:
-        """What a download would fetch. Blocks."""
+        """Lists the files that a download would fetch. Blocks."""
         listing = self.access.files(HfTarget.parse(self.target))
         commit, found = listing.commit.id, []
         for file in listing.files:
@@ -253,7 +253,7 @@ class _Wanted(Struct, frozen=True):
         return self.directory or self.access.cache.snapshot(self.repo, commit)
 
     def _find(self) -> Path:
-        """What is on this disk of it.
+        """Its path on this disk.
 
         Raises:
             NotFoundError: it is not there, or files of it are missing.
@@ -279,7 +279,7 @@ class _Wanted(Struct, frozen=True):
 
 @contextmanager
 def _bar(tqdm_class: type | None, name: str, on_progress: Progress | None) -> Iterator[Progress | None]:
-    """Shows how many bytes have come, as the Hub's functions do; gives what is to be told of it."""
+    """Shows a progress bar as the Hub's functions do, and yields the callback that moves it."""
     make: Callable[..., Any] | None = tqdm_class or _own_bar()
     if make is None:
         yield on_progress
@@ -325,7 +325,7 @@ def safe_open(filename: str | os.PathLike[str], framework: str = "np", device: s
         For the Hub: `Tensors`.
 
     Raises:
-        MegalfsError: the Hub refuses or is not well, or has no safetensors files there.
+        MegalfsError: the Hub refuses, is unavailable, or has no safetensors files there.
     """
     text = os.fspath(filename)
     loader(framework)  # fails early for an unknown framework

@@ -1,4 +1,4 @@
-"""Tensors of a model at the Hub, each fetched when it is asked for: what `megalfs.safe_open("hf://...")` gives."""
+"""The result of `megalfs.safe_open("hf://...")`: tensors that are fetched on demand."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ MODULES = {
 
 
 class Tensors:
-    """The tensors of a model, as what `safetensors.safe_open` gives.
+    """The tensors of a model, with the interface of `safetensors.safe_open`.
 
     From any thread. Nothing is kept on the disk.
     """
@@ -59,7 +59,7 @@ class Tensors:
         return list(self._found)
 
     def metadata(self) -> dict[str, str]:
-        """What the header of the first file says beside them, such as `{"format": "pt"}`."""
+        """The metadata in the first file's header, such as `{"format": "pt"}`."""
         return read_metadata(self._shards[0].prefix)
 
     def get_tensor(self, name: str) -> Any:
@@ -67,7 +67,7 @@ class Tensors:
 
         Raises:
             KeyError: there is none of this name.
-            MegalfsError: nobody gives it.
+            MegalfsError: no source delivers it.
         """
         return self._read(name, self._tensor(name))
 
@@ -151,7 +151,7 @@ class TensorSlice:
 
 
 def loader(framework: str) -> Callable[[bytes], dict[str, Any]]:
-    """What makes tensors of the bytes of a safetensors file.
+    """The framework's function that turns the bytes of a safetensors file into tensors.
 
     Raises:
         UsageError: there is no such framework.

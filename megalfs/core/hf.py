@@ -1,4 +1,4 @@
-"""What the Hugging Face Hub calls things: repositories, revisions and the files of a commit, as values.
+"""Values for the Hugging Face Hub's repositories, revisions and files.
 
 The Hub names a large file by the SHA-256 of its bytes, which is our oid, and a small one by its git blob id. Either is
 the file's ETag, and the name of its blob in the clients' cache.
@@ -53,14 +53,14 @@ class HfRepo(Struct, frozen=True, order=True):
 
     @classmethod
     def leading(cls, text: str) -> tuple[Self, str]:
-        """The repository that a path begins with, and what stands behind it; raises UsageError."""
+        """Splits a path into its repository and the rest; raises UsageError."""
         parts = text.split("/")
         depth = 3 if parts[0] in get_args(Kind) else 2
         return cls.parse("/".join(parts[:depth])), "/".join(parts[depth:])
 
     @property
     def path(self) -> str:
-        """Of its page on the Hub."""
+        """The path of its page on the Hub."""
         return self.name if self.kind == "models" else f"{self.kind}/{self.name}"
 
     @property
@@ -69,16 +69,16 @@ class HfRepo(Struct, frozen=True, order=True):
         return "--".join((self.kind, *self.name.split("/")))
 
     def file_path(self, revision: str, path: str) -> str:
-        """Where the Hub has a file of a revision, as a path of a URL."""
+        """The URL path of a file at a revision."""
         return f"/{self.path}/resolve/{quote(revision, safe='')}/{quote(path)}"
 
 
 class Commit(Struct, frozen=True):
-    """What a revision means at the moment.
+    """A resolved revision.
 
     Attributes:
         is_restricted: the repository is private or gated: some may read it and others not.
-        is_current: the Hub said so now; else it is what this disk knows, and the Hub is away.
+        is_current: the answer is the Hub's. Otherwise it comes from a cache, because the Hub is away.
     """
 
     id: str
@@ -91,8 +91,8 @@ class HfFile(Struct, frozen=True):
 
     Attributes:
         size: in bytes.
-        git_id: SHA-1 of the git blob: of a large file, of its pointer.
-        oid: SHA-256 of its bytes, which the Hub tells of large files only.
+        git_id: SHA-1 of the git blob, which for a large file is its pointer.
+        oid: SHA-256 of its bytes; the Hub lists it for large files only.
         xet_hash: the name of a large file in the Hub's Xet store; "" if it has none, `MASK` in a provisional list.
     """
 
@@ -104,7 +104,7 @@ class HfFile(Struct, frozen=True):
 
     @property
     def etag(self) -> str:
-        """What clients know its content by."""
+        """The id of its content, as clients use it."""
         return self.git_id if self.oid is None else str(self.oid)
 
     def fault(self) -> str | None:
@@ -120,7 +120,7 @@ class HfFile(Struct, frozen=True):
 
 
 class CachedCommit(Struct, frozen=True):
-    """What a cache knows of a commit.
+    """A commit, as a cache lists it.
 
     Attributes:
         is_closed: the Hub has said that the repository is gated or private.

@@ -1,4 +1,4 @@
-"""Asks a Hugging Face Hub what a revision is, which files it has, and for small files. Blocks.
+"""A blocking client of a Hugging Face Hub: revisions, lists of files, and small files.
 
     hub = Hub("https://huggingface.co", token)
     commit = hub.commit(HfRepo.parse("org/model"), "main")
@@ -32,19 +32,19 @@ from megalfs.errors import (
 from megalfs.formats.ids import Oid
 from megalfs.net.http import HttpClient, Reply, check_status, retry_after_s, shown_url
 
-TIMEOUT_S = 8.0  # clients wait for us for 10
+TIMEOUT_S = 8.0  # clients wait 10 s for a node
 BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # within the same time
 TRIES_MAX = 3
-PAGES_MAX = 1000  # of a list, each of a thousand files
-INFO_BYTES_MAX = 64 << 20  # the Hub tells the names of all files with a revision
-SMALL_BYTES_MAX = 64 << 20  # what is no large file on the Hub has 10 MB at most
+PAGES_MAX = 1000  # a page lists a thousand files
+INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
+SMALL_BYTES_MAX = 64 << 20  # huggingface.co limits files outside LFS to 10 MB
 FROM_CACHE = "cache"  # the `url` of a reply that was rebuilt from a cache
 _RESET = re.compile(r"\bt=([0-9]{1,6})\b")
 _NEXT = re.compile(r'<([^>]+)>; *rel="next"')
 
 
 class HubRefusalError(MegalfsError):
-    """The Hub said no; `reply` is its answer, which clients of the Hub understand."""
+    """The Hub has refused a request. `reply` is its answer, which the Hub's clients understand."""
 
     def __init__(self, message: str, reply: Reply, *, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
@@ -52,15 +52,15 @@ class HubRefusalError(MegalfsError):
 
 
 class HubAbsentError(HubRefusalError, NotFoundError):
-    """It knows no such repository, revision or file, or tells this reader so."""
+    """The repository, revision or file is missing, or hidden from this reader."""
 
 
 class HubClosedError(HubRefusalError, NotAuthorisedError):
-    """It wants a token, or another one."""
+    """The token is missing, or has no access."""
 
 
 class HubLimitError(HubRefusalError, OriginRefusedError):
-    """It was asked too much."""
+    """The Hub limits the rate of requests."""
 
 
 class _Lfs(Struct):
@@ -84,11 +84,11 @@ class _Info(Struct):
 
 
 class Hub(Struct, frozen=True):
-    """One Hub, as whoever has the token sees it. Methods raise HubRefusalError, and TemporaryError when it is not well.
+    """One Hub with one token. Methods raise HubRefusalError, or TemporaryError if the Hub is unavailable.
 
     Attributes:
         url: without a slash at the end.
-        token: "" for what everybody may read.
+        token: "" for anonymous access.
     """
 
     url: str
@@ -97,11 +97,11 @@ class Hub(Struct, frozen=True):
 
     @property
     def headers(self) -> dict[str, str]:
-        """What shows the Hub who asks."""
+        """The headers that carry the token."""
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
-        """What a branch, a tag or a commit is now; it is for everybody only where the Hub says so without a token."""
+        """Resolves a branch, tag or commit. It counts as public only if the Hub says so without a token."""
         if self.token:
             with suppress(HubRefusalError):
                 if not (commit := replace(self, token="").commit(repo, revision)).is_restricted:
@@ -125,7 +125,7 @@ class Hub(Struct, frozen=True):
         return found
 
     def url_of(self, repo: HfRepo, commit: str, path: str) -> str:
-        """Where a file's bytes are: with `headers`, an origin for a pull."""
+        """The URL of a file. With `headers`, it is an origin for a pull."""
         return self.url + repo.file_path(commit, path)
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes:
@@ -136,7 +136,7 @@ class Hub(Struct, frozen=True):
         return reply.body
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:
-        """A whole answer, which is no refusal."""
+        """Sends a GET request, and returns a successful answer."""
         return self._asked(
             lambda: self._client.get(self.url + path, bytes_max=bytes_max, headers=self.headers)
         )
@@ -153,10 +153,10 @@ class Hub(Struct, frozen=True):
         return self._asked(lambda: self._client.post(self.url + path, body, headers=headers))
 
     def check_here(self) -> None:
-        """Raises TemporaryError where it is known not to answer."""
+        """Raises TemporaryError if the Hub is known to be away."""
 
     def check_access(self, repo: HfRepo, commit: str, path: str) -> None:
-        """Returns when this reader may have the bytes of a file: who may see a list may not always."""
+        """Raises unless the token may read the file. Access to the list does not imply that."""
         self._asked(lambda: self._client.head(self.url_of(repo, commit, path), headers=self.headers))
 
     @property
@@ -164,7 +164,7 @@ class Hub(Struct, frozen=True):
         return HttpClient(proxies=self.proxies, timeout_s=TIMEOUT_S)
 
     def _asked(self, ask: Callable[[], Reply]) -> Reply:
-        """An answer; a Hub that is not well or has had enough is asked again, when it says so, if that is soon."""
+        """Sends a request. Retries for a few seconds if the Hub is unavailable or limits the rate."""
         until, pause_s = time.monotonic() + BUSY_S_MAX, BUSY_S_MIN
         for tries_left in reversed(range(TRIES_MAX)):
             try:
@@ -180,18 +180,20 @@ class Hub(Struct, frozen=True):
         raise AssertionError
 
     def pages(self, path: str) -> Iterator[Reply]:
-        """A list that may be long, as the Hub says it."""
+        """The pages of a list."""
         for _ in range(PAGES_MAX):
             yield (reply := self.ask(path))
             found = _NEXT.search(reply.header("Link"))
             if found is None:
                 return
-            path = urlunsplit(("", "", *urlsplit(found[1])[2:]))  # of this Hub, whatever host it names
+            path = urlunsplit(
+                ("", "", *urlsplit(found[1])[2:])
+            )  # stays at this Hub, whatever host the link names
         raise RemoteProtocolError(f"{self.url} has a list without an end")
 
 
 def list_path(repo: HfRepo, commit: str) -> str:
-    """Where the Hub has the list of all files of a commit."""
+    """The URL path of a commit's list of files."""
     return f"/api/{repo.kind}/{repo.name}/tree/{commit}?recursive=true"
 
 
@@ -210,7 +212,7 @@ def _wanted_pause_s(reply: Reply) -> float:
 
 
 def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
-    """The Hub's own words, and what to do."""
+    """The error for a refusal, with the Hub's message and a hint."""
     said = reply.header("X-Error-Message") or f"status {reply.status}"
     line = f"{url}: {said[:300]}"
     if reply.status in {401, 403}:

@@ -1,4 +1,4 @@
-"""The cache of the Hugging Face Hub's clients, on this user's disk: where they look before they download.
+"""The cache in which the Hugging Face Hub's clients look before they download.
 
     models--org--name/blobs/<etag>                      the bytes, or a symlink to them
                       snapshots/<commit>/<path>         a relative symlink to the blob; without symlinks, the bytes
@@ -6,8 +6,8 @@
                       trees/<commit>.json               all files of the commit: huggingface_hub 2 and later
     blobs/<xx>/<hash>                                   bytes that repositories share, written by these clients only
 
-A file that stands there whole is never asked for again, by any client. megalfs writes regular files as blobs, as the
-clients do for what comes by plain HTTP.
+Clients never download a file that is whole in the cache. megalfs writes regular files as blobs, as the clients do for
+downloads by plain HTTP.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 TOKEN_BYTES_MAX = 4096
 TREE_VERSION = 1  # `format_version` of huggingface_hub/_tree_cache.py
-SMALL_BYTES_MAX = 10_000_000  # of a file that the Hub keeps in git itself
+SMALL_BYTES_MAX = 10_000_000  # the Hub keeps no larger file in git itself
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})", re.ASCII)
 _TRUE = frozenset({"1", "ON", "YES", "TRUE"})  # ENV_VARS_TRUE_VALUES of huggingface_hub/constants.py
@@ -64,12 +64,12 @@ class HfCache(Struct, frozen=True):
 
     @classmethod
     def of(cls, environ: Mapping[str, str]) -> Self:
-        """Where clients with this environment have theirs."""
+        """The cache of clients with this environment."""
         named = environ.get("HF_HUB_CACHE") or environ.get("HUGGINGFACE_HUB_CACHE")
         return cls(_expanded(named, environ) if named else hf_home(environ) / "hub")
 
     def blob(self, repo: HfRepo, file: HfFile) -> Path:
-        """Where the bytes of a file are, or would be."""
+        """The path of a file's blob, which need not exist."""
         return self.directory / repo.folder / "blobs" / file.etag
 
     def snapshot(self, repo: HfRepo, commit: str) -> Path:
@@ -77,10 +77,10 @@ class HfCache(Struct, frozen=True):
         return self.directory / repo.folder / "snapshots" / commit
 
     def find(self, repo: HfRepo, commit: str, file: HfFile) -> Path | None:
-        """The regular file that seems to hold a file's bytes, wherever links lead; nobody has hashed it."""
+        """The regular file that seems to hold a file's bytes. Symlinks are followed, and only the size is checked."""
         blob = self.blob(repo, file)
         places = [blob] if file.fault() else [blob, self.snapshot(repo, commit) / file.path]
-        with suppress(OSError):  # the model was moved to another disk, and what it shares with others was not
+        with suppress(OSError):  # the model was moved to another disk without the shared blobs
             places.append(Path(os.path.normpath(blob.parent / blob.readlink())))
         for place in places:
             with suppress(OSError, ValueError):
@@ -90,7 +90,7 @@ class HfCache(Struct, frozen=True):
         return None
 
     def is_in_place(self, found: Path, repo: HfRepo, commit: str, file: HfFile) -> bool:
-        """Whether clients get to a file from where they look for it."""
+        """Whether the blob's path or the snapshot's path leads to `found`."""
         places = (self.blob(repo, file), self.snapshot(repo, commit) / file.path)
         return found in {Path(os.path.realpath(place)) for place in places}
 
@@ -126,7 +126,7 @@ class HfCache(Struct, frozen=True):
         return shown
 
     def commit(self, repo: HfRepo, revision: str) -> str | None:
-        """What a branch or tag was when its files last came."""
+        """The commit of a branch or tag at its last download."""
         if is_commit(revision):
             return revision
         if path_fault(revision) is not None:
@@ -138,7 +138,7 @@ class HfCache(Struct, frozen=True):
         return found if is_commit(found) else None
 
     def set_ref(self, repo: HfRepo, revision: str, commit: str) -> None:
-        """Notes what a branch or tag is, for clients that are offline."""
+        """Records the commit of a branch or tag, for offline clients."""
         if self.commit(repo, revision) == commit:
             return
         path = make_parent(self._make(repo, "refs"), revision)
@@ -146,7 +146,7 @@ class HfCache(Struct, frozen=True):
             write_atomic(path, commit.encode(), mode=0o644)
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile] | None:
-        """All files of a commit as clients noted them; None where they did not."""
+        """The stored list of a commit; None if there is none."""
         try:
             found = msgspec.json.decode(self._tree(repo, commit).read_bytes(), type=_Tree)
             return [_file_of(path, each) for path, each in found.files.items()]
@@ -189,7 +189,7 @@ class HfCache(Struct, frozen=True):
         return self.directory / repo.folder / "trees" / f"{commit}.json"
 
     def _make(self, repo: HfRepo, name: str) -> Path:
-        """A directory of a repository, made where there is none, at the place that links of the user lead to."""
+        """Creates a directory of a repository, and returns its real path."""
         place = self.directory / repo.folder / name
         with map_os_errors(f"cannot make {str(place)!r}"):
             place.mkdir(parents=True, exist_ok=True)
@@ -207,7 +207,7 @@ def hf_token(environ: Mapping[str, str], *, is_asked: bool = False) -> str:
     """The token that this user's clients show the Hub; "" when there is none.
 
     Args:
-        is_asked: also where `HF_HUB_DISABLE_IMPLICIT_TOKEN` keeps clients from showing it of their own accord.
+        is_asked: the caller asked for the token, so `HF_HUB_DISABLE_IMPLICIT_TOKEN` does not apply.
     """
     if is_set(environ, "HF_HUB_DISABLE_IMPLICIT_TOKEN") and not is_asked:
         return ""
@@ -225,19 +225,19 @@ def hf_token(environ: Mapping[str, str], *, is_asked: bool = False) -> str:
 
 
 def is_offline(environ: Mapping[str, str]) -> bool:
-    """Whether clients with this environment ask nobody."""
+    """Whether clients with this environment are offline."""
     return is_set(environ, "HF_HUB_OFFLINE") or (
         not environ.get("HF_HUB_OFFLINE") and is_set(environ, "TRANSFORMERS_OFFLINE")
     )
 
 
 def is_set(environ: Mapping[str, str], name: str) -> bool:
-    """Whether a variable says yes, as clients read it."""
+    """Whether clients read a variable as true."""
     return environ.get(name, "").upper() in _TRUE
 
 
 def hf_home(environ: Mapping[str, str]) -> Path:
-    """Where clients with this environment keep everything."""
+    """The `HF_HOME` of clients with this environment."""
     if named := environ.get("HF_HOME"):
         return _expanded(named, environ)
     base = environ.get("XDG_CACHE_HOME") or str(Path(environ.get("HOME", "~"), ".cache"))
@@ -245,7 +245,7 @@ def hf_home(environ: Mapping[str, str]) -> Path:
 
 
 def _expanded(path: str, environ: Mapping[str, str]) -> Path:
-    """As clients read it: with variables; for who has no home, `~` is a directory like any other."""
+    """Expands variables and `~` as clients do. Without a home, `~` stays as it is."""
     known = _VARIABLE.sub(lambda found: environ.get(found[1] or found[2], found[0]), path)
     if known == "~" or known.startswith("~/"):
         known = environ.get("HOME", "~") + known[1:]
@@ -259,7 +259,7 @@ def _shown_file(path: Path, name: str) -> HfFile:
         return HfFile(name, size, "", Oid.parse(etag))
     if is_commit(etag):
         return HfFile(name, size, etag)
-    with path.open("rb") as file:  # a cache without symlinks, or bytes that somebody copied there
+    with path.open("rb") as file:  # a cache without symlinks, or a file that was copied there
         if size > SMALL_BYTES_MAX:
             return HfFile(name, size, "", Oid(hashlib.file_digest(file, "sha256").digest()))
         content = b"blob %d\0" % size + file.read()

@@ -1,10 +1,10 @@
 """Models that this machine's users have had all along: files in caches of the Hub's clients.
 
-A large file has its SHA-256 for a name there, so a look at the names tells what is here. It is hashed when it is first
-wanted, and served from where it lies. It stays its user's: megalfs neither removes nor moves it, and leaves its mode.
+A large file is named after its SHA-256 there, so a scan reads only names. The file is hashed when it is first wanted,
+and served in place. It stays the user's: megalfs never removes it, moves it or changes its mode.
 
-**Who gets it.** Machines of one's own cluster. Everybody else only what `share` named: a model that the user loaded
-through a node or named in a command, and that the Hub shows to everybody.
+Machines of the same cluster get all found files. Other nodes get only those passed to `share`: the files of a public
+model that the user has loaded through a node or named in a command.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 METADATA_BYTES_MAX = 4096
-KEPT_SUFFIX = ".megalfs"  # of a second name that a node gives a file while a client may cover it
+KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 _NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
-SHARED_MARKER = ".huggingface-shared-blobs"  # of huggingface_hub/utils/_shared_blobs.py
+SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 OWN = Oid(hashlib.sha256(b"megalfs:found:v1").digest())
-"""What stands in the table of readers for all that was found: its readers are this machine's own key."""
+"""The entry for all found files in the table of readers. Its only reader is this machine's key."""
 
 
 class FoundFile(Struct, frozen=True):
@@ -252,7 +252,7 @@ def take_up_found(
     """As `ingest.take_up`, for a file that stays its user's.
 
     Args:
-        is_shared: False: only our own machines get it, unless it was for everybody before.
+        is_shared: if False, only the cluster gets the file, unless it was public before.
     """
 
     def coming(oids: Sequence[Oid]) -> None:
@@ -270,7 +270,7 @@ def take_up_found(
 
 
 def give_out(store: Store, oids: Iterable[Oid]) -> None:
-    """Who publishes a file says that it is for others, wherever it was found."""
+    """Lifts the restriction from found files, since the user publishes them."""
     if not (store.root.host / REPOS_NAME).exists():
         return
     repos = Repos(store.root)
@@ -282,7 +282,7 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
         repos.close()
 
 
-# --- where they lie -------------------------------------------------------------------------------------------------
+# --- scanning -------------------------------------------------------------------------------------------------------
 
 
 def files_in(place: Path) -> Iterator[tuple[Oid, FoundFile]]:
@@ -299,7 +299,7 @@ def _blobs(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
 
 
 def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
-    """Of `hf download --local-dir`, which notes commit, ETag and date of each file."""
+    """The large files of a `--local-dir` download. Clients record the commit, ETag and date of each."""
     notes = directory / _NOTES
     for folder, _, names in os.walk(notes):
         for name in names:
@@ -341,14 +341,14 @@ def left_in(place: Path) -> Iterator[Path]:
 
 
 def is_in_cache(path: Path) -> bool:
-    """Whether a file is a blob of such a cache: there nobody writes to files, clients put new ones in their place."""
+    """Whether a file is a blob in a cache. Clients replace such files, and never write into them."""
     folder = path.parent
     if folder.name == "blobs":
         return _FOLDER.match(folder.parent.name) is not None
     return folder.parent.name == "blobs" and (folder.parent / SHARED_MARKER).exists()
 
 
-# --- whose they are -------------------------------------------------------------------------------------------------
+# --- ownership ------------------------------------------------------------------------------------------------------
 
 
 def note_found(root: Root, path: Path) -> None:
@@ -361,14 +361,14 @@ def note_found(root: Root, path: Path) -> None:
 
 
 def check_ours(root: Root, paths: Iterable[Path]) -> None:
-    """Raises PolicyError where a file was there before megalfs."""
+    """Raises PolicyError if a file was there before megalfs."""
     for path in paths:
         if is_found(root, path):
             raise PolicyError(f"{str(path)!r} was here before megalfs, and stays", hint=how_to_remove(path))
 
 
 def how_to_remove(path: Path) -> str:
-    """What its user types to be rid of a file of the Hub's clients."""
+    """A hint that names the command which removes a found file."""
     folder = next((each.name for each in (path, *path.parents) if _FOLDER.match(each.name)), "")
     if (repo := repo_of(folder)) is None:
         return "hf cache rm removes models" if is_in_cache(path) else "rm removes it"

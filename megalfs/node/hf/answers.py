@@ -1,8 +1,8 @@
-"""What the Hub has said: asked once for everybody who may hear it, and known for when the Hub is away.
+"""Caches the Hub's answers, and serves them while the Hub is away.
 
-The first question is asked without a token. What the Hub tells everybody is one answer for all users of this machine,
-and is kept on the disk; only what it refuses is asked for again with the token of who wants to know, and that answer is
-his alone. A branch is looked up each minute, a commit never changes.
+Each request is first sent without a token. That answer serves all users of this machine, and is kept on disk. If the
+Hub refuses or masks it, the request is repeated with the client's token, and the answer serves that token only.
+A branch is looked up once a minute.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ from megalfs.store.files import write_atomic
 log = logging.getLogger(__name__)
 
 FRESH_S = 60.0
-FRESH_COMMIT_S = 600.0  # who may read a repository is asked again after so long
-AWAY_S = 30.0  # a Hub that does not answer is left alone for so long, where an earlier answer does
+FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
+AWAY_S = 30.0  # a silent Hub is not asked again for this long
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # on the disk, of one repository
 _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
@@ -69,19 +69,19 @@ class _Said(Struct, frozen=True):
 
 
 class _Lock:
-    """A lock that goes when nobody holds it."""
+    """A lock that can be referenced weakly."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
 
 
 class Answers:
-    """Of one node. From any thread."""
+    """One for each node. Thread-safe."""
 
     def __init__(self, directory: Path, others: Callable[[str, str], bytes | None]) -> None:
         """
         Args:
-            directory: where what is public is kept, in a folder for each repository.
+            directory: holds the public answers, in a folder for each repository.
             others: asks other nodes for a file of such a folder, by its name.
         """
         self._directory = directory
@@ -92,8 +92,8 @@ class Answers:
         self._away_until = 0.0
 
     def get(self, hub: Hub, path: str) -> Reply:
-        """As `Hub.ask`; while the Hub is away or has had enough of us, what it said last."""
-        if hub.token and not _OF_REPOSITORY.match(path):  # a list has what its reader may see
+        """As `Hub.ask`. Returns the last answer while the Hub is away or limits the rate."""
+        if hub.token and not _OF_REPOSITORY.match(path):  # search results depend on the login
             return self._known(hub, path)
         try:
             reply = self._known(replace(hub, token=""), path)
@@ -131,7 +131,7 @@ class Answers:
         except (HubLimitError, TemporaryError) as error:
             if not isinstance(error, HubLimitError) and now >= self._away_until:
                 self._away_until = now + AWAY_S
-                log.warning("%s; until it does, this node says what it said last", error)
+                log.warning("%s; until it does, this node uses its last answers", error)
             kept = last.answer if last is not None else None
             if kept is None and is_public:
                 known = KnownHub(hub.url, proxies=hub.proxies, answers=self)
@@ -158,7 +158,7 @@ class Answers:
     # --- on the disk -------------------------------------------------------------------------------------------
 
     def _place(self, path: str) -> Path | None:
-        """Where an answer about a repository is kept."""
+        """The file for an answer about a repository."""
         found = _OF_REPOSITORY.match(path)
         if found is None:
             return None
@@ -166,7 +166,7 @@ class Answers:
         return self._directory / "--".join((found[1], *found[2].split("/"))) / name
 
     def _kept(self, path: str) -> Reply | None:
-        """What was said last, here or to a node that is trusted."""
+        """The last answer that this node or a trusted one has kept."""
         if (place := self._place(path)) is None:
             return None
         with suppress(OSError, msgspec.MsgspecError):
@@ -218,14 +218,14 @@ def _entry_of(file: HfFile) -> dict[str, object]:
 
 
 def _answer(reply: Reply | None) -> Reply | HubRefusalError | None:
-    """What was kept, as it was said: that there is no such file is an answer as well."""
+    """Turns a kept 404 back into its error."""
     if reply is None or reply.status < 400:
         return reply
     return HubAbsentError(f"{shown_url(reply.url)}: status {reply.status}", reply)
 
 
 def _followed(hub: KnownHub, path: str) -> Reply | None:
-    """What follows from answers to other questions: each program asks for the same in its own way."""
+    """Derives an answer from kept ones, since programs ask for the same list in different ways."""
     with suppress(MegalfsError):
         if found := _LIST.match(path):
             repo, folder = HfRepo.parse(f"{found[1]}/{found[2]}"), unquote(found[4]).strip("/")
@@ -239,7 +239,7 @@ def _followed(hub: KnownHub, path: str) -> Reply | None:
 
 
 def _listed(entries: list[dict[str, object]], folder: str, *, is_deep: bool, url: str) -> Reply:
-    """Of all that is in a repository, what is below a folder, or right in it."""
+    """Lists one folder of a repository; with `is_deep`, its subfolders too."""
     start = f"{folder}/" if folder else ""
     below = {path: entry for entry in entries if (path := str(entry["path"])).startswith(start)}
     if folder and not below:
@@ -254,7 +254,7 @@ def _listed(entries: list[dict[str, object]], folder: str, *, is_deep: bool, url
 
 
 def _same_as(path: str, answer: Reply | HubRefusalError) -> list[str]:
-    """What has the same answer: of a branch, the commit that it is, which clients ask for next."""
+    """Other paths with the same answer: after a branch, clients ask for its commit."""
     found = _OF_BRANCH.match(path)
     if found is None or not isinstance(answer, Reply):
         return []

@@ -1,6 +1,6 @@
 """Answers the Hugging Face Hub's clients on this machine as the Hub does: they set HF_ENDPOINT and nothing else.
 
-What a repository has and who may read it is the Hub's to say, and it is asked with the token of the client that asks.
+The Hub decides which files a repository has and who may read them. The node asks it with the client's token.
 Bytes come from this disk, from other nodes, and from the Hub once for all of them.
 """
 
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LISTS_MAX = 64
-# "Origin is unreachable", as Cloudflare says it: at a 503 clients wait for half a minute before they use their cache.
+# Cloudflare's "origin is unreachable". After a 503, clients would wait half a minute before they use their cache.
 AWAY = 523
 LIFE_S = 3.0
 LET_IN_S = 600.0  # before a token is shown to the Hub again
@@ -99,21 +99,21 @@ class HubGateway:
         ]
 
     async def start(self) -> None:
-        """Others may ask from now on."""
+        """Starts announcing models."""
         await asyncio.to_thread(self._others.restore)
         if self._node.settings.discover:
             await self._node.neighbours.browse(self._node.host)
         await self._loaded.start()
 
     async def close(self) -> None:
-        """Ends what is being pulled for clients."""
+        """Stops the downloads for clients."""
         await self._loaded.close()
         await self._files.close()
 
-    # --- who asks --------------------------------------------------------------------------------------------
+    # --- clients ---------------------------------------------------------------------------------------------
 
     def _is_client(self, request: web.Request) -> bool:
-        """Whether somebody asks for what the Hub has who may: he shows the Hub's token, not ours."""
+        """Whether this is a Hub request from an allowed address. Such a request carries the Hub's token, not ours."""
         is_ours = request.path.startswith(_PATHS) or "/resolve/" in request.path
         if not is_ours or not request.remote:
             return False
@@ -121,7 +121,7 @@ class HubGateway:
         return is_from_here(request) or any(address in each for each in self._networks)
 
     def _for_clients(self, handler: Handler) -> Handler:
-        """Lets programs of this machine in, and says no in the Hub's words."""
+        """Wraps a handler: admits only allowed clients, and reports errors in the Hub's format."""
 
         async def answer(request: web.Request) -> web.StreamResponse:
             if not self._is_client(request):
@@ -164,7 +164,7 @@ class HubGateway:
         files = {file.path: file for file in (*found.files, *(own.files if own else ()))}
         return CachedCommit(found.id, list(files.values()))
 
-    # --- what there is ---------------------------------------------------------------------------------------
+    # --- the API ---------------------------------------------------------------------------------------------
 
     async def _api(self, request: web.Request) -> web.StreamResponse:
         path = request.rel_url.raw_path_qs
@@ -233,8 +233,8 @@ class HubGateway:
         return web.Response(body=reply.body, headers=_told(reply), content_type="application/json")
 
     def _look_up(self, hub: KnownHub, repo: HfRepo, revision: str, path: str) -> tuple[Commit, HfFile | None]:
-        """What a revision is now, and the file of that path in it. Blocks."""
-        commit = hub.commit(repo, revision)  # who may not see it is refused here
+        """Resolves a revision, and finds the path in its commit. Blocks."""
+        commit = hub.commit(repo, revision)  # raises if the client may not see the repository
         self._others.note(repo, commit)
         files = self._lists.get((repo, commit.id))
         if files is None:
@@ -292,7 +292,7 @@ class HubGateway:
                     )
         async with aclosing(self._files.blocks(wanted, start, stop)) as blocks:
             async with _signs_of_life(request):
-                first = await anext(blocks, b"")  # what goes wrong before it can still be said
+                first = await anext(blocks, b"")  # an error before the first byte still gets a status
             response = web.StreamResponse(status=status_code, headers=headers)
             response.content_length = stop - start
             await response.prepare(request)
@@ -362,14 +362,14 @@ async def _has_no_such_version(_: web.Request) -> web.StreamResponse:
 
 
 def _status_of(error: MegalfsError) -> int:
-    """What clients neither repeat nor take for the Hub's word about their token."""
+    """A status that clients neither retry nor blame on their token."""
     if isinstance(error, TemporaryError):
         return AWAY
     return status_of(SpaceError("") if isinstance(error, NotAuthorisedError) else error)
 
 
 def _answer(request: web.Request, reply: Reply) -> web.Response:
-    """What the Hub said, less the names that files have in its own store: clients would ask that."""
+    """The Hub's answer without Xet hashes, so that clients download by plain HTTP."""
     headers, body = _told(reply), reply.body
     if b'"xetHash"' in body:
         body = json.dumps(json.loads(body, object_hook=_without_xet)).encode()

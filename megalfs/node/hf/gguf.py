@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 PREFERRED = (
     "Q4_K_M",
     "Q4_0",
-)  # where no tag is given, as llama.cpp's common/arg.cpp says
+)  # without a tag; the order of llama.cpp's common/arg.cpp
 _LATER_SHARD = re.compile(r"-(?!00001)[0-9]{5}-of-[0-9]{5}\.gguf\Z")
 
 

@@ -1,7 +1,7 @@
 """Models of the Hub among the names that a machine keeps: `hf/org/model` is the newest commit of its branch `main`.
 
 A commit is written down as a tree, which this node signs for itself. So the machine treats it as any other name: it
-switches whole versions, and lets old ones go. Where the Hub has the large files is known here as well.
+switches whole versions, and removes old ones. This module also records the Hub's URLs of the large files.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ VALID_S = 365 * 86400
 
 
 class HubNames:
-    """Of one node. Methods block."""
+    """One for each node. Methods block."""
 
     def __init__(self, node: Node, access: HfAccess) -> None:
         self.located: dict[Oid, Located] = {}
-        """Where the Hub has the files of the commits that were asked for."""
+        """The Hub's URL of each large file of the resolved commits."""
         self._node = node
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
@@ -51,10 +51,10 @@ class HubNames:
             reach.guide(hub.url)
 
     def newest(self, name: str) -> SignedName:
-        """What a name means now; the Hub is asked once a minute.
+        """The current version of a name. The Hub is asked once a minute.
 
         Raises:
-            MegalfsError: it refuses, has no such model, or is not well and never said.
+            MegalfsError: the Hub refuses, has no such model, or is away and the model is unknown here.
         """
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
         known = self._newest.get(name)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile
     from megalfs.net.hf import Hub
 
-HTTP_BYTES_MAX = 50_000_000_000  # of a file that clients take over plain HTTP
+HTTP_BYTES_MAX = 50_000_000_000  # clients refuse larger files over plain HTTP
 CHUNK_BYTES = 64 << 10  # clients refuse chunks of more than 128 KiB
 HEADER_BYTES = 8
 UNIT_CHUNKS = 512
@@ -44,7 +44,7 @@ _RANGE = re.compile(r"bytes=([0-9]{1,18})-([0-9]{0,18})\Z")
 
 
 class _Grant(Struct, frozen=True):
-    """A commit that somebody may read, and the Hub as he sees it."""
+    """A client's permission to read one commit, issued at `at`."""
 
     hub: Hub
     repo: HfRepo
@@ -54,14 +54,14 @@ class _Grant(Struct, frozen=True):
 
 
 class XetReads:
-    """Of one node."""
+    """One for each node."""
 
     def __init__(
         self, files: HubFiles, admit: Callable[[WantedFile], Awaitable[None]], now: Callable[[], float]
     ) -> None:
         """
         Args:
-            admit: raises where whoever asks may not read a file.
+            admit: raises if the client may not read a file.
         """
         self._files = files
         self._admit = admit
@@ -70,14 +70,14 @@ class XetReads:
 
     @staticmethod
     def headers(request: web.Request, repo: HfRepo, commit: Commit, file: HfFile) -> dict[str, str]:
-        """What sends clients here, for a file that they do not take over plain HTTP."""
+        """The headers that make clients use Xet for a file that is too large for plain HTTP."""
         if file.size <= HTTP_BYTES_MAX:
             return {}
         place = f"{request.scheme}://{request.host}/api/{repo.kind}/{repo.name}/xet-read-token/{commit.id}"
         return {"X-Xet-Hash": xet_name(file), "Link": f'<{place}>; rel="xet-auth"'}
 
     async def token(self, request: web.Request, hub: Hub) -> web.Response:
-        """Lets a client read the files of a commit for an hour. The word for it works here only."""
+        """Issues a token for the files of a commit. It lasts an hour, and works at this node only."""
         repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
         commit = await in_daemon_thread(hub.commit, repo, request.match_info["revision"])
         files = await in_daemon_thread(hub.files, repo, commit.id)
@@ -97,7 +97,7 @@ class XetReads:
         return web.json_response({"casUrl": url, "accessToken": grant, "exp": expires}, headers=told)
 
     async def reconstruction(self, request: web.Request) -> web.Response:
-        """Of which chunks a range of a file consists, and where they are."""
+        """Lists the chunks of a range of a file, with their URLs."""
         grant, name = (
             request.headers.get("Authorization", "").removeprefix("Bearer "),
             request.match_info["hash"],
@@ -171,7 +171,7 @@ class XetReads:
 
 
 def xet_name(file: HfFile) -> str:
-    """The id by which clients ask for a large file: that of the Hub's own store, where it has one."""
+    """The Xet hash of a large file, or its SHA-256 if it has none."""
     return str(file.oid) if file.xet_hash in {"", MASK} else file.xet_hash
 
 

@@ -1,8 +1,8 @@
 """Files of the Hugging Face Hub, for a pull.
 
 Without a directory to put them in they go into the cache that the Hub's clients look into. A large file is a blob: the
-Hub tells its oid, and is an origin like any other. Small ones it names by git's SHA-1 only, so they are read here.
-What lies in the cache already stays as it is, wherever links lead.
+Hub lists its oid, and acts as an origin. Small files have only a git id, so this module reads them itself.
+Files that are in the cache already stay untouched, also behind symlinks.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ READ_AT_ONCE = 8  # small files: a model has some dozen, and each costs a round 
 
 
 class HfPull:
-    """One TARGET: what it is at the moment, and where its files go. Methods block."""
+    """Resolves one `hf://` target, and places its files. Methods block."""
 
     def __init__(self, node: Node, options: PullOptions, target: HfTarget, directory: Path | None) -> None:
         """
@@ -78,7 +78,7 @@ class HfPull:
         """Asks the Hub, and reads the small files; the large ones are left to be pulled.
 
         Raises:
-            MegalfsError: the Hub refuses or is not well, there is no such file, or a target is not to be replaced.
+            MegalfsError: the Hub refuses or is unavailable, there is no such file, or a target may not be replaced.
         """
         try:
             self._listing = listing = self._access.files(self._target)
@@ -112,7 +112,7 @@ class HfPull:
         return jobs + made
 
     def finish(self) -> None:
-        """Shows what is here now where clients look for it."""
+        """Links the pulled files into the snapshot, and writes the ref and the list."""
         assert self._listing is not None
         if self._directory is not None:
             return
@@ -135,7 +135,7 @@ class HfPull:
         return is_here and running is not None and url.port == running.http_port
 
     def _is_newest(self, commit: Commit) -> bool:
-        """Whether the Hub has just said what the branch is; while it is away, the cache may know better."""
+        """Whether to write the ref. While the Hub is away, an existing ref may be newer."""
         if self._access.cache.commit(self._target.repo, self._target.revision) is None:
             return True
         with suppress(TemporaryError):
@@ -144,7 +144,7 @@ class HfPull:
         return False
 
     def _set_readers(self, commit: Commit, oid: Oid) -> None:
-        """For whom a file is, by the Hub's word; while that is away, what was for everybody stays so."""
+        """Sets a file's readers as the Hub says. While the Hub is away, a public file stays public."""
         if not commit.is_restricted and self._found.is_unshared(
             oid
         ):  # another endpoint cannot make it public
@@ -156,7 +156,7 @@ class HfPull:
             self._node.restrict(oid)
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
-        """Without what git would obey where the files go into somebody's work tree."""
+        """Leaves out the files that git would obey, if the directory is in a work tree."""
         directory = self._directory
         is_work_tree = directory is not None and any(
             (parent / ".git").exists() for parent in (directory.absolute(), *directory.absolute().parents)
@@ -170,7 +170,7 @@ class HfPull:
                 yield file
 
     def _job_or_fault(self, file: HfFile) -> Job:
-        """A job for the file; one that has failed where it cannot be here, so that others come all the same."""
+        """The job for a file. An impossible file gets a failed job, so that the other files still arrive."""
         shown = escape_for_terminal(file.path)
         if (fault := file.fault()) is not None:
             error: MegalfsError = PolicyError(f"the name '{shown}' is refused: {fault}")

@@ -1,6 +1,6 @@
-"""What one node needs of a model at the Hub: which of its tensors, in new files with an index that names them.
+"""Pulls chosen tensors of a model into new safetensors files with an index.
 
-Of the weights only the headers are read, all of them, and then the tensors that were chosen.
+It reads the headers of all shards, and then only the chosen tensors.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SOURCE_KEY = "excerpt_of"
 
 
 class HfShare:
-    """Of one commit, into one directory. Methods block."""
+    """Pulls part of one commit into one directory. Methods block."""
 
     def __init__(
         self, node: Node, options: PullOptions, repo: HfRepo, commit: Commit, directory: Path
@@ -47,7 +47,7 @@ class HfShare:
         """Jobs for the chosen tensors, and the files that every node needs whole.
 
         Raises:
-            UsageError: the weights are no safetensors files, or have no such layers or experts.
+            UsageError: the weights are not safetensors files, or have no such layers or experts.
         """
         weights = HfWeights.open(self._node, self._options, self._repo, self._commit, files)
         is_chosen = self._options.share.chooser(
@@ -93,7 +93,7 @@ class HfShare:
         return job
 
     def _drop(self, path: Path) -> None:
-        """Removes what an earlier command made there, of which nothing is needed now."""
+        """Removes the excerpt that an earlier command wrote at this path."""
         if self._node.store.at(path) is None:
             return
         with path.open("rb") as file:

@@ -1,7 +1,7 @@
-"""What `hf://...` means, and whose Hub and cache that is.
+"""Parses `hf://` targets, and resolves them with the user's Hub and cache.
 
 hf://org/model                        all files of the branch `main`
-hf://org/model@v1.0/onnx              of a revision, what is below a directory; or a file, or a pattern: *.json
+hf://org/model@v1.0/onnx              a directory of a revision; or a file, or a pattern such as *.json
 hf://datasets/org/name                a dataset; `spaces/` is a space, `kernels/` a kernel
 """
 
@@ -30,7 +30,7 @@ _REF = re.compile(r"(refs/(?:pr|convert|heads|tags)/[^/]+)(?:/(.*))?\Z")
 
 
 class HfTarget(Struct, frozen=True):
-    """What `hf://...` names; an empty pattern means all files."""
+    """A parsed `hf://` target. An empty pattern means all files."""
 
     repo: HfRepo
     revision: str = "main"
@@ -64,11 +64,11 @@ class HfTarget(Struct, frozen=True):
 
 
 class HfListing(Struct, frozen=True):
-    """What a target is at the moment.
+    """A resolved target.
 
     Attributes:
         files: those that it names.
-        all_files: of the commit.
+        all_files: all files of the commit.
     """
 
     target: HfTarget
@@ -101,10 +101,10 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         include: Iterable[str] = (),
         exclude: Iterable[str] = (),
     ) -> Self:
-        """What clients with this environment would use: `HF_ENDPOINT`, `HF_TOKEN`, `HF_HOME` and their like.
+        """Reads `HF_ENDPOINT`, `HF_TOKEN`, `HF_HOME` and the other variables as the Hub's clients do.
 
         Args:
-            upstream: the Hub where `HF_ENDPOINT` names none.
+            upstream: the Hub to use if `HF_ENDPOINT` is unset.
         """
         url = (environ.get("HF_ENDPOINT") or upstream or "").rstrip("/")
         return cls(
@@ -116,10 +116,10 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         )
 
     def files(self, target: HfTarget) -> HfListing:
-        """What a target means at the moment; while the Hub is away, what the cache knows of it. Blocks.
+        """Resolves a target; from the cache while the Hub is away. Blocks.
 
         Raises:
-            MegalfsError: the Hub refuses, or is not well and the cache knows nothing; or there is no such file.
+            MegalfsError: the Hub refuses, or is unavailable and the cache lacks the model; or there is no such file.
         """
         if not self.hub.url and not self.is_offline:
             raise ConfigError("no Hub is set", hint="hub_upstream in the settings names one, or HF_ENDPOINT")

@@ -51,7 +51,7 @@ class Shard(Struct, frozen=True):
 
 
 class HfWeights(Struct, frozen=True):
-    """Of one model. `index` names the shards, where there are several."""
+    """The shards of one model. `index` names them if there are several."""
 
     index: HfFile | None
     shards: list[Shard]
@@ -60,14 +60,14 @@ class HfWeights(Struct, frozen=True):
     def open(
         cls, node: Node, options: PullOptions, repo: HfRepo, commit: Commit, files: Sequence[HfFile]
     ) -> HfWeights:
-        """Finds out who has them, and reads the headers. Blocks.
+        """Finds sources for the shards, and reads their headers. Blocks.
 
         Raises:
             UsageError: there are no safetensors files.
         """
         assert options.hf is not None
         hub, whom = options.hf.hub, options.whom | node.settings.whom
-        # Nobody on the LAN is believed but by his key.
+        # A LAN neighbour is of use only if its key is trusted.
         is_of_use = whom.keys or not node.cluster.is_alone
         neighbours = node.calls.from_thread(node.neighbours.wait()) if is_of_use else []
 
@@ -99,7 +99,7 @@ class HfWeights(Struct, frozen=True):
 
 
 def loaded_files(files: Sequence[HfFile]) -> list[HfFile]:
-    """What programs load of a model: where it has safetensors files, not the same weights in other forms."""
+    """The files that programs load. Beside safetensors files, weights in other formats are left out."""
     if not any(file.path.endswith(WEIGHTS) for file in files):
         return list(files)
     return [file for file in files if not file.path.endswith(OTHER_WEIGHTS)]
@@ -111,7 +111,7 @@ def folder_of(file: HfFile) -> str:
 
 
 def _folder_of_model(files: Sequence[HfFile]) -> str:
-    """Where most weights are: others are of small parts, such as a text encoder."""
+    """The folder with most weights. Other folders hold small parts, such as a text encoder."""
     sizes: dict[str, int] = {}
     for file in files:
         if file.path.endswith(WEIGHTS) and file.oid is not None:
@@ -122,10 +122,10 @@ def _folder_of_model(files: Sequence[HfFile]) -> str:
 
 
 def _read_header(ranges: Ranges, name: str) -> tuple[bytes, Layout]:
-    """The beginning of a safetensors file, and what it says.
+    """The first bytes of a safetensors file, and its layout.
 
     Raises:
-        UsageError: it is none.
+        UsageError: it is not a safetensors file.
     """
     prefix, wanted = b"", min(PREFIX_BYTES, ranges.size)
     while True:
