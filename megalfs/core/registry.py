@@ -69,6 +69,15 @@ class RegisteredName(Struct, frozen=True):
     confirmations: int
 
 
+class BitcoinBlock(Struct, frozen=True):
+    """A block's hash, that of its parent, and its OP_RETURN texts."""
+
+    height: int
+    hash: str
+    parent: str
+    texts: list[str]
+
+
 class NameLedger(Protocol):
     """The state that blocks change. Both `put` methods keep an entry that exists."""
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from megalfs.core.registry import may_have_texts, text_of
+from megalfs.core.registry import BitcoinBlock, may_have_texts, text_of
 from megalfs.errors import ConfigError, NotAuthorisedError, RemoteProtocolError
 from megalfs.formats.text import decode_text
 from megalfs.net.json_rpc import JsonRpc, RpcError
@@ -24,14 +24,6 @@ class ChainInfo(Struct, frozen=True):
     chain: str
     blocks: int
     headers: int
-
-
-class BitcoinBlock(Struct, frozen=True):
-    """A block's hash, that of its parent, and its OP_RETURN texts."""
-
-    hash: str
-    parent: str
-    texts: list[str]
 
 
 class _Hex(Struct):
@@ -96,7 +88,7 @@ class BitcoinNode:
             texts = [text_of(bytes.fromhex(output.script.hex)) for each in decoded for output in each.vout]
         except ValueError as error:
             raise RemoteProtocolError(f"{self._rpc.name} sent a malformed block") from error
-        return BitcoinBlock(name, raw[4:36][::-1].hex(), [*filter(None, texts)])
+        return BitcoinBlock(height, name, raw[4:36][::-1].hex(), [*filter(None, texts)])
 
     def sign_text(self, text: str) -> tuple[str, int]:
         """Has the wallet fund and sign a transaction with a text. Returns it, unsent, and its fee in satoshi."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import cast
 
-from megalfs.core.registry import NameClaim, RegisteredName, apply_block
+from megalfs.core.registry import BitcoinBlock, NameClaim, RegisteredName, apply_block
 from megalfs.store.repo_db import RepoDb
 
 BLOCKS_KEPT = 1000
@@ -37,13 +37,13 @@ class RegistryTable:
         rows = self._db.rows("SELECT height, hash FROM blocks ORDER BY height DESC LIMIT 1")
         return cast("Tip", rows[0]) if rows else None
 
-    def append(self, tip: Tip | None, block: Tip, texts: Iterable[str]) -> None:
-        """Applies the block that follows `tip`."""
+    def append(self, tip: Tip | None, blocks: Iterable[BitcoinBlock]) -> None:
+        """Applies the blocks that follow `tip`."""
         with self._db.writing() as db:
-            if self.tip() == tip:
-                apply_block(self, block[0], texts)
-                db.execute("INSERT INTO blocks VALUES (?, ?)", block)
-                db.execute("DELETE FROM blocks WHERE height <= ?", (block[0] - BLOCKS_KEPT,))
+            for block in blocks if self.tip() == tip else ():
+                apply_block(self, block.height, block.texts)
+                db.execute("INSERT INTO blocks VALUES (?, ?)", (block.height, block.hash))
+                db.execute("DELETE FROM blocks WHERE height <= ?", (block.height - BLOCKS_KEPT,))
 
     def undo(self, tip: Tip) -> None:
         """Takes back the last block. After the oldest hash that is kept, the table is empty and starts again."""

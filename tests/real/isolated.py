@@ -22,10 +22,10 @@ GIT_CONFIG = "[user]\nname = {0}\nemail = {0}@example.org\n[init]\ndefaultBranch
 
 @pytest.fixture(scope="module")
 def isolated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lan]:
-    """Has the machines `server`, `ann`, `bob` and `eve`."""
+    """Has the machines `server`, `ann`, `bob` and `eve`, and room for one more."""
     if (reason := why_not()) is not None:
         pytest.skip(reason)
-    with Network(4, MBIT) as network, closing(Lan(tmp_path_factory.mktemp("lan"), network)) as lan:
+    with Network(5, MBIT) as network, closing(Lan(tmp_path_factory.mktemp("lan"), network)) as lan:
         for name in ("server", "ann", "bob", "eve"):
             lan[name].environ["MEGALFS_HUB_UPSTREAM"] = ""
         yield lan

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -76,6 +77,7 @@ class Bridge:
 
     def send(self, notice: Notice, now: float) -> None:
         """Posts the notice that is due. Raises MegalfsError, and records it for `problem`."""
+        started_s = time.monotonic()
         login, log = self._load()
         if login is None:
             return
@@ -88,6 +90,7 @@ class Bridge:
             post = next((post for post, text in newer if text.startswith(notice.head)), None)
             post = post or client.post(login.target, notice)
         except MegalfsError as error:
+            now += time.monotonic() - started_s  # a pause counts from the answer
             write_record(self._log_path, _after_failure(log, notice, error, login, now))
             raise
         write_record(self._log_path, log.sent(notice, post, now))

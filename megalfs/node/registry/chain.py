@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from megalfs.core.registry import CONFIRMATIONS_MIN, MAINNET_START, RegisteredName
+from megalfs.core.registry import CONFIRMATIONS_MIN, MAINNET_START, BitcoinBlock, RegisteredName
 from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 
 if TYPE_CHECKING:
     from megalfs.net.bitcoin import BitcoinNode
-    from megalfs.store.registry_table import RegistryTable
+    from megalfs.store.registry_table import RegistryTable, Tip
 
 READ_S_MAX = 5.0  # at a time, so that a lookup answers during the first long read
 
@@ -36,7 +36,7 @@ class NameChain:
             StillReadingError: the time is up.
             MegalfsError: the Bitcoin node fails, or is behind its network.
         """
-        deadline_s = time.monotonic() + READ_S_MAX
+        deadline_s = float("inf")  # starts with the first step, so that each call makes progress
         while True:
             tip, info = self.table.tip(), self.bitcoin.info()  # in this order: another process may append
             if info.headers > info.blocks + 1:
@@ -44,19 +44,28 @@ class NameChain:
                     f"the Bitcoin node has only {info.blocks} of {info.headers} blocks so far"
                 )
             height = tip[0] + 1 if tip else MAINNET_START if info.chain == "main" else 0
-            if tip and (tip[0] > info.blocks or self.bitcoin.block_hash(tip[0]) != tip[1]):
-                self.table.undo(tip)
-            elif height > info.blocks:
+            is_replaced = tip and (tip[0] > info.blocks or self.bitcoin.block_hash(tip[0]) != tip[1])
+            if not is_replaced and height > info.blocks:
                 return info.blocks
-            else:
-                block = self.bitcoin.block(height)
-                if tip is None or block.parent == tip[1]:
-                    self.table.append(tip, (height, block.hash), block.texts)
             if time.monotonic() > deadline_s:
-                raise StillReadingError(
-                    f"reading names on Bitcoin: block {height} of {info.blocks}",
-                    hint="`megalfs name lookup NAME` waits for the rest",
-                )
+                raise StillReadingError(f"reading names on Bitcoin: block {height} of {info.blocks}")
+            deadline_s = min(deadline_s, time.monotonic() + READ_S_MAX)
+            if tip and is_replaced:
+                self.table.undo(tip)
+            else:
+                self.table.append(tip, self._blocks(tip, range(height, info.blocks + 1), deadline_s))
+
+    def _blocks(self, tip: Tip | None, heights: range, deadline_s: float) -> list[BitcoinBlock]:
+        """Reads blocks until the time is up, or until the chain changes under the reader."""
+        blocks, parent = [], tip[1] if tip else None
+        for block in map(self.bitcoin.block, heights):
+            if parent not in {None, block.parent}:
+                break
+            blocks.append(block)
+            parent = block.hash
+            if time.monotonic() > deadline_s:
+                break
+        return blocks
 
     def lookup(self, service: str, name: str) -> RegisteredName:
         """The owner of a name. A table that is behind still answers for the names that it has.

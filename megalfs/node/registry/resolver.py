@@ -27,7 +27,7 @@ from megalfs.net import reach
 from megalfs.net.bitcoin import BitcoinNode
 from megalfs.net.p2p import tls
 from megalfs.net.p2p.dial import open_stream
-from megalfs.node.registry.chain import NameChain
+from megalfs.node.registry.chain import NameChain, StillReadingError
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.records import write_record
 from megalfs.store.registry_table import RegistryTable
@@ -132,7 +132,12 @@ class NameResolver:
                 await self._check_unchanged(name, known)
             return
         addresses = RepoUrl.parse(url, names={name: self._key.public}).addresses
-        owner = await self.lookup(SERVICE, name)
+        owner = None
+        while owner is None:
+            try:
+                owner = await self.lookup(SERVICE, name)
+            except StillReadingError as progress:
+                say(str(progress))
         key_hash = bytes.fromhex(owner.key_hash)
         key = self.known_key(owner) or await self._key_at(addresses, key_hash) or await key_of(key_hash)
         await asyncio.to_thread(write_record, self._repos.registry_mark(name), owner)

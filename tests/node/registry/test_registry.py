@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from megalfs.core.registry import NameClaim, may_have_texts, text_of
+from megalfs.core.registry import BitcoinBlock, NameClaim, may_have_texts, text_of
 from megalfs.errors import PolicyError, TemporaryError, UsageError
 from megalfs.net.json_rpc import RpcError
 from megalfs.node.registry.chain import NameChain
@@ -29,7 +29,7 @@ def table(tmp_path: Path) -> Iterator[RegistryTable]:
 def apply(table: RegistryTable, blocks: dict[int, list[str]]) -> str:
     """Returns the first digit of the owner's key."""
     for height, texts in blocks.items():
-        table.append(table.tip(), (height, str(height)), texts)
+        table.append(table.tip(), [BitcoinBlock(height, str(height), "", texts)])
     owner = table.find("megalfs", "cjb")
     return owner.key_hash[0] if owner else ""
 
@@ -71,7 +71,7 @@ def test_scripts() -> None:
 
 def test_a_change_of_an_outdated_tip_is_ignored(table: RegistryTable) -> None:
     apply(table, {0: [ANN.reservation], 5: []})
-    table.append((0, "0"), (6, "6"), [ANN.reveal])
+    table.append((0, "0"), [BitcoinBlock(6, "6", "0", [ANN.reveal])])
     table.undo((5, "another"))
     assert (table.tip(), apply(table, {})) == ((5, "5"), "")
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from machines import Lan, Machine, commands_path
 from processes import Done, wait_until
+from real.internet import start_socks
 from real.isolated import inside, isolated, new_user, request, rpc, type_page, wait_for_port
 from real.parts import ANVIL, KUBO, need
 
@@ -349,6 +350,15 @@ def test_a_fetch_after_gc_and_from_a_linked_work_tree(ann: Machine, bob: Machine
     ann.ok("git -C topic push origin main HEAD")
     bob.ok(f"git clone --single-branch {url} w && cd w && git gc --prune=now && ! git cat-file -e {head}")
     assert bob.ok("cd w; git fetch origin topic && git rev-parse FETCH_HEAD").out == head
+
+
+def test_through_a_socks_server(servers: Servers, ann: Machine, url: str) -> None:
+    servers.machine.ok("ip addr add 10.99.0.1/32 dev lo")  # Ann has no route to it
+    ann.environ |= {"MEGALFS_ETHEREUM": "http://10.99.0.1:8545", "MEGALFS_IPFS": "http://10.99.0.1:5001"}
+    assert "did not answer" in refused(ann, f"git ls-remote {url}")
+    ann.environ["MEGALFS_SOCKS"] = start_socks(servers.machine)
+    ann.ok("git -C w push origin main")
+    assert cloned(ann, url) == refs(ann)
 
 
 def test_keys_and_a_chain_without_blocks(servers: Servers, new_user: Callable[..., Machine]) -> None:
