@@ -165,6 +165,7 @@ def small(directory: Path, runs: int) -> str:
             (work / f"{index}.bin").write_bytes(Random(index).randbytes(SMALL_BYTES))
         ann.git("add", "-A", cwd=work)
         ann.git("commit", "-qm", "files", cwd=work)
+        start_fresh(ann)
         ann.git("push", "-q", "origin", "main", cwd=work)
 
         def cloned(person: Person, setting: str) -> float:

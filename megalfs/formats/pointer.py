@@ -40,7 +40,10 @@ class Pointer(Struct, frozen=True):
         """Reads a pointer file; None for any other content, which is the ordinary case."""
         if len(content) > POINTER_BYTES_MAX or b"version " not in content:
             return None
-        *lines, last = re.split(r"(?:\r?\n)+", content.decode("utf-8", "replace").strip())
+        text = content.decode("utf-8", "replace").strip()
+        if (found := _POINTER.fullmatch(text)) and int(found[2]) <= SIZE_MAX:  # the usual form, read faster
+            return cls(Oid(bytes.fromhex(found[1])), int(found[2]))
+        *lines, last = re.split(r"(?:\r?\n)+", text)
         extensions = sorted({each.groups() for each in map(_EXTENSION.fullmatch, lines) if each})
         found = _POINTER.fullmatch(
             "\n".join([*(line for line in lines if not _EXTENSION.fullmatch(line)), last])

@@ -1,6 +1,6 @@
 """The agent of git-lfs, eight at a time: it passes messages on to the node, and starts that when none runs.
 
-git-lfs waits for each of the eight to answer `init` before it starts the next, so all that counts here is to
+Every git command that transfers a file starts up to eight of them, so an agent must
 start quickly: run as `python -I -S` with the standard library's smallest modules, nothing of megalfs, and git
 asked only when there is something to transfer. `json` and `socket` import `re` and `enum`, which take longer than all
 else; what they are made of does not. All bytes, sources, retries and scheduling are the node's; the node is one process
@@ -98,7 +98,10 @@ class Wire:
     def __init__(self) -> None:
         self._out = os.dup(1)
         os.dup2(2, 1)
-        self._buffer = b""
+        # The shell that started us may have read two messages, and answered the first (lfs/setup.py).
+        early = [os.environ.pop(name, "") for name in ("MEGALFS_INIT", "MEGALFS_FIRST")]
+        self._buffer = b"".join(os.fsencode(line) + b"\n" for line in early if line)
+        self.has_answered_init = bool(self._buffer)
         self._is_ended = False
 
     def read(self) -> dict[str, object] | None:
@@ -371,11 +374,24 @@ class Line:
 
 
 def git(*argv: str, given: str = "") -> str | None:
-    """What git answers, or None when it fails."""
-    import subprocess
-
-    done = subprocess.run(["git", *argv], input=given.encode(), capture_output=True, check=False)
-    return done.stdout.decode("utf-8", "surrogateescape") if done.returncode == 0 else None
+    """What git answers, or None when it fails. Importing `subprocess` would take longer than all calls of a clone."""
+    (stdin, feed), (answer, stdout) = os.pipe(), os.pipe()
+    with open(answer, "rb") as output:
+        try:
+            with open(feed, "wb", buffering=0) as source:  # the input is a few lines, which the pipe holds
+                os.set_blocking(feed, False)
+                source.write(given.encode())
+            actions = [
+                (os.POSIX_SPAWN_DUP2, stdin, 0),
+                (os.POSIX_SPAWN_DUP2, stdout, 1),
+                (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+            ]
+            pid = os.posix_spawnp("git", ["git", *argv], os.environ, file_actions=actions)
+        finally:
+            os.close(stdin)
+            os.close(stdout)
+        text = output.read().decode("utf-8", "surrogateescape")
+    return text if os.waitpid(pid, 0)[1] == 0 else None
 
 
 class Repository:
@@ -524,7 +540,8 @@ class Agent:
         if argv[:1] == ["prune"]:
             self._verify(argv)
             return
-        self._wire.send({})
+        if not self._wire.has_answered_init:
+            self._wire.send({})
         # After the answer: a fork takes a millisecond that git-lfs need not wait for.
         try:
             if running_node(self._root) is None and start_node(self._root):

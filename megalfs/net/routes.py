@@ -37,7 +37,9 @@ class LinkHeaders(dict[str, str]):
         *,
         route: Callable[[str], Route] = usual_route,
         renew: Renew | None = None,
+        pause_s_max: float | None = None,
     ) -> None:
         super().__init__(headers)
         self.route = route
         self.renew = renew
+        self.pause_s_max = pause_s_max  # the longest Retry-After to obey, if not the usual one

@@ -274,7 +274,7 @@ class Origin:
             if response.status not in {429, 503}:
                 return response
             pause_s = retry_after_s(response.headers.get("Retry-After"))
-            if pause_s is None or pause_s > RETRY_AFTER_S_MAX:
+            if pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
                 return response
             self.close()
             if self._is_cut.wait(pause_s):

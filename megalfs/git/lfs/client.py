@@ -32,7 +32,7 @@ from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.logins import LogIn, Logins, log_in_here
 from megalfs.git.lfs.lookup import SSH_SCHEME
 from megalfs.git.lfs.renewal import Renewal
-from megalfs.git.lfs.requests import ANSWER_S_MAX, Requests, SilentError, merged
+from megalfs.git.lfs.requests import ANSWER_S_MAX, LATER_S_MAX, Reader, Requests, SilentError, merged
 from megalfs.git.lfs.server_url import without_ssh
 from megalfs.git.lfs.transfer import Action
 from megalfs.net import reach
@@ -109,7 +109,9 @@ class LfsClient:
                 return Action(expired, merged(action.headers, login))
             return await self._find(endpoint, oid, size)
 
-        headers = LinkHeaders(action.headers, route=git_user().route, renew=Renewal(action, again))
+        headers = LinkHeaders(
+            action.headers, route=git_user().route, renew=Renewal(action, again), pause_s_max=LATER_S_MAX
+        )
         return replace(action, headers=headers)
 
     async def _find(self, endpoint: str, oid: Oid, size: int) -> Action:
@@ -132,9 +134,9 @@ class LfsClient:
         """The URL of the LFS server that an ssh remote names; raises MegalfsError."""
         return (await self._logins.by_ssh(endpoint, "download"))[0]
 
-    async def get(self, action: Action) -> bytes:
-        """The bytes of a small object, as the server sends them; raises MegalfsError."""
-        return await self._send("download", "GET", action, lambda: None, ANSWER_S_MAX)
+    async def get(self, action: Action, read: Reader) -> bytes:
+        """Downloads an object in one request. Returns the result of `read`; raises MegalfsError."""
+        return await self._send("download", "GET", action, lambda: None, ANSWER_S_MAX, read)
 
     async def upload_to(self, endpoint: str, oid: Oid, size: int) -> Upload | None:
         """How an LFS server takes an object; None when it has it."""
@@ -215,12 +217,13 @@ class LfsClient:
         action: Action,
         body: Callable[[], AsyncIterator[bytes] | None],
         patience_s: float | None = None,
+        read: Reader | None = None,
     ) -> bytes:
         """One request to where a server sent us; who is asked there for a login that he was not given, logs in."""
 
         async def send(login: Mapping[str, str]) -> bytes:
             headers = merged(login, action.headers)
-            return await self._requests.request(method, action.href, body, headers, patience_s)
+            return await self._requests.request(method, action.href, body, headers, patience_s, read)
 
         if _is_logged_in(action):
             return await send({})

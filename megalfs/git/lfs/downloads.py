@@ -207,6 +207,7 @@ class Downloads:
 
     async def start(self) -> None:
         """Takes up what a node that was killed had not synced yet."""
+        await asyncio.to_thread(self._objects.sweep, self._objects.directory, ".incoming")
         if left := await asyncio.to_thread(self._unsynced.withdraw):
             self._syncing.start(self._recheck(left))
 

@@ -66,7 +66,7 @@ class Objects:
     def link_out(self, source: Path, oid: Oid, storage: Path, *, is_ours: bool) -> Path:
         """As `hand_over`, for a known file. Only a file of this directory (`is_ours`) may be hard-linked."""
         directory = self._beside(storage)
-        self._sweep(directory)
+        self.sweep(directory, OUT_SUFFIX)
         out = directory / f"{oid}.{secrets.token_hex(4)}{OUT_SUFFIX}"
         # Nobody edits what lies in a directory of ours under its oid, here or in a clone's storage.
         is_ours = is_ours or (source.name == str(oid) and source.parent.name == directory.name)
@@ -194,10 +194,10 @@ class Objects:
         return directory
 
     @staticmethod
-    def _sweep(directory: Path) -> None:
-        """Removes hand-overs whose git-lfs was killed before it took them."""
+    def sweep(directory: Path, suffix: str) -> None:
+        """Removes old temporary files, which a killed git-lfs or node left."""
         now_s = time.time()  # noqa: TID251 - compared with ctime
-        for path in directory.glob(f"*{OUT_SUFFIX}"):
+        for path in directory.glob(f"*{suffix}"):
             with suppress(OSError):
                 if now_s - path.lstat().st_ctime > OUT_AGE_S_MAX:
                     path.unlink()

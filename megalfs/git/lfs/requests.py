@@ -9,7 +9,7 @@ import asyncio
 import json
 import logging
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 CONNECT_S_MAX = 10.0
 ANSWER_S_MAX = 60.0
 STALL_S_MAX = 120.0  # an upload makes no progress, or the server does not confirm it
-ANSWER_BYTES_MAX = 8 << 20
+ANSWER_BYTES_MAX = 4 << 20
 # after an answer without Retry-After: git-lfs's own pauses
 RETRY_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0)
 LATER_S_MAX = 3600.0  # who wants to be left alone for longer is said to, and not waited for
@@ -48,6 +48,7 @@ REDIRECTS_MAX = 5
 WRITE_BYTES = 256 << 10
 
 Body = Callable[[], bytes | AsyncIterator[bytes] | None]  # made anew for each try
+Reader = Callable[[aiohttp.ClientResponse], Awaitable[bytes]]  # consumes a body, from its start for each try
 
 
 class SilentError(TemporaryError):
@@ -93,7 +94,13 @@ class Requests:
         return await self.request(method, url, lambda: content, sent, ANSWER_S_MAX)
 
     async def request(
-        self, method: str, url: str, body: Body, headers: Mapping[str, str], patience_s: float | None
+        self,
+        method: str,
+        url: str,
+        body: Body,
+        headers: Mapping[str, str],
+        patience_s: float | None,
+        read: Reader | None = None,
     ) -> bytes:
         """One answer, whatever redirects and pauses lead to it.
 
@@ -106,7 +113,7 @@ class Requests:
             if (left_s := self._not_before.get(host, 0.0) - loop.time()) > 0:
                 await asyncio.sleep(left_s)
             try:
-                return await self._follow(method, url, body, headers, patience_s)
+                return await self._follow(method, url, body, headers, patience_s, read or _whole)
             except SilentError as error:
                 # A server may close an idle connection just as it is used again.
                 if pause_s != RETRY_S[0] or not _is_cut(error.__cause__):
@@ -129,13 +136,19 @@ class Requests:
         raise AssertionError
 
     async def _follow(
-        self, method: str, url: str, body: Body, headers: Mapping[str, str], patience_s: float | None
+        self,
+        method: str,
+        url: str,
+        body: Body,
+        headers: Mapping[str, str],
+        patience_s: float | None,
+        read: Reader,
     ) -> bytes:
         """Follows redirects with the same method: secrets stay with their host, and https stays https."""
         for _ in range(REDIRECTS_MAX + 1):
             try:
                 async with self.answer(method, url, body, headers, patience_s) as response:
-                    return await _whole(response)
+                    return await read(response)
             except MovedError as moved:
                 url, headers = follow(url, moved.location, headers)
         raise RemoteProtocolError(f"{url} redirects more than {REDIRECTS_MAX} times")

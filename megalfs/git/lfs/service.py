@@ -82,6 +82,7 @@ class LfsService:
         self._contexts: dict[str, asyncio.Future[dict[str, object]]] = {}  # of each run, by its first agent
         # and the run of git-lfs that each is of
         self._agents: dict[asyncio.Task[web.StreamResponse], str] = {}
+        self._first: dict[str, Transfer] = {}  # of each run, so its context is parsed once
         self._busy: dict[web.StreamResponse, web.Request] = {}  # agents that wait for an answer
         self._logins: dict[str, asyncio.Future[object]] = {}  # that an agent asks its user for, by server
 
@@ -136,6 +137,7 @@ class LfsService:
             session = self._agents.pop(task)
             if session not in self._agents.values():
                 self._contexts.pop(session, None)
+                self._first.pop(session, None)
                 self._client.ended()
                 await asyncio.gather(self.downloads.ended(session), self._uploads.ended(session))
         return response
@@ -165,7 +167,9 @@ class LfsService:
                     await self._verify(context)
                 yield {"done": True}
                 return
-            transfer = Transfer.parse({**context, **question})
+            if session not in self._first:
+                self._first[session] = Transfer.parse({**context, **question})
+            transfer = self._first[session].for_object(question)
             GIT_USER.set(transfer.user)
             server = self._client.moved.newest(transfer.server)
             if context is told:  # once a run: a clone may be a new one at the path of another
@@ -189,6 +193,8 @@ class LfsService:
             known.set_result(told)
         if is_first and not known.done():
             return None
+        if known.done():
+            return known.result()
         with suppress(TimeoutError):
             async with asyncio.timeout(CONTEXT_S_MAX):
                 return await asyncio.shield(known)

@@ -41,6 +41,13 @@ _LOGIN = f"credential.http://{NOBODY}"
 _PARTS = (f"lfs.customtransfer.{AGENT}", f"lfs.{AGENT_URL}", "lfs.megalfs::", _LOGIN, *_ALIASES)
 LFSCONFIG = ".lfsconfig"
 MEDIA_TYPE = "application/vnd.git-lfs+json"
+# git-lfs starts eight agents in turn, and waits until each has answered `init`. So the shell answers, and Python starts
+# only for a transfer. `$1` is the pid of git-lfs; `git lfs prune` needs the agent's own answer.
+_EARLY_ANSWER = (
+    "c=; test -r /proc/$1/cmdline && read -r c </proc/$1/cmdline; case $c in "
+    "*git-lfsfilter-process*|*git-lfspre-push*|*git-lfspull*) read -r MEGALFS_INIT; echo {}; read -r MEGALFS_FIRST; "
+    "case $MEGALFS_FIRST in *oid*) export MEGALFS_INIT MEGALFS_FIRST;; *) exit;; esac;; esac"
+)
 HOOK_BYTES_READ = 1024  # lfs/hook.go of git-lfs
 _HOOK = f"""
 code=$?
@@ -71,7 +78,7 @@ def _wanted(scope: Scope) -> Mapping[str, str]:
     agent, by_url, by_scheme, *_ = _PARTS
     return {
         f"{agent}.path": "sh",
-        f"{agent}.args": f"-c {shlex.quote(_agent_script(scope))}",
+        f"{agent}.args": f"-c {shlex.quote(_agent_script(scope))} sh $PPID",
         f"{agent}.concurrent": "true",
         f"{agent}.prepush": _locks_script(),
         f"{by_url}.standalonetransferagent": AGENT,
@@ -96,7 +103,7 @@ def _agent_script(scope: Scope) -> str:
     )
     answer = json.dumps({"error": {"code": 32, "message": said}})
     return (
-        f"test -x {python} && test -f {stub} && exec {python} -I -S {stub}; "
+        f"test -x {python} && test -f {stub} && {{ {_EARLY_ANSWER}; exec {python} -I -S {stub}; }}; "
         "megalfs --version >/dev/null 2>&1 && exec megalfs lfs agent; "
         f"{_removing_script(scope)}; read -r _; echo {shlex.quote(answer)}"
     )

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 GATHER_S = 0.003  # the other agents of one git-lfs ask within that time
+LAG_S = 0.03
 AHEAD_MIN = 4  # asked for before anything is fetched unasked: a few files are no checkout
 AHEAD_BYTES = 16 << 20
 AHEAD_FILES = 1000
@@ -150,6 +151,8 @@ class SmallObjects:
             return None
         if (coming := run.coming.get(transfer.oid)) is not None:
             await coming.wait()
+            if len(run.coming) > GROUP_FILES:  # the agent then finds its next objects without asking
+                await asyncio.sleep(LAG_S)
         path = run.ready / str(transfer.oid)
         return path if path.is_file() else None
 
@@ -227,8 +230,10 @@ class SmallObjects:
                         loop.call_soon_threadsafe(claims.release, oid)
 
             def take_local() -> None:
-                for oid in filter(self._objects.is_kept, ahead):
-                    arrived(oid)
+                for oid in ahead:
+                    own = self._objects.directory / str(oid)
+                    if own.exists() and self._node.store.holds(oid, at=own):
+                        arrived(oid)
 
             await asyncio.to_thread(take_local)
             await self._pull(run, transfer, sources, dict(left), arrived)

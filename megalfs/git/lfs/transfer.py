@@ -50,18 +50,23 @@ class Action(Struct, frozen=True):
         return [HostPort.parse(part.strip()) for part in text.split(",")[:HINTS_MAX] if part.strip()]
 
 
-class _TransferBody(Struct):
-    """As an agent sends it."""
+class _ObjectBody(Struct, kw_only=True):
+    """The part of an agent's request that differs between objects."""
 
     oid: str
     size: Annotated[int, Meta(ge=0)]
+    path: str | None = None
+    action: dict[str, object] | None = None
+
+
+class _TransferBody(_ObjectBody):
+    """An agent's request, with the context of its run."""
+
     storage: Annotated[str, Meta(pattern="^/")]
     session: str
     git: dict[str, list[str]]
     text: str
     where: str
-    path: str | None = None
-    action: dict[str, object] | None = None
     remote: str | None = None
     common: str | None = None
     git_dir: str | None = None
@@ -138,8 +143,8 @@ class Transfer(Struct, frozen=True):
             oid=Oid.parse(found.oid),
             size=found.size,
             storage=Path(found.storage),
-            path=Path(found.path) if found.path and found.path.startswith("/") else None,
-            action=Action.parse(found.action),
+            path=None,
+            action=None,
             session=found.session,
             git=found.git,
             text=found.text,
@@ -154,7 +159,20 @@ class Transfer(Struct, frozen=True):
             locked=found.locked,
             user=GitUser(LfsSettings(found.git, found.committed, found.environ), found.ref),
         )
-        return replace(transfer, server=as_reached(transfer.server, transfer.remote_url(is_push=False)))
+        return replace(
+            transfer, server=as_reached(transfer.server, transfer.remote_url(is_push=False))
+        ).for_object(body)
+
+    def for_object(self, body: Mapping[str, object]) -> Transfer:
+        """The transfer of another object in the same run; raises UsageError."""
+        try:
+            found = msgspec.convert(body, _ObjectBody)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"not a transfer: {error}") from error
+        path = Path(found.path) if found.path and found.path.startswith("/") else None
+        return replace(
+            self, oid=Oid.parse(found.oid), size=found.size, path=path, action=Action.parse(found.action)
+        )
 
     def remote_url(self, *, is_push: bool) -> str:
         """The URL of the git remote: git-lfs tells its name, or the URL itself where it has none."""

@@ -8,6 +8,7 @@ import json
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -22,6 +23,7 @@ from megalfs.git.lfs.addresses import moved_server
 from megalfs.git.lfs.client import LfsClient
 from megalfs.git.lfs.git_user import GIT_USER, GitUser
 from megalfs.git.lfs.patterns import Filter
+from megalfs.git.lfs_agent_login import log_in
 from megalfs.git.lfs_agent_push import Push
 from megalfs.git.lfs_settings import LfsSettings
 from megalfs.net import reach
@@ -94,7 +96,7 @@ class Scripted(BaseHTTPRequestHandler):
 @pytest.fixture
 def url() -> Iterator[str]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Scripted)
-    thread = threading.Thread(target=server.serve_forever)
+    thread = threading.Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
     Scripted.asked, Scripted.clock = [], 0.0
     base = f"http://127.0.0.1:{server.server_address[1]}"
@@ -368,3 +370,27 @@ def test_what_a_push_sends() -> None:
     assert Push(git, "origin", ["+topic:other"]).ref == "refs/heads/other"
     assert Push(git, "origin", ["+topic:other"]).paths() == {"a.txt", "topic"}
     assert Push(git, "origin", [":gone"]).paths() == set()
+
+
+def test_a_large_download_obeys_a_long_retry_after(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = [
+        batch(download={"href": f"{url}/get"}),
+        Reply(429, headers={"Retry-After": "60"}),
+        Reply(body=CONTENT),
+    ]
+    Scripted.answer = lambda _: replies.pop(0)
+    pauses: list[float] = []
+
+    async def download(client: LfsClient) -> bytes:
+        action = await client.find(f"{url}/r.git/info/lfs", Oid.parse(OID), len(CONTENT))
+        with closing(Origin(action.href, proxies={}, headers=action.headers)) as origin:
+            monkeypatch.setattr(origin._is_cut, "wait", pauses.append)
+            return b"".join(block for _, block in origin.stream(0, len(CONTENT)))
+
+    assert talk(download) == CONTENT
+    assert pauses == [60]
+
+
+def test_a_committed_url_cannot_pass_options_to_ssh(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("GIT_SSH_COMMAND", "false")
+    assert log_in("ssh://-V/r.git", "upload", directory=str(tmp_path)) == {"error": "not a host name: '-V'"}
