@@ -33,7 +33,7 @@ def log_in(
     if name.strip().lower() == "authorization":
         return {"header": {"Authorization": value.strip()}}
     place, user, asked = _parts(server)[:2], "", server
-    for url in _with_logins(directory, place):
+    for url in _with_logins(directory, remote, place):
         name, colon, password = _parts(url)[2].partition(":")
         written = _basic(_unquoted(name), _unquoted(password))
         if colon and written["header"]["Authorization"] not in refused:
@@ -52,11 +52,13 @@ def log_in(
     return _by_helpers(asked, _unquoted(user), directory)
 
 
-def _with_logins(directory: str, place: tuple[str, str]) -> list[str]:
+def _with_logins(directory: str, remote: str, place: tuple[str, str]) -> list[str]:
     """The URLs in the settings of git-lfs that contain a login for this scheme and host."""
     keys = ("--get-regexp", r"^(lfs\.(push)?url|remote\..*\.(lfs|lfspush|push)url)$")
     listed = _git(directory, "config", *keys) + _git(directory, "config", "--file", ".lfsconfig", *keys)
-    return [url for url in listed.split() if _parts(url)[:2] == place and _parts(url)[2]]
+    entries = (line.partition(" ") for line in listed.splitlines())
+    urls = [url for key, _, url in entries if key.startswith(("lfs.", f"remote.{remote}."))]
+    return [url for url in urls if _parts(url)[:2] == place and _parts(url)[2]]
 
 
 def _by_helpers(url: str, user: str, directory: str) -> dict[str, object]:

@@ -194,13 +194,7 @@ def find_sources(
             own_servers = (configured, *own_servers)
         else:
             named.append(configured)
-    beside = [server_beside(server, remote) for server in named]  # where a push to a fork went
-    their_servers = list(dict.fromkeys(as_reached(server, remote) for server in named))
-    their_servers += [
-        each
-        for each in dict.fromkeys(beside)
-        if each.startswith(("http", "ssh")) and each not in their_servers
-    ]
+    their_servers = _for_remote(named, remote)
     servers = tuple(dict.fromkeys((*own_servers, *their_servers)))
     keys = settings.trusted_keys | set(map(NodeKey.parse, git.get("megalfs.key", ())))
     parts = [
@@ -227,6 +221,13 @@ def find_sources(
         servers=servers,
         description="; ".join(filter(None, parts)),
     )
+
+
+def _for_remote(servers: Sequence[str], remote: str) -> list[str]:
+    """The servers as this clone reaches them, and those of its fork."""
+    beside = (server_beside(server, remote) for server in servers)
+    reached = [as_reached(server, remote) for server in servers]
+    return list(dict.fromkeys((*reached, *(each for each in beside if each.startswith(("http", "ssh"))))))
 
 
 def _listed(kind: str, entries: Sequence[object], where: str) -> str:

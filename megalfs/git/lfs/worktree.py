@@ -24,7 +24,7 @@ from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find
 from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.patterns import Filter
 from megalfs.git.lfs.pointer_files import PointerFile, mark_unchanged, replaceable
-from megalfs.git.lfs.server_url import as_reached, server_of, spelled_in, ssh_url
+from megalfs.git.lfs.server_url import as_reached, spelled_in, ssh_url, usual_server
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, remote_name, settle_clone
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs_agent_login import log_in
@@ -102,7 +102,7 @@ class WorkTree(Struct, frozen=True):
 
         async def ask(server: str, operation: str) -> bytes:
             found = await in_daemon_thread(
-                log_in, server, operation, self.remote(), str(self.top), REFUSED.get(())
+                log_in, server, operation, remote_name(self.top), str(self.top), REFUSED.get(())
             )
             return json.dumps(found).encode()
 
@@ -246,9 +246,10 @@ class WorkTreePull(Struct, frozen=True):
         """The LFS servers to ask. If no source is named anywhere, that is the remote's own server."""
         if named or not self.sources.is_empty:
             return self.sources.servers
-        remote = self.tree.remote()
-        server = server_of(remote, self.tree.top)
-        return [ssh_url(remote) or server] if server.startswith("http") else []
+        tree = self.tree
+        server = usual_server(tree.settings, remote_name(tree.top), tree.top, is_push=False)
+        is_remote = server.startswith("http") and self.sources.is_server(server)
+        return [ssh_url(tree.remote()) or server] if is_remote else []
 
     def prepare(self, store: Store, settings: Settings) -> None:
         """Takes in the objects that git-lfs has, and makes the clone use the agent."""

@@ -48,7 +48,7 @@ class Response:
 
 
 class Forge:
-    """Stands in for aiohttp's session. It answers as docs/api/batch.md and basic-transfers.md of git-lfs say."""
+    """Stands in for aiohttp's session. It answers as the Batch API of git-lfs is documented."""
 
     def __init__(self, rng: Random, fault_share: float) -> None:
         self._rng, self._fault_share = rng, fault_share

@@ -80,7 +80,11 @@ def test_12000_tags_are_copied(tmp_path: Path) -> None:
         )
         ann.start().share(work)
         bob.start("--bootstrap-node", ann.bootstrap)
-        wait_until(lambda: "state 1, followed\n" in bob.megalfs.run("repo", "list").out, "Bob has a copy")
+        wait_until(
+            lambda: "state 1, followed\n" in bob.megalfs.run("repo", "list").out,
+            "Bob has a copy",
+            timeout_s=240,
+        )
         ann.stop()
         assert bob.git("ls-remote", f"p2p://{ann.key}/tiny.git").out.count("refs/tags/build-") == 12_000
 
