@@ -159,14 +159,14 @@ def write_atomic(path: Path, content: bytes, *, mode: int = 0o600, durable: bool
         fsync_dir(path.parent)
 
 
-def write_new(path: Path, content: bytes, *, durable: bool = True) -> bool:
+def write_new(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = True) -> bool:
     """Writes `path` only when it does not exist; False when it does.
 
     Args:
         durable: as for `write_atomic`; keys are not rebuilt.
     """
     beside = path.with_name(f".{path.name[:100]}.{nonce()}.tmp")
-    _write_file(beside, content, mode=0o600, durable=durable)
+    _write_file(beside, content, mode=mode, durable=durable)
     try:
         rename_new(beside, path)
     except FileExistsError:

@@ -407,7 +407,12 @@ class PullSet:
             return self._found_here(job, target.stat().st_size)
         if not (may_replace or job.is_pointer or self._options.force):
             raise in_the_way(target)
-        return self._link_from_disk(job, stands=stands)
+        try:
+            return self._link_from_disk(job, stands=stands)
+        except PolicyError:
+            if stands or not check_target(target):
+                raise
+        return self._is_here(job)  # another pull has just created the target
 
     def _link_from_disk(self, job: Job, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
@@ -424,6 +429,8 @@ class PullSet:
                 source = opened.path
         except (NotFoundError, ChangedError):
             return False  # it was here when somebody last looked
+        if store.oid_at(target) == oid:  # another pull has just finished it
+            return self._found_here(job, blob.size)
         # Outside the root somebody may write into the file: it must not be one inode with what is published.
         is_ours = target.is_relative_to(store.root.path)
         is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.targets import Wanted
-from megalfs.store.files import map_os_errors, write_atomic
+from megalfs.store.files import map_os_errors, write_atomic, write_new
 from megalfs.store.target import check_target, in_the_way
 
 if TYPE_CHECKING:
@@ -210,7 +210,11 @@ def small_job(
             raise in_the_way(target)
         content = read()
         with map_os_errors(f"cannot write {str(target)!r}"):
-            write_atomic(target, content, mode=0o644)
+            if stands:
+                write_atomic(target, content, mode=0o644)
+            elif not write_new(target, content, mode=0o644, durable=False):
+                # Another pull has just written it, and may be hashing it.
+                return small_job(target, lambda: content, is_right, may_replace=may_replace, source=source)
         if source:
             tally.fetched(source, len(content), is_origin=True)
     job = Job(

@@ -253,6 +253,26 @@ def test_only_the_upstream_hub_makes_a_found_model_public(
     assert asyncio.run(is_public()) == is_upstream
 
 
+def test_another_pull_creates_the_targets_meanwhile(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The ranks of one job pull to one place. The first one's files stay."""
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access))
+    place, inodes = tmp_path / "job", {}
+
+    def check_too_early(target: Path) -> bool:
+        if not (stands := target.exists()):
+            target.write_bytes(FILES[str(target.relative_to(place))])
+            inodes[target] = target.stat().st_ino
+        return stands
+
+    for module in ("command", "job"):
+        monkeypatch.setattr(f"megalfs.node.pull.{module}.check_target", check_too_early)
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access, dest=place))
+    assert inodes == {place / path: (place / path).stat().st_ino for path in FILES}
+
+
 def pull(root: Path, target: str, options: PullOptions, **settings: Any) -> PullSummary:
     """In this process."""
 
