@@ -1,0 +1,33 @@
+"""`send` and `receive` between two homes, whose routers let no connection in."""
+
+from __future__ import annotations
+
+from gateways import behind_gateway, capture
+from machines import Lan, lan
+from processes import wait_until
+
+__all__ = ["lan"]
+
+
+def test_the_relay_carries_everything_and_reads_nothing(lan: Lan) -> None:
+    hub = lan["hub"]
+    ann, bob = (
+        behind_gateway(lan, name, at, ports="fully-random") for at, name in enumerate(("ann", "bob"), 1)
+    )
+    hub.environ["MEGALFS_RELAY"] = "true"
+    hub.start("megalfs tracker", until="tracker on")
+    ann.ok("mkdir holiday; cd holiday; head -c 3000000 /dev/urandom > film; echo dear diary > a; echo b > b")
+    with capture(hub) as heard:
+        sender = ann.terminal("megalfs send holiday --tracker http://hub:7427 --limit-up 2M", columns=200)
+        wait_until(lambda: any(line.startswith("megalfs receive") for line in sender.lines), "the code")
+        command = sender.lines[-1]
+        screens = [bob.tty(command), sender.wait()]
+    for screen in screens:
+        assert screen.code == 0, screen.text
+        assert b"holiday: " in screen.raw, "no progress bar"
+        assert "no relay" not in screen.text
+    ann.ok(f"diff -r holiday {bob.home / 'holiday'}")
+    assert len(heard[0]) > 1_000_000
+    for secret in ("dear diary", "holiday", command.split()[2]):
+        assert secret.encode() not in heard[0]
+    assert bob.run(f"{command} --wait-peers 3 -o again").code == 3
