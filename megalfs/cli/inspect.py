@@ -36,7 +36,12 @@ def add_commands(commands: Commands) -> None:
     verify.add_argument(
         "targets", nargs="*", metavar="TARGET", help=f"{TARGET_HELP}; everything when none is given"
     )
-    add_command(commands, "repair", _repair, "rebuild the list of files, and hash again what changed")
+    repair = add_command(
+        commands, "repair", _repair, "rebuild the list of files, and hash again what changed"
+    )
+    repair.add_argument(
+        "--downgrade", action="store_true", help="also write all records in the previous release's format"
+    )
     gc = add_command(
         commands,
         "gc",
@@ -331,6 +336,8 @@ def _repair(context: Context) -> int:
             for blob in suspects:
                 progress.set_name(_file_name(blob))
                 restored += store.recheck(blob.oid, progress=progress.add)
+        if context.args.downgrade:
+            store.write_all_sidecars()
     context.ui.answer(
         {"blobs": count, "changed": len(suspects), "restored": restored},
         f"{count_text(count, 'blob')} in the index; {restored} of {len(suspects)} that changed are whole",

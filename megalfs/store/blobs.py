@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 SMALL_BYTES = 256 << 10
 LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
+WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
 CACHED_MANIFESTS_MAX = 256
 CACHED_NAMES_MAX = 8192  # some 2 KB each; checking a signature takes 0.1 ms
 CACHED_CHUNKS_MAX = 256 << 10  # manifests kept decoded: 256 Ki chunks are some 20 MB
@@ -143,7 +144,7 @@ class Store:
     def holds(self, oid: Oid, *, at: Path | None = None) -> bool:
         """Whether a file with these bytes is there now; with `at`, whether that one is. Costs a stat."""
         if at is None:
-            places = self.index.places(oid)
+            places: Iterable[Place] = self.index.each_place(oid)
         else:
             found = self.index.place_at(at)
             places = [found[1]] if found is not None and found[0] == oid else []
@@ -177,14 +178,13 @@ class Store:
             NotFoundError: the blob is not known here.
             ChangedError: it was, and no file holds it now.
         """
-        places = self.index.places(oid)
-        if not places and self.index.blob(oid) is None:
-            raise NotFoundError(f"no blob {oid} here")
-        for place in places:
+        for place in self.index.each_place(oid):
             if not place.is_suspect:
                 opened = self._open_place(oid, place)
                 if opened is not None:
                     return opened
+        if self.index.blob(oid) is None:
+            raise NotFoundError(f"no blob {oid} here")
         raise ChangedError(
             f"the files of {oid} changed or are gone", hint="megalfs publish takes them up again"
         )
@@ -306,17 +306,21 @@ class Store:
 
     def record(self, place: Place, oid: Oid, known: KnownManifest | None) -> Blob:
         """Writes one place, and the manifest that describes it, to the index; that is stored already."""
-        previous = self.index.place_at(place.path)
-        others = [previous[0]] if previous is not None and previous[0] != oid else []
-        with self._changing(oid, *others):
-            self.index.put_blob(oid, place.stamp.size)
-            self.index.put_place(oid, place)
+        with self._changing(oid):
+            self.add_place(place, oid)
             if known is not None:
                 self.index.put_manifest(known)
                 self._needs_sidecar.add(oid)
         blob = self.index.blob(oid)
         assert blob is not None
         return blob
+
+    def add_place(self, place: Place, oid: Oid) -> None:
+        """Records one more file of a blob, without reading its other files."""
+        previous = self.index.place_at(place.path)
+        with self._changing(oid, oid if previous is None else previous[0]):
+            self.index.put_blob(oid, place.stamp.size)
+            self.index.put_place(oid, place)
 
     def record_directory(self, oid: Oid, directory: Path) -> None:
         """Notes where the files of a tree lie, which its blob does not say."""
@@ -464,7 +468,7 @@ class Store:
             self.index.drop_blob(oid)
             self.sidecars.drop_blob(oid)
         freed = 0
-        if not self._is_used_by_other_host(oid):
+        if self.sidecars.has_shared_files(oid) and not self._is_used_by_other_host(oid):
             freed = self.sidecars.forget_manifests(oid)
             with suppress(FileNotFoundError):
                 owned = self.root.blob_path(oid)
@@ -535,7 +539,7 @@ class Store:
         """The manifests that follow from the present bytes of each file of a blob."""
         from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 
-        for place in self.index.places(oid):
+        for place in self.index.each_place(oid):
             with suppress(OSError, ChangedError), os.fdopen(open_regular(place.path), "rb") as file:
                 yield one_chunk_manifest(file.read(ONE_CHUNK_BYTES_MAX)).encoded
 
@@ -629,6 +633,24 @@ class Store:
             pass  # the commit logs the blobs that an older version forgot
         self.index.rebuild()
         return self.count()
+
+    def write_all_sidecars(self) -> None:
+        """Gives the blobs of the record log sidecars too, for versions that cannot read the log."""
+        blobs = self.blobs()
+        for start in range(0, len(blobs), WRITTEN_AT_ONCE):
+            with self._changing():
+                for blob in blobs[start : start + WRITTEN_AT_ONCE]:
+                    self._write_sidecars(blob.oid)
+
+    def _write_sidecars(self, oid: Oid) -> None:
+        with self._changing(oid):
+            self._needs_sidecar.add(oid)
+            for known in self.index.manifests(oid):
+                if self.index.small_manifest(known.id) is not None:
+                    with suppress(NotFoundError):  # its file is gone
+                        self.sidecars.write_manifest(known.id, oid, self.encoded_manifest(known.id, oid))
+                        self.sidecars.add_signatures(known.id, oid, self.signatures(known.id, oid))
+                        self.index.put_manifest(known)
 
     def _rebuild(self, index: Index) -> None:
         from megalfs.store.sidecars import fill_index

@@ -213,9 +213,10 @@ def _remove_file(store: Store, path: Path, oid: Oid, report: GcReport) -> None:
 
 def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:
     """Forgets a blob that has no file any more, with its manifests; a tree that has no directory any more."""
+    if any(place.path != store.root.blob_path(oid) for place in store.index.each_place(oid)):
+        return
     blob = store.find(oid)
-    own = store.root.blob_path(oid)
-    if blob is None or blob.directories or any(place.path != own for place in blob.places):
+    if blob is None or blob.directories:
         return
     report.forgotten.append(oid)
     if not report.is_dry:
@@ -226,7 +227,12 @@ def _remove_directories(store: Store, target: Path, paths: Iterable[Path], repor
     """Removes the directories of removed files that are empty now, and forgets the trees that were there."""
     if report.is_dry:
         return
-    directories = {parent for path in paths for parent in path.parents if parent.is_relative_to(target)}
+    directories = {
+        each
+        for parent in {path.parent for path in paths}
+        for each in (parent, *parent.parents)
+        if each.is_relative_to(target)
+    }
     for directory in sorted(directories, reverse=True):
         with suppress(OSError):  # something else lies there
             directory.rmdir()

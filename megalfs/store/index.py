@@ -86,6 +86,7 @@ _REFUSED = frozenset(
     {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_PROTOCOL}
 )
 TRIES_MAX = 4
+PLACES_AT_ONCE = 16
 CACHE_KIB = 16 << 10  # a transaction whose pages do not fit writes them several times
 _CORRUPT = frozenset(
     {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_ERROR}
@@ -245,6 +246,17 @@ class Index:
         """The files that hold a blob, good ones first."""
         query = f"SELECT {_PLACE_COLUMNS} FROM places WHERE oid = ? ORDER BY suspect, path"  # noqa: S608 - constant
         return [_place(row) for row in self._ask(query, (oid.raw,))]
+
+    def each_place(self, oid: Oid) -> Iterator[Place]:
+        """As `places`, by path and a few at a time: a data set may have thousands of equal files."""
+        query = f"SELECT {_PLACE_COLUMNS} FROM places WHERE oid = ? AND path > ? ORDER BY path LIMIT ?"  # noqa: S608
+        after = b""
+        while True:
+            rows = self._ask(query, (oid.raw, after, PLACES_AT_ONCE))
+            yield from map(_place, rows)
+            if len(rows) < PLACES_AT_ONCE:
+                return
+            after = rows[-1][0]
 
     def place_at(self, path: Path) -> tuple[Oid, Place] | None:
         """Which blob a file is recorded to hold."""

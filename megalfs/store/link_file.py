@@ -51,6 +51,7 @@ def link_file(
     to_work_tree: bool,
     replace: bool,
     durable: bool = False,
+    syncs_name: bool = True,
     progress: Callable[[int], None] | None = None,
 ) -> Linked:
     """Makes `target` hold what `source` holds; it appears whole or not at all.
@@ -60,6 +61,7 @@ def link_file(
         to_work_tree: people and programs edit the target.
         replace: cover a regular file that stands there.
         durable: the bytes, and then the name, survive a power cut.
+        syncs_name: False if the caller syncs the directory after many files.
         progress: called with bytes copied; what it raises ends the copy, and nothing of it stays.
 
     Raises:
@@ -77,7 +79,7 @@ def link_file(
                 beside.replace(target)
             else:
                 rename_new(beside, target)
-            if durable:
+            if durable and syncs_name:
                 fsync_dir(target.parent)
         except FileExistsError as error:
             raise PolicyError(f"{str(target)!r} exists already", hint="--force replaces it") from error

@@ -37,7 +37,8 @@ class Sidecars:
 
     def __init__(self, root: Root) -> None:
         self._root = root
-        self._places = str(root.places)
+        self._places = str(root.places)  # as text: a Path for each of 100,000 blobs is slow
+        self._shared = str(root.manifests), str(root.blobs)
 
     # Manifests, shared by all hosts of a root.
 
@@ -86,6 +87,10 @@ class Sidecars:
         """Every blob that has a manifest here, or lies among the small blobs."""
         paths = [*_hex_entries(self._root.manifests), *_hex_entries(self._root.blobs)]
         return [Oid.parse(name) for name in sorted({path.name for path in paths})]
+
+    def has_shared_files(self, oid: Oid) -> bool:
+        """Whether `oids` lists a blob."""
+        return any(os.access(f"{directory}/{oid}", os.F_OK) for directory in self._shared)
 
     def files_of(self, oid: Oid) -> list[Path]:
         """The files that are ours: manifests, signatures, marks, and the small blob itself."""
@@ -163,7 +168,8 @@ class Sidecars:
 
     def drop_blob(self, oid: Oid) -> None:
         """Removes the record of a blob."""
-        self._place_path(oid).unlink(missing_ok=True)
+        if self.has_blob(oid):
+            self._place_path(oid).unlink(missing_ok=True)
 
     def blobs(self) -> Iterator[tuple[Blob, list[KnownManifest]]]:
         """Every place record that can be read, with the manifests that were computed here."""

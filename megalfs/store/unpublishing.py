@@ -85,7 +85,7 @@ def forget_files(store: Store, files: Mapping[Path, Oid]) -> None:
         with store.index.change():
             for path, oid in items[start : start + REMOVED_AT_ONCE]:
                 store.drop_place(oid, path)
-                if not store.index.places(oid):
+                if not any(store.index.each_place(oid)):
                     store.forget(oid)
 
 

@@ -177,6 +177,17 @@ def test_the_log_does_not_grow_with_changes(tmp_path: Path, monkeypatch: pytest.
         assert_rebuilt_alike(store)
 
 
+def test_the_last_of_many_equal_files_is_served(tmp_path: Path) -> None:
+    *others, last = sorted(files := make_files(tmp_path / "data", 40, size=0))
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        for path in others:
+            path.unlink()
+        assert store.holds(files[last])
+        with store.open(files[last]) as opened:
+            assert opened.path == last
+
+
 def test_each_host_has_its_own_log(tmp_path: Path) -> None:
     def host(name: str) -> Store:
         return Store(

@@ -23,7 +23,7 @@ from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainPull
 from megalfs.node.threads import StopSignal
-from megalfs.store.ingest import publish
+from megalfs.store.ingest import publish_many
 from megalfs.store.partial import Partial
 from megalfs.store.stamp import Stamp
 from megalfs.store.verify import stamp_holding
@@ -115,7 +115,7 @@ class Placement:
         if plain.readers:
             self._node.coming_for(map(NodeKey.parse, plain.readers), request.oid)
         self._give_name(plain.partial)
-        publish(self._node.store, request.target, progress=self.stop.go_on)
+        list(publish_many(self._node.store, [request.target], progress=self.stop.go_on))
         self._is_done = True
 
     def _give_name(self, partial: Partial) -> Stamp:
