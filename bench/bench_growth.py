@@ -62,7 +62,7 @@ class GrowthRun:
     def serve(self, root: str, *argv: str, **environ: str) -> subprocess.Popen[str]:
         process = self.stack.enter_context(self._start(root, *argv, "--json", **environ))
         self.stack.callback(process.kill)
-        assert process.stdout.readline(), f"{argv} ended"
+        assert '"ready"' in process.stdout.readline(), f"{argv} did not start"
         return process
 
     def run(self, root: str, *argv: str) -> str:

@@ -36,7 +36,7 @@ SYSTEM_FILE = Path("/etc/megalfs/config.toml")
 PERSONA_FILE = "persona.toml"  # a root with this file of settings is a persona
 CONFIG_BYTES_MAX = 1 << 20
 COMMENT_COLUMNS = 108
-LIST_MAX = 1024  # entries of one list: a config file, not a database
+LIST_MAX = 4096  # entries of one list: as many names as the fleet shows of one machine
 BYTES_MAX = 1 << 50
 SECONDS_MAX = 366 * 86400.0
 
@@ -221,8 +221,10 @@ def _list(read: Callable[[str], Any], collect: Callable[[list[Any]], Any] = tupl
     def reader(value: object) -> Any:
         if isinstance(value, str):
             value = [part for part in re.split(r"[,\s]+", value) if part]
-        if not isinstance(value, Sequence) or len(value) > LIST_MAX:
+        if not isinstance(value, Sequence):
             raise ConfigError(f"a list is expected, not {str(value)[:80]!r}")
+        if len(value) > LIST_MAX:
+            raise ConfigError(f"the list has {len(value)} entries; the limit is {LIST_MAX}")
         return collect([read(_text(entry)) for entry in value])
 
     return reader
