@@ -144,6 +144,9 @@ def _lines(state: Fields) -> list[str]:
         lines.insert(1, f"waits at {' and '.join(relays)} for those who cannot dial it")
     if models := cast("list[str]", state.get("models")):
         lines.append(f"models of the Hub: {', '.join(models)}")
+    lines += [f"fault: {each}" for each in cast("list[str]", state.get("troubles", []))]
+    asked = cast("list[Fields]", state.get("asked", []))
+    lines += [f"no answer from {each['place']}: {each['why']}" for each in asked if each["why"]]
     names = _names(state)
     for swarm in _each(state, "swarms"):
         if "oid" not in swarm:  # not for this user to know

@@ -200,6 +200,7 @@ def with_newest(
     The followed record gets the highest `seq`, even if another key or a withdrawn channel signed a later one.
     """
     found = {(*version.spot, version.oid): version for version in versions}
+    keys = {key: str(key) for key in {each.key for each in newest.values()}}  # base58 is slow
     oids: dict[Spot, list[str]] = {}
     for directory, name, oid in found:
         oids.setdefault((directory, name), []).append(oid)
@@ -211,10 +212,10 @@ def with_newest(
             if known is None:
                 oids.setdefault(spot, []).append(str(record.oid))
             found[*spot, str(record.oid)] = (
-                replace(known, seq=record.seq, key=str(signed.key))
+                replace(known, seq=record.seq, key=keys[signed.key])
                 if known is not None
                 else Version(
-                    name=spot[1], directory=spot[0], oid=str(record.oid), kind=record.kind, key=str(signed.key),
+                    name=spot[1], directory=spot[0], oid=str(record.oid), kind=record.kind, key=keys[signed.key],
                     seq=record.seq, size=record.size if record.kind == "blob" else 0,
                 )
             )  # fmt: skip

@@ -58,7 +58,7 @@ RETRY_S = 5.0
 REMEMBER_S = 60.0
 LEAVE_S_MAX = 2.0
 LOOK_S = 1.0
-LOOK_SHARE = 20  # of the time that a look at all kept names took
+LOOK_SHARE = 100  # of the CPU time that a look at all kept names took
 FORGET_PATH = "/v1/local/fleet/forget"
 # Texts of other machines reach the page as text; this holds even if one did not.
 _HEADERS = {
@@ -114,7 +114,7 @@ class FleetService:
         self._tasks = Tasks()
         self._path = node.store.root.host / "fleet.json"
         self._remembered: set[bytes] = set()
-        self._remembered_at = 0.0
+        self._remembered_at = self._look_s = 0.0
         self._last: State | None = None  # what the trackers were told
         self._names_max: dict[str, int] = {}  # that each of them takes
         node.calls.serve("fleet-state", State, self._told)
@@ -203,12 +203,13 @@ class FleetService:
     async def _pause(self, interval_s: float, states: object) -> None:
         """Until it is time, or a name has come to another state."""
         end_s = self._node.now() + interval_s
-        await asyncio.sleep(LOOK_S)
-        while (began := self._node.now()) < end_s:
-            if self._states(self._node.keeping()) != states:
+        while (left_s := end_s - self._node.now()) > 0:
+            await asyncio.sleep(min(left_s, max(LOOK_S, LOOK_SHARE * self._look_s)))
+            began = time.thread_time()
+            has_changed = self._states(self._node.keeping()) != states
+            self._look_s = time.thread_time() - began
+            if has_changed:
                 return
-            took_s = self._node.now() - began
-            await asyncio.sleep(min(end_s - began, max(LOOK_S, LOOK_SHARE * took_s)))
 
     def _states(self, keeping: Keeping) -> object:
         """The facts whose change trackers hear of at once."""

@@ -76,7 +76,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOOK_S = 4.0
-REST_SHARE = 5  # of the CPU time that a plan took; with 2,000 names it takes 50 ms
+REST_SHARE = 10  # of the CPU time that a plan took; with 2,000 names it takes 50 ms
 CHECK_S = 60.0  # how often the files of whole versions are looked at
 CHECK_SHARE = 20  # and of the time that this took
 RETRY_S = 10.0
@@ -370,7 +370,7 @@ class Keeper:
         for path in self._fetches.keys() - wanted:
             self._fetches[path].task.cancel()
         self._failures = {path: failure for path, failure in self._failures.items() if path in wanted}
-        self._to_fetch = deque(plan.fetch)
+        self._to_fetch = deque(each for each in plan.fetch if each.path not in self._fetches)
         self._fetch_more()
         for version in plan.drop:
             await self._let_go(version)
@@ -523,7 +523,7 @@ class Keeper:
                 self._troubles.end(("fetch", version.path, failure[0].exit_code))
             tally = pulls.tally()
             self._note(version, is_whole=True, size=pulls.snapshot().bytes_total, left_at=None)
-            await self._try_write()
+            self._changes += 1  # `_arrange` writes the notes before it switches
             size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
             tell(
                 "ready",

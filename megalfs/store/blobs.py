@@ -64,15 +64,20 @@ def store_for_pull(find_root: Callable[[], Path], told: Callable[[str], None]) -
     from megalfs.store.root import Root
 
     with ExitStack() as stack:
+        found = None
         try:
-            root = Root.open(find_root(), create=True)
+            root = found = Root.open(find_root(), create=True)
             root.check_writable()
         except MegalfsError as error:
             import tempfile
 
+            from megalfs.store.borrowing import borrow_records
+
             told(f"{error}; this pull uses a temporary root instead")
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="megalfs-"))
             root = Root.open(Path(directory), create=True)
+            if found is not None:
+                borrow_records(found, root)
         yield stack.enter_context(Store(root))
 
 

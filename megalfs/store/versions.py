@@ -98,6 +98,8 @@ def changed_links(links: Mapping[Spot, Version | None]) -> tuple[dict[Spot, str]
     changed: dict[Spot, str] = {}
     blocked: dict[Spot, MegalfsError] = {}
     for spot, version in links.items():
+        if _is_unchanged(spot, version):
+            continue
         link = Path(*spot)
         try:
             with map_os_errors(f"cannot use {str(link)!r}"):
@@ -109,6 +111,16 @@ def changed_links(links: Mapping[Spot, Version | None]) -> tuple[dict[Spot, str]
         if before != _target_of(link, version):
             changed[spot] = "" if before is None else os.path.normpath(link.parent / before)
     return changed, blocked
+
+
+def _is_unchanged(spot: Spot, version: Version | None) -> bool:
+    """A quick check for the usual case, without pathlib: it runs for every kept name every few seconds."""
+    link = "/".join(spot)
+    try:
+        target = os.readlink(link)  # noqa: PTH115
+    except OSError:
+        return version is None
+    return version is not None and os.path.normpath(f"{link}/../{target}") == version.path
 
 
 def _target_of(link: Path, version: Version | None) -> str | None:

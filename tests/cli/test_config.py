@@ -226,3 +226,9 @@ def test_a_key_of_a_newer_version_is_only_a_warning(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text('keep_schedule = "nightly"\nrack = "r1"\n')
     with pytest.warns(UserWarning, match="'keep_schedule' is ignored"):
         assert load(flags={}, environ={}, files=[tmp_path / "config.toml"]).rack == "r1"
+
+
+def test_2000_names_can_be_kept_and_the_limit_is_named() -> None:
+    assert len(load(flags={}, environ={"MEGALFS_KEEP": "m " * 2000}, files=[]).keep) == 2000
+    with pytest.raises(ConfigError, match="5000 entries; the limit is 4096"):
+        load(flags={}, environ={"MEGALFS_KEEP": "m " * 5000}, files=[])

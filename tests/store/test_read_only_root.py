@@ -47,3 +47,11 @@ def test_what_writes_says_why_not(read_only: Megalfs, tmp_path: Path) -> None:
         assert (argv, done.code) == (argv, 7), done.err
         assert "read-only" in done.err
         assert len([line for line in done.err.splitlines() if not line.startswith("megalfs: hint")]) == 1
+
+
+@pytest.mark.parametrize("size", [1000, 3_000_000])
+def test_a_pull_finds_the_files_of_the_root(read_only: Megalfs, tmp_path: Path, size: int) -> None:
+    (tmp_path / "file").write_bytes(b"x" * size)
+    oid = Megalfs(read_only.directory).ok("publish", tmp_path / "file", "--json").records[0]["oid"]
+    read_only.ok("pull", oid, "-o", tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == b"x" * size

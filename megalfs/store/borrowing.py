@@ -1,0 +1,35 @@
+"""Lets the temporary root of a pull find the files of a read-only root."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from megalfs.store.record_log import LOG_NAME
+from megalfs.store.repos import REPOS_NAME
+
+if TYPE_CHECKING:
+    from megalfs.store.root import Root
+
+
+def borrow_records(source: Root, target: Root) -> None:
+    """Gives a new root the records from which it builds its index. The key is not copied.
+
+    The access rules come first, and an error ends the copying, so private files stay private.
+    """
+    with suppress(OSError):
+        for name in (REPOS_NAME, LOG_NAME):
+            with suppress(FileNotFoundError):
+                shutil.copyfile(source.host / name, target.host / name)
+        for old, new in (
+            (source.manifests, target.manifests),
+            (source.places, target.places),
+            (source.names, target.names),
+        ):
+            for folder, _, names in os.walk(old):
+                copy = new / os.path.relpath(folder, old)
+                copy.mkdir(exist_ok=True)
+                for name in names:  # records are replaced by renames, never written in place
+                    (copy / name).symlink_to(f"{folder}/{name}")
