@@ -78,7 +78,7 @@ def test_a_key_is_enough(lan: Lan, dht: RealDht) -> None:
     said = bob.ok(f"git clone p2p://{key.peer_id}/tiny").err
     assert f"Ann <ann@example.org>, {key}: tiny is at {first[:7]}" in said
     published(bob)  # the copy, without a command
-    assert "neighbour" not in {node["tier"] for node in bob.ok("megalfs node list --json").records}
+    assert "joined" not in owner.err + bob.started[0].err, "the two nodes gossip"
 
     bob.ok("cd tiny && megalfs repo fork && megalfs repo relay add dht && megalfs repo sync")
     second = bob.ok(
