@@ -96,9 +96,9 @@ def wait_for_port(machine: Machine, port: int) -> None:
 
 
 def type_page(lan: Lan, name: str, before: Callable[[str], object] = lambda _: None) -> None:
-    """Types the `shell-session` blocks of a page, which `make test` leaves out. `before` gets each command."""
+    """Types a page that `make test` leaves out. `before` gets each command."""
     text = (REPOSITORY / "docs" / name).read_text(encoding="utf-8")
-    steps = [step for step in parse(text.replace("```shell-session", "```console")) if isinstance(step, Step)]
+    steps = [step for step in parse(text) if isinstance(step, Step)]
     assert steps
     page = Page(lan)
     try:

@@ -21,7 +21,7 @@ from megalfs.git.mango.contract import ContractState
 from megalfs.git.mango.history import MangoHistory
 from megalfs.git.mango.local_repository import LocalRepository
 from megalfs.git.mango.storage import MangoStorage
-from megalfs.git.repos.remote_helper import EXIT_FAILED, say
+from megalfs.git.repos.remote_helper import EXIT_FAILED, choose_root, say
 from megalfs.net import socks
 from megalfs.store.files import map_os_errors
 
@@ -37,6 +37,7 @@ def entry() -> NoReturn:
         if len(sys.argv) != 3:
             raise UsageError("git runs this program; it needs a remote and a URL")
         check_git()
+        choose_root("")  # in a persona's repository: its key, settings and SOCKS server
         socks.enforce()
         git_dir = Path(_ENVIRON["GIT_DIR"]).absolute() if _ENVIRON.get("GIT_DIR") else None
         # `git gc` removes what a killed helper leaves in `objects`. A linked work tree has no such directory.

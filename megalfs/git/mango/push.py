@@ -26,6 +26,7 @@ from megalfs.errors import BusyError, ConfigError, NotAuthorisedError, PolicyErr
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.mango.contract import PUSH_REFS_MAX, REF_BYTES_MAX
 from megalfs.git.mango.history import OBJECT_BYTES_MAX, remember_packs
+from megalfs.git.personas import Persona
 from megalfs.net.ethereum_rpc import RevertedError
 from megalfs.store.repos import Repos
 
@@ -135,9 +136,11 @@ class MangoPush:
         return "non-fast forward" if old in kinds else FETCH_FIRST
 
     def _check_public(self, tips: Sequence[str]) -> None:
-        """Refuses the history of a private repository, also from a clone of it."""
+        """Refuses the history of a private repository, also from a clone, and commits that would expose a persona."""
         if not tips:
             return
+        if persona := Persona.at(self._account.root_path):
+            persona.check_commits(self._local.common_dir, tips, self._old.values())
         roots = self._local.lines("rev-list", "--max-parents=0", "--stdin", stdin=tips)
         with closing(Repos(self._account.root())) as repos:
             shared = repos.at(self._local.common_dir.resolve())

@@ -361,6 +361,18 @@ def test_through_a_socks_server(servers: Servers, ann: Machine, url: str) -> Non
     assert cloned(ann, url) == refs(ann)
 
 
+def test_a_persona_uses_its_own_key_and_name(servers: Servers, ann: Machine, url: str) -> None:
+    ann.ok("git -C w push origin main && megalfs persona new ghost")
+    ann.ok(f"MEGALFS_ROOT=~/.megalfs/personas/ghost git clone {url} g")
+    address = ann.ok("megalfs --persona ghost mango address").out.strip()
+    ann.ok("TZ=UTC git -C g commit --allow-empty -m mine --author 'Ann <ann@example.org>'")
+    assert f"{address} is not a writer" in refused(ann, "git -C g push")
+    servers.eth("anvil_setBalance", address, hex(10**18))
+    ann.ok(f"megalfs mango grant {url} {address}")
+    assert "1 commit has a name other than ghost" in refused(ann, "git -C g push")
+    ann.ok("cd g; TZ=UTC git commit --amend --allow-empty --no-edit --reset-author && git push")
+
+
 def test_keys_and_a_chain_without_blocks(servers: Servers, new_user: Callable[..., Machine]) -> None:
     ann = new_user("ann")
     assert "MEGALFS_ETHEREUM" in refused(ann, "megalfs mango new")
