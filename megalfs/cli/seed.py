@@ -90,6 +90,8 @@ def _poll(context: Context, store: Store, watched: Republisher, progress: Callab
         return
     ui, name = context.ui, context.args.name
     link = link_of(store, entry, name=name, peers=own_addresses(store.root, context.settings()))
+    if name is None:  # a name's history needs them
+        watched.forget_old_versions()
     for note in entry.notes:
         ui.warn(note)
     ui.note(

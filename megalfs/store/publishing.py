@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,7 +21,7 @@ from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.ingest import Published, publish
-from megalfs.store.path_marks import clear_unpublished, unpublished_paths
+from megalfs.store.path_marks import clear_unpublished, spellings, unpublished_paths
 from megalfs.store.root import is_root
 from megalfs.store.scan import EXCLUDED, Scan, scan
 from megalfs.store.stamp import ChangedError, Stamp
@@ -146,8 +146,9 @@ def publish_path(
 
     _check_path(path)
     # A path that is refused keeps its readers.
-    found = _settled_files(store, path, exclude)
-    with closing(Audience.of(store, path, readers)) as audience:
+    unpublished = unpublished_paths(store.root)
+    found = _settled_files(path, exclude, unpublished)
+    with closing(Audience.of(store, path, readers)) as audience, _obeying_unpublish(store, unpublished):
         try:
             if found is not None:
                 entry = _publish_directory(store, found, profile, progress, at, audience.coming, confirm)
@@ -160,18 +161,31 @@ def publish_path(
                 entry = Entry(path, blob, "blob", 1, blob.size)
         except ChangedError as error:
             raise StillWrittenError(str(error), hint=error.hint) from error
-        clear_unpublished(store.root, path)
+        if not unpublished.isdisjoint(map(str, spellings(path))):
+            clear_unpublished(store.root, path)
         notes = (*entry.notes, *_audience_notes(audience, entry, is_new=readers is not None))
         return replace(entry, notes=notes, readers=audience.readers)
 
 
-def _settled_files(store: Store, path: Path, exclude: Sequence[str]) -> Scan | None:
+@contextmanager
+def _obeying_unpublish(store: Store, before: Set[str]) -> Iterator[None]:
+    """Hashing can take an hour. It must not bring back a path that the user unpublishes meanwhile."""
+    try:
+        yield
+    finally:
+        for path in unpublished_paths(store.root) - before:
+            from megalfs.store.unpublishing import unpublish
+
+            unpublish(store, Path(path))
+
+
+def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) -> Scan | None:
     """Scans a directory; None for a file. Raises if a program is still writing."""
     if not path.is_dir():
         if path.is_file():
             check_not_written(path.parent, [(path.name, Stamp.of(path.stat()))])
         return None
-    found = scan(path, exclude, unpublished_paths(store.root))
+    found = scan(path, exclude, unpublished)
     if found.left_out and not found.files:
         raise UsageError(f"no files below {str(path)!r}: {left_out_note(found, found.count_left_out())}")
     check_not_written(path, ((file.name, file.stamp) for file in found.files))

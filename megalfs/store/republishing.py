@@ -23,6 +23,7 @@ from megalfs.store.stamp import Stamp
 from megalfs.store.writers import StillWrittenError
 
 if TYPE_CHECKING:
+    from megalfs.formats.ids import Oid
     from megalfs.store.blobs import Store
 
 log = logging.getLogger(__name__)
@@ -48,6 +49,7 @@ class Republisher:
         self._published = self._seen = self._read()
         self._seen_at = 0.0
         self._warning = ""
+        self._versions: list[Oid] = []  # the trees that this object published, oldest first
 
     def poll(self, clock: Callable[[], float], progress: Callable[[int], None] | None = None) -> Entry | None:
         """Publishes a new version if one is due, and returns it. Each reason against it is logged once."""
@@ -75,7 +77,17 @@ class Republisher:
                 log.warning("%s is not published again, the old version stays: %s", self._path, error)
             return None
         self._published, self._warning = view, ""
+        if entry.kind == "tree":
+            self._versions = [*(oid for oid in self._versions if oid != entry.oid), entry.oid]
         return entry
+
+    def forget_old_versions(self) -> None:
+        """Keeps the last two trees, since a pull may just have got the previous link. Others would pile up."""
+        old, self._versions = self._versions[:-2], self._versions[-2:]
+        named = {signed.record.oid for signed in self._store.names()}
+        for blob in filter(None, map(self._store.find, old)):
+            if not (blob.directories or blob.is_pinned or blob.oid in named):
+                self._store.forget(blob.oid)
 
     def _check(self, view: _View) -> None:
         """Refuses what looks like a lost mount or an accidental deletion."""

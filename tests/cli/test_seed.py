@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import Megalfs, ask, free_port, wait_until
+from nodes import place, running
+from processes import REPOSITORY, Megalfs, ask, free_port, wait_until
 
 from megalfs import Node
 from megalfs.config import load
 from megalfs.core.signing import SigningKey
+from megalfs.node.control import SeedOptions, hand_over
+from megalfs.store.root import RunningNode
 
 New = Callable[[str], Megalfs]
 
@@ -37,6 +42,17 @@ def test_a_running_node_takes_the_options_or_refuses(new_node: New) -> None:
     assert "a tracker runs here" in hub.ok("status").out
     assert "stopped the tracker" in hub.ok("node", "stop").err
     assert tracker.wait().code == 0
+
+
+def test_a_running_node_applies_a_limit(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with running(tmp_path, limit_down=7000) as node:
+            root = node.store.root
+            record = RunningNode(root.owner(), node.port, 0, str(place(node)))
+            await asyncio.to_thread(hand_over, root, record, SeedOptions(limit_up=5000))
+            assert (node.limits.all_up.rate, node.limits.all_down.rate) == (5000, 7000)
+
+    asyncio.run(main())
 
 
 def test_stdin_and_stdout(new_node: New) -> None:
@@ -91,3 +107,12 @@ def test_settings_from_windows(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "config.toml"
     path.write_bytes('rack = "r12"\r\n'.encode(encoding))
     assert load(flags={}, environ={}, files=[path]).rack == "r12"
+
+
+def test_no_text_installs_megalfs_by_name() -> None:
+    """The name is not registered in any package index."""
+    by_name = re.compile(r"""pipx? install (?:-\S+ )*['"]?megalfs(?!-|(?:\[[\w,]+\])? @)""")
+    paths = [
+        path for pattern in ("*.md", "docs/*.md", "megalfs/**/*.py") for path in REPOSITORY.glob(pattern)
+    ]
+    assert not [path.name for path in paths if by_name.search(path.read_text(encoding="utf-8"))]

@@ -120,6 +120,13 @@ def test_unpublish_takes_old_versions_and_link_targets_and_names_copies(store: S
         unpublish(store, tmp_path / "never")
 
 
+def test_unpublish_during_hashing_holds(store: Store, tmp_path: Path) -> None:
+    top = fill(tmp_path / "top", "a")
+    publish_path(store, top)
+    publish_path(store, fill(top, "secret"), progress=lambda _: unpublish(store, top / "secret"))
+    assert store.at(top / "secret") is None
+
+
 def test_a_file_added_to_a_pulled_directory_is_an_original(store: Store, tmp_path: Path) -> None:
     top = fill(tmp_path / "top", "a")
     entry = publish_path(store, top)
@@ -160,6 +167,9 @@ def test_watch_waits_for_stillness_and_publishes_all_or_nothing(store: Store, tm
     assert not poll(watched, 121)
     fill(top, "ignored.log")
     assert [entry.files for entry in poll(watched, 131, 200, 300)] == [4]
+    versions = [poll(watched, at, at + 10)[0] for at in (400, 500, 600) if fill(top, str(at))]
+    watched.forget_old_versions()
+    assert [store.holds(each.oid) for each in versions] == [False, True, True]
 
 
 @pytest.mark.parametrize("reason", ["gone", "empty", "more than half", "another device", "unpublished"])

@@ -99,7 +99,7 @@ def _agent_script(scope: Scope) -> str:
     python, stub = shlex.quote(sys.executable), shlex.quote(str(stub_path()))
     said = (
         "megalfs is not installed here any more. git-lfs does without it from now on: type that again. "
-        "To have it back: pip install megalfs && megalfs lfs install"
+        "To have it back: pipx install . in a clone of megalfs (or pipx install git+URL), then megalfs lfs install"
     )
     answer = json.dumps({"error": {"code": 32, "message": said}})
     return (
