@@ -32,16 +32,18 @@ from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.files import map_os_errors, mode_with_x, one_spelling
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_found, is_in_cache, take_up_found
+from megalfs.store.index import Place
 from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import mark_pulled
 from megalfs.store.publish_tree import shard_notes
-from megalfs.store.stamp import ChangedError
+from megalfs.store.stamp import ChangedError, Stamp
 from megalfs.store.target import check_target, held_target, in_the_way
 from megalfs.store.tree_directory import TreeDirectory
 
 if TYPE_CHECKING:
     from megalfs.node.node import Node
+    from megalfs.node.pull.local_group import LocalGroup
 
 log = logging.getLogger(__name__)
 
@@ -327,12 +329,13 @@ class PullSet:
             return
         await asyncio.gather(*(self._run(job, slots) for job in left))
 
-    def _settle(self, job: Job) -> bool:
+    def _settle(self, job: Job, group: LocalGroup | None = None) -> bool:
         """Whether a job is done without the network, or cannot be done. Blocks."""
         try:
-            if not self._is_here(job):
+            if not self._is_here(job, group):
                 return False
-            self._fit_mode(job)
+            if job.is_settled:  # else the group copies it
+                self._fit_mode(job)
         except MegalfsError as error:
             job.error = error
         return True
@@ -389,7 +392,7 @@ class PullSet:
             self._whom[wanted.whom] = wanted.whom | self._options.whom | self._node.settings.whom
         return self._whom[wanted.whom]
 
-    def _is_here(self, job: Job) -> bool:
+    def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is right already, or the blob lies elsewhere on this disk."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
         if job.found is not None and self._lies_there(job, job.found):
@@ -408,29 +411,28 @@ class PullSet:
         if not (may_replace or job.is_pointer or self._options.force):
             raise in_the_way(target)
         try:
-            return self._link_from_disk(job, stands=stands)
+            return self._link_from_disk(job, group, stands=stands)
         except PolicyError:
             if stands or not check_target(target):
                 raise
-        return self._is_here(job)  # another pull has just created the target
+        return self._is_here(job, group)  # another pull has just created the target
 
-    def _link_from_disk(self, job: Job, *, stands: bool) -> bool:
+    def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
-        blob = store.find(oid)
-        if blob is None or not blob.manifests or not store.recheck(oid, progress=self._stop.go_on):
+        if not store.manifests(oid) or not (
+            store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)
+        ):
             models = self._node.found
             if models is None or not models.take_up(oid, self._stop.go_on):
                 return False
-            blob = store.find(oid)
-            assert blob is not None
         try:
             with store.open(oid) as opened:
-                source = opened.path
+                source, size = opened.path, opened.size
         except (NotFoundError, ChangedError):
             return False  # it was here when somebody last looked
         if store.oid_at(target) == oid:  # another pull has just finished it
-            return self._found_here(job, blob.size)
+            return self._found_here(job, size)
         # Outside the root somebody may write into the file: it must not be one inode with what is published.
         is_ours = target.is_relative_to(store.root.path)
         is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
@@ -442,19 +444,27 @@ class PullSet:
             is_ours = target.is_relative_to(unedited) and is_unedited
         # `link = "hard"` would make the source read-only.
         keeps_mode = self._node.settings.link == "hard" and is_found(store.root, source)
+        mode = "auto" if unedited is not None or keeps_mode else self._node.settings.link
+        if group is not None:
+            is_copy = mode == "copy" or (mode == "auto" and not (is_ours or is_cached))
+            if is_copy and not stands and group.copy(job):
+                return True
+            group.linked_into.add(target.parent)
         with held_target(target, job.below) as place:
             link_file(
                 source,
                 place,
-                mode="auto" if unedited is not None or keeps_mode else self._node.settings.link,
+                mode=mode,
                 to_work_tree=not (is_ours or is_cached),
                 replace=stands,
                 durable=self._node.settings.durable,
+                syncs_name=group is None,
                 progress=self._stop.go_on,
             )
         if not target.is_symlink():
-            store.adopt_bare(target, oid)  # the blob has its manifests
-        return self._found_here(job, blob.size)
+            with map_os_errors(f"cannot take up {str(target)!r}"):
+                store.add_place(Place(target.absolute(), Stamp.of(target.lstat())), oid)
+        return self._found_here(job, size)
 
     def _lies_there(self, job: Job, found: Path) -> bool:
         """Whether a file of the Hub's clients is the wanted one, at the place where it is wanted; it stays theirs."""

@@ -29,6 +29,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
+from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import node_url
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.write_group import NewFile, record_group, remove_left_behind, write_group
@@ -342,7 +343,7 @@ class SmallJobs:
     def __init__(
         self,
         node: Node,
-        settle: Callable[[Job], bool],
+        settle: Callable[[Job, LocalGroup | None], bool],
         request_of: Callable[[Job], PullRequest],
         may_replace: Callable[[Job], bool],
     ) -> None:
@@ -361,18 +362,14 @@ class SmallJobs:
         await asyncio.to_thread(remove_left_behind, self._node.store.root)
         wanted: list[Job] = []
         for start in range(0, len(jobs), SETTLED_AT_ONCE):
-            wanted += await asyncio.to_thread(self._unsettled, jobs[start : start + SETTLED_AT_ONCE])
+            local = LocalGroup(self._node.store, durable=self._node.settings.durable)
+            wanted += await asyncio.to_thread(local.run, jobs[start : start + SETTLED_AT_ONCE], self._settle)
         groups: dict[Whom, list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
             groups.setdefault(job.wanted.whom, []).append(job)
         for group in groups.values():
             await self._pull(group)
         return [job for job in wanted if not job.is_settled]
-
-    def _unsettled(self, jobs: Sequence[Job]) -> list[Job]:
-        """Looks what is here, all in one change of the index: a file that is linked is recorded."""
-        with self._node.store.index.change():
-            return [job for job in jobs if not self._settle(job)]
 
     async def _pull(self, jobs: Sequence[Job]) -> None:
         request = self._request_of(jobs[0])

@@ -101,6 +101,12 @@ def test_a_directory_of_small_files_travels_in_few_answers_and_on_from_there(sta
     # And it needs no network where it is already.
     again = pull_tree(second, link, "--peer", served.address)
     assert again.records[-1]["bytes_fetched"] == 0
+    copied = pull_tree(second, link, "--peer", served.address, "-o", "copy")
+    assert copied.records[-1]["bytes_reused"] == sum(map(len, contents.values()))
+    assert found_in(second.directory / "copy") == contents
+    script = (second.directory / "copy" / "run.sh").stat()
+    assert (script.st_nlink, script.st_mode & 0o100) == (1, 0o100)
+    assert sum(path.is_file() for path in second.root.rglob("*")) < 20
     verified = second.run("verify", "-q")
     assert verified.code == 0, verified.err
 

@@ -1,0 +1,59 @@
+"""Small files that a pull takes from this disk. A group of them waits for the disk once, not twice for each file."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX
+from megalfs.core.tally import Tally
+from megalfs.errors import MegalfsError
+from megalfs.store.files import fsync_dir, map_os_errors
+from megalfs.store.write_group import NewFile, record_group, write_group
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+    from megalfs.node.pull.job import Job
+    from megalfs.store.blobs import Store
+
+
+class LocalGroup:
+    """One group of jobs. Methods block."""
+
+    def __init__(self, store: Store, *, durable: bool) -> None:
+        self.linked_into: set[Path] = set()  # directories with names that are not synced yet
+        self._store = store
+        self._durable = durable
+        self._copies: dict[Job, NewFile] = {}
+
+    def run(self, jobs: Sequence[Job], settle: Callable[[Job, LocalGroup | None], bool]) -> list[Job]:
+        """Calls `settle` for each job in one transaction, then writes the copies. Returns the jobs that are left."""
+        with self._store.index.change():
+            left = [job for job in jobs if not settle(job, self)]
+            with map_os_errors("cannot sync what was pulled"):
+                for directory in self.linked_into if self._durable else ():
+                    fsync_dir(directory)
+        named, errors = write_group(self._store, list(self._copies.values()), durable=self._durable)
+        record_group(self._store, named)
+        for job, file in self._copies.items():
+            if job.target not in errors:
+                job.done(len(file.content), Tally(bytes_reused=len(file.content)))
+            elif not settle(job, None):  # another pull may have just created the target
+                left.append(job)
+        return left
+
+    def copy(self, job: Job) -> bool:
+        """Reads a file of a tree for copying. False for a larger one, which may get a reflink, or a damaged one."""
+        if job.is_executable is None:
+            return False
+        oid = job.wanted.oid
+        try:
+            content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX)
+        except MegalfsError:
+            return False
+        if sha256(content).digest() != oid.raw:
+            return False
+        self._copies[job] = NewFile(job.target, oid, content, job.is_executable, False, job.below)
+        return True
