@@ -12,6 +12,7 @@ It goes by the id of the machine that made the root, so that what is noted of pr
     blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
     key.pem token node.json       of one host; pull-PID.json and tracker-PID.json of each one that runs
     places/<oid>.json names/      of one host: which files hold what, signed names and the highest seq seen
+    places/small-1.log            of one host: files and manifests of all small blobs
     index.sqlite                  of one host, local, thrown away and rebuilt at will
 """
 
