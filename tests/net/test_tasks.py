@@ -37,7 +37,7 @@ def test_failures_are_logged_and_close_ends_the_rest(caplog: pytest.LogCaptureFi
     assert ended == ["waiting"]
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         ("WARNING", "nobody answers"),
-        ("ERROR", "a task failed: a bug"),
+        ("ERROR", "a task failed: ValueError: a bug"),
     ]
 
 

@@ -292,10 +292,11 @@ def test_a_directory_that_does_not_fit(scene: Scene, small_disk: Path) -> None:
     assert list(small_disk.iterdir()) == []
 
 
-def test_a_directory_that_does_not_exist(scene: Scene) -> None:
+def test_a_directory_that_cannot_be_made(scene: Scene) -> None:
     leecher = scene.stage.node("leecher")
     argv = [scene.oid, "--peer", scene.seeder.address]
-    assert "nowhere" in error_of(pull(leecher, *argv, target="nowhere/got.bin"), 3)["message"]
+    (leecher.directory / "nowhere").write_text("a file")
+    assert "nowhere" in error_of(pull(leecher, *argv, target="nowhere/sub/got.bin"), 3)["message"]
 
 
 def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
