@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 
 WHOLE_BYTES_MAX = 8 << 20
 REQUESTS_AT_ONCE = 8  # as many as git-lfs makes
+SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for the work tree that git is writing
 RECORD_AFTER_S = 2.0  # or when git-lfs has all its objects
 
 
@@ -89,7 +90,7 @@ class WholeDownloads:
         for path in paths if self._node.settings.durable else ():
             if path.parent not in synced:
                 with suppress(FileNotFoundError), path.open("rb") as file:
-                    if call_libc("syncfs", file.fileno()) == 0:
+                    if len(paths) > SYNCED_SINGLY_MAX and call_libc("syncfs", file.fileno()) == 0:
                         synced.add(path.parent)
                     else:
                         sync(file.fileno())
