@@ -148,16 +148,22 @@ class Calls:
             RemoteProtocolError: the answer is none.
             MegalfsError: of the kind of the refusal.
         """
-        return (await self.ask_with_key(place, service, question, shape))[1]
+        return (await self._ask_session(place, service, question, shape))[1]
 
     async def ask_with_key(
         self, place: HostPort, service: str, question: Struct, shape: type[Found]
     ) -> tuple[NodeKey, Found]:
         """As `ask`; also returns the key that the answering node has proven."""
+        session, found = await self._ask_session(place, service, question, shape)
+        return session.key, found
+
+    async def _ask_session(
+        self, place: HostPort, service: str, question: Struct, shape: type[Found]
+    ) -> tuple[Session, Found]:
         session = await self._connect(place.host, place.port)
         answer = await self._exchange(session, service, msgspec.msgpack.encode(question))
         try:
-            return session.key, msgspec.msgpack.decode(answer, type=shape)
+            return session, msgspec.msgpack.decode(answer, type=shape)
         except (msgspec.MsgspecError, RecursionError) as error:
             raise RemoteProtocolError(
                 f"{place} answers with something else than it should: {error}"
