@@ -305,7 +305,7 @@ def test_listed_keys_push_branches_tags_and_deletions(owner: P2pNode, member: P2
     # What is refused was not pushed, and is in no log.
     refused = member.git("push", "origin", "HEAD:refs/hidden/x", cwd=target, ok=False)
     assert refused.code != 0
-    assert "refused" in member.git("push", "origin", "HEAD:refs/heads/a/-h", cwd=target, ok=False).err
+    assert "refused" in member.git("push", "origin", "HEAD:refs/heads/-h", cwd=target, ok=False).err
     member.commit(target, "rewritten.txt", "x")
     member.git("reset", "-q", "--hard", "HEAD~2", cwd=target)
     assert "rejected" in member.git("push", "origin", "main", cwd=target, ok=False).err
