@@ -218,7 +218,8 @@ def forge(directory: Path, count: int, size: int, runs: int) -> str:
                 ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker}", cwd=work)
             steps = {
                 "push": ("push", "-q", "origin", "main"),
-                "clone": ("clone", "-q", url, work / "clone"),
+                # Without a login, or the forge would hash a password for each file of plain git-lfs.
+                "clone": ("clone", "-q", f"{gitea.url}/{gitea.user}/{name}.git", work / "clone"),
                 "a missing object": ("lfs", "fetch", "origin", "HEAD"),
             }
             for step, argv in steps.items():
