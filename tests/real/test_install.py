@@ -1,0 +1,115 @@
+"""Installs megalfs in the ways that README.md names, and uses each installation outside of the checkout."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from processes import REPOSITORY, environment
+from real.parts import need, pip
+
+PIPX = pip("pipx", "pipx")
+PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+EXTRAS = ",".join(sorted(PROJECT["optional-dependencies"].keys() - {"dev", "release", "bench"}))
+Run = Callable[..., str]
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("install")
+
+
+@pytest.fixture(scope="module")
+def run(place: Path) -> Run:
+    environ = environment(place) | {
+        "HOME": str(Path.home()),  # pip's settings and cache
+        "PATH": os.environ["PATH"],
+        "MEGALFS_ROOT": str(place / "root"),
+        "MEGALFS_PURE": "1",
+        "PIP_COMPILE": "0",
+        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+        "PIPX_HOME": str(place / "pipx"),
+        "PIPX_BIN_DIR": str(place / "bin"),
+        "PIPX_MAN_DIR": str(place / "man"),
+        "XDG_DATA_HOME": str(place / "share"),
+    }
+    del environ["PYTHONPATH"], environ["XDG_CONFIG_HOME"]
+
+    def run(*argv: object, cwd: Path = place, code: int = 0) -> str:
+        done = subprocess.run(list(map(str, argv)), cwd=cwd, env=environ, capture_output=True, text=True)
+        assert done.returncode == code, f"{argv}\n{done.stdout}\n{done.stderr}"
+        return done.stdout + done.stderr
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def clone(place: Path, run: Run) -> Path:
+    """A repository with the checkout's sources and nothing that was built."""
+    clone = place / "clone"
+    for name in run("git", "ls-files", "-co", "--exclude-standard", cwd=REPOSITORY).splitlines():
+        if (REPOSITORY / name).is_file():
+            (clone / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(REPOSITORY / name, clone / name)
+    for command in ("init -q", "add .", "-c user.name=Ann -c user.email=ann@example.org commit -qm sources"):
+        run("git", *command.split(), cwd=clone)
+    return clone
+
+
+@pytest.fixture(scope="module")
+def wheel(place: Path, run: Run, clone: Path) -> Path:
+    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", place, ".", cwd=clone)
+    return next(place.glob("megalfs-*.whl"))
+
+
+def use(run: Run, place: Path, programs: Path) -> None:
+    """Runs what needs the kernels, the extra s3, and the dependencies that are imported late."""
+    (place / "data").mkdir(exist_ok=True)
+    (place / "data" / "a.txt").write_text("hello")
+    link = run(programs / "megalfs", "publish", "-q", "data", "--exclude", "*.log").strip()
+    assert run(programs / "megalfs", "pull", "-q", link, "-o", "-", "--no-share") == "hello"
+    assert "guitar" in run(programs / "megalfs", "receive", "1234-gitar-lemon-river", code=2)
+    where = run(programs / "python", "-c", "import boto3, megalfs_ext._kernels as k; print(k.__file__)")
+    assert where.startswith(str(programs.parent))
+    assert (programs / "git-remote-p2p").exists()
+
+
+@pytest.mark.parametrize(
+    ("tool", "source"),
+    [
+        ("pip", "wheel"),
+        ("pip", "clone"),
+        ("pipx", "git"),
+        ("pipx", "wheel"),
+    ],
+)
+def test_install_with_extras(place: Path, run: Run, clone: Path, wheel: Path, tool: str, source: str) -> None:
+    spec = {
+        "wheel": f"{wheel}[{EXTRAS}]",
+        "clone": f".[{EXTRAS}]",
+        "git": f"megalfs[{EXTRAS}] @ git+{clone.as_uri()}",
+    }[source]
+    cwd = clone if source == "clone" else place
+    venv = place / ("venv" if tool == "pip" else "pipx/venvs/megalfs")
+    shutil.rmtree(venv, ignore_errors=True)
+    if tool == "pip":
+        run(sys.executable, "-m", "venv", "--without-pip", venv)
+        run(sys.executable, "-m", "pip", "--python", venv / "bin" / "python", "install", spec, cwd=cwd)
+    else:
+        run(need(PIPX) / "pipx", "install", spec, cwd=cwd)
+    use(run, place, venv / "bin")
+
+
+def test_the_hint_for_a_missing_extra_works_with_pipx(place: Path, run: Run, wheel: Path) -> None:
+    venv = place / "pipx/venvs/megalfs"
+    shutil.rmtree(venv, ignore_errors=True)
+    run(need(PIPX) / "pipx", "install", f"megalfs @ {wheel.as_uri()}")
+    said = run(place / "bin" / "megalfs", "publish", wheel, "--to", "s3://bucket/prefix", code=2)
+    run(need(PIPX) / "pipx", *said.partition("hint: pipx ")[2].split())
+    use(run, place, venv / "bin")
