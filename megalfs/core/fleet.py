@@ -137,7 +137,7 @@ class Fleet(Struct):
         self._add(machine, state, now)
         had = {each.name: each.have for each in before[0].kept} if before is not None else {}
         for each in state.kept:
-            if each.state == "ready" and had.get(each.name, each.have) != each.have:
+            if each.state == "ready" and had.get(each.name) != each.have:
                 self.events.insert(0, (now, state.name, f"{each.name} is ready"))
         del self.events[EVENTS_MAX:]
         is_busy = any(each.state == "fetching" for each in state.kept)

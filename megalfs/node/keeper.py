@@ -95,6 +95,15 @@ class _Fetch(Struct):
     task: asyncio.Task[None]
     needed: int = 0  # bytes that it takes from the disk, in all
     since: float = 0.0
+    _is_stopped: bool = False
+
+    def stop(self) -> None:
+        """Cancels the pull once: a second cancellation would interrupt its clean-up."""
+        if not self._is_stopped:
+            self._is_stopped = True
+            self.task.get_loop().call_soon(
+                self.task.cancel
+            )  # after its first step, so that its `finally` runs
 
     def taken(self) -> int:
         """Bytes that have come and are on the disk now."""
@@ -368,7 +377,7 @@ class Keeper:
         plan = self._plan(now)  # again: what a name left just now stays for `keep_grace`
         wanted = {version.path for version in plan.fetch}
         for path in self._fetches.keys() - wanted:
-            self._fetches[path].task.cancel()
+            self._fetches[path].stop()
         self._failures = {path: failure for path, failure in self._failures.items() if path in wanted}
         self._to_fetch = deque(each for each in plan.fetch if each.path not in self._fetches)
         self._fetch_more()
@@ -585,7 +594,7 @@ class Keeper:
     async def _let_go(self, version: Version) -> bool:
         """Removes a version that nobody wishes; False while its name leads to it, or a program has it open."""
         if (fetch := self._fetches.get(version.path)) is not None:
-            fetch.task.cancel()
+            fetch.stop()
             return False
         if self._linked is None or version.path in self._linked.values():
             return False  # the next look leads the name on

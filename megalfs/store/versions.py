@@ -27,6 +27,7 @@ from megalfs.core.keep import VERSIONS, Disk, Spot, Version, Wish
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
+from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, nonce, write_atomic
 from megalfs.store.holdings import remove
 from megalfs.store.state import State, place_state
@@ -239,6 +240,13 @@ def _is_file_open(path: Path) -> bool:
 def remove_version(store: Store, version: Version) -> None:
     """Removes the files of a version; what others share stays theirs. After a crash it goes on."""
     path = Path(version.path)
+    # The version's pull has ended, but a cancelled one may have left partials that still name this process.
+    below = (
+        (each for each, _ in _stats(path)) if version.kind == "tree" else path.parent.glob(f".{path.name}.*")
+    )
+    with map_os_errors(f"cannot remove {str(path)!r}"):
+        for each in [each for each in below if is_own_file(each.name)]:
+            each.unlink(missing_ok=True)
     with suppress(NotFoundError):
         remove(store, path, is_forced=True)
     forget_directory(store.root, path)

@@ -11,13 +11,16 @@ from pathlib import Path
 import pytest
 from nodes import get, keeper, publish, running, states, until, url
 
+from megalfs.core.keep import Version
 from megalfs.core.names import NameRecord
 from megalfs.formats.ids import Oid
 from megalfs.node.versions import VersionsService
 from megalfs.store.blobs import Store
 from megalfs.store.name_history import read_history
 from megalfs.store.naming import NAME_LIFE_S, sign_name, withdraw_name
+from megalfs.store.partial import Partial
 from megalfs.store.root import Root
+from megalfs.store.versions import remove_version
 
 MEANING = NameRecord(name="m", oid=Oid(bytes(32)), size=1, manifest=None, kind="blob", seq=0, expires=0)
 
@@ -90,3 +93,16 @@ def test_a_clock_that_is_behind_expires_nothing(
         assert late.expires > good.expires
         assert "clock is behind" in caplog.text
         assert withdraw_name(store, "m").record.is_expired(now)
+
+
+@pytest.mark.parametrize("kind", ["blob", "tree"])
+def test_a_version_goes_with_the_partials_of_its_cancelled_pull(tmp_path: Path, kind: str) -> None:
+    version = Version(name="m", directory=str(tmp_path), oid="a" * 64, kind=kind, key="k", seq=1)
+    target = Path(version.path, "file" if kind == "tree" else "")
+    target.parent.mkdir(parents=True)
+    with (
+        Store(Root.open(tmp_path / "root", create=True)) as store,
+        Partial.create_or_resume(target, None, root=store.root, oid=MEANING.oid, size=1),
+    ):
+        remove_version(store, version)
+    assert not list((tmp_path / ".versions").iterdir())

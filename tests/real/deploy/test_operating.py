@@ -55,6 +55,10 @@ def test_a_rollout_stops_at_a_failing_hook_and_goes_on_with_a_good_version(lan: 
     assert leads_to(canary) == leads_to(gpu) == good
     assert set((canary.home / "hooks").read_text().split()) == {"m"}
 
+    lost = publish(store, 4, "other")
+    publish(store, 5, "other")  # overwrites the only copy
+    assert "no machine has the version" in store.run(f"megalfs publish --name other --version {lost}").err
+
     store.ok("megalfs unpublish --name m")
     wait_until(
         lambda: "withdrawn" in canary.ok("curl -sf localhost:7427/readyz?name=m").out, "it is reported"

@@ -43,7 +43,7 @@ def test_a_prometheus_finds_what_the_dashboard_shows(megalfs: Megalfs, tmp_path:
     assert ask(node.address, "/metrics").status == 401
     login = {"Authorization": "Bearer let-me-look"}
     assert [ask(node.address, path, login).status for path in ("/", f"/v1/file/{oid}")] == [200, 401]
-    wait_until(lambda: "tracker silent" in node.err or "is asked again" in node.err, "the log reports it")
+    wait_until(lambda: f"no answer from {tracker.address}" in megalfs.ok("status").out, "status reports it")
     port = free_port()
     job = {
         "job_name": "megalfs", "scrape_interval": "1s", "static_configs": [{"targets": [node.address]}],
