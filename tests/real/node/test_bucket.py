@@ -65,6 +65,11 @@ def test_a_cluster_starts_from_a_bucket(new_node: Callable[[str], Megalfs], s3: 
     for gpu in gpus:
         config = gpu.root / "models" / "m" / "sub" / "config.json"
         wait_until(lambda config=config: config.read_text() == "2", "the others hear of it by the tracker")
+    store.ok("unpublish", "m", "--to", URL)
+    wait_until(lambda: "withdrawn" in gpus[0].ok("keep", "m").err, "the bucket has the withdrawal")
+    assert not any(each["held"] for each in store.ok("ls", "--json").records), (
+        "its directory is unpublished too"
+    )
 
 
 def test_a_bucket_that_others_filled(megalfs: Megalfs, s3: str) -> None:
