@@ -65,7 +65,15 @@ def start_tor(machine: Machine) -> str:
     configure("A" * 40)
     machine.ok(f"{tor} --list-fingerprint -f auth.rc", cwd=directory)
     configure((directory / "auth" / "fingerprint").read_text().split()[1])
-    *_, client = [machine.start(f"{tor} -f {name}.rc", cwd=directory) for name in _ROLES]
+    relays = [machine.start(f"{tor} -f {name}.rc", cwd=directory) for name in _ROLES if name != "client"]
+    # A service that starts with too few relays uses up its attempts, and then pauses for minutes.
+    consensus = directory / "auth" / "cached-microdesc-consensus"
+    wait_until(
+        lambda: consensus.exists() and consensus.read_text().count("\nr ") == len(relays),
+        "the consensus has all relays",
+        timeout_s=180,
+    )
+    client = machine.start(f"{tor} -f client.rc", cwd=directory)
     stored = "descriptor: finished with status 200"
     wait_until(lambda: client.out.count(stored) >= 6, "the onion service is published", timeout_s=180)
     return (directory / "service" / "hostname").read_text().strip()
