@@ -1,1 +1,1 @@
-"""Pure byte formats: file headers to tensor extents, and the small encodings the records are made of."""
+"""Pure byte formats: readers of tensor file headers, and the encodings of our records."""

@@ -13,7 +13,7 @@ _GENERATOR = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
 
 
 def encode(kind: str, raw: bytes) -> str:
-    """Bytes after their kind, such as `npub`."""
+    """Encodes bytes with a prefix such as `npub`."""
     digits = _regroup(raw, 8, 5)
     check = _remainder([*_spread(kind), *digits, *bytes(CHECK_DIGITS)]) ^ 1
     digits += [check >> 5 * (CHECK_DIGITS - 1 - at) & 31 for at in range(CHECK_DIGITS)]
@@ -21,10 +21,10 @@ def encode(kind: str, raw: bytes) -> str:
 
 
 def decode(kind: str, text: str) -> bytes:
-    """The bytes of a text of that kind.
+    """Decodes a text with the given prefix.
 
     Raises:
-        UsageError: another kind, or a digit is wrong. The text may be a secret: it is not in the message.
+        UsageError: the prefix or a digit is wrong. The message omits the text, which may be a secret.
     """
     found, _, rest = text.lower().rpartition("1")
     digits = [ALPHABET.find(char) for char in rest]
@@ -39,7 +39,7 @@ def _spread(kind: str) -> list[int]:
 
 
 def _remainder(digits: Iterable[int]) -> int:
-    """Of a polynomial over GF(32) by the generator of the code."""
+    """The remainder of a polynomial over GF(32), divided by the code's generator."""
     value = 1
     for digit in digits:
         top, value = value >> 25, (value & 0x1FFFFFF) << 5 ^ digit
@@ -49,7 +49,7 @@ def _remainder(digits: Iterable[int]) -> int:
 
 
 def _regroup(digits: Iterable[int], width: int, wanted: int) -> list[int]:
-    """The same bits in digits of another width; what does not fill the last one stays away when it is shorter."""
+    """Regroups bits into digits of another width. An incomplete last digit is dropped when the digits get wider."""
     held, bits, found = 0, 0, list[int]()
     for digit in digits:
         held, bits = held << width | digit, bits + width

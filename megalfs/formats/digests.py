@@ -15,12 +15,12 @@ Digests: TypeAlias = NDArray[np.uint8]  # (n, 32)
 
 
 def digests_from_bytes(raw: bytes) -> Digests:
-    """A read-only (n, 32) view of digests that stand one after the other."""
+    """A read-only (n, 32) view of concatenated digests."""
     return np.frombuffer(raw, np.uint8).reshape(-1, DIGEST_BYTES)
 
 
 class SortedDigests(Struct, frozen=True):
-    """Digests in byte order, and where each stood; of equal ones the first stands first."""
+    """Sorted digests with their original indexes. The sort is stable."""
 
     keys: NDArray[np.bytes_]
     order: NDArray[np.int64]
@@ -33,7 +33,7 @@ class SortedDigests(Struct, frozen=True):
         return cls(keys[order], order)
 
     def find(self, wanted: Digests) -> NDArray[np.int64]:
-        """For each of (k, 32) digests its first index, or -1."""
+        """The first index of each of (k, 32) digests, or -1."""
         if not len(self.keys):
             return np.full(len(wanted), -1, np.int64)
         keys = _keys(wanted)

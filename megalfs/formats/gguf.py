@@ -31,7 +31,7 @@ from megalfs.formats.layout import (
 
 
 class GgmlType(Struct, frozen=True):
-    """How many bytes hold how many values."""
+    """The bytes and values in one block of a tensor type."""
 
     name: str
     block_values: int
@@ -85,7 +85,7 @@ METADATA_MAX = 65_536  # keys; real files have some tens
 KEY_BYTES_MAX = 65_535  # the specification's limit
 DIMENSIONS_MAX = 4  # GGML_MAX_DIMS
 ARRAY_DEPTH_MAX = 4
-NEED_MORE_BYTES_MIN = 1 << 16  # a prefix that grows byte by byte would be read again as often
+NEED_MORE_BYTES_MIN = 1 << 16  # each step parses the whole prefix again, so steps must not be tiny
 
 _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
@@ -151,14 +151,14 @@ def read(prefix: bytes | memoryview, size: int) -> Reading:
     try:
         return _read(_Cursor(prefix, size), size)
     except _Short as short:
-        # Doubling: reading all of it again costs then no more than reading it twice.
+        # The prefix doubles, so all repeated parsing costs at most two passes.
         wanted = max(short.prefix_bytes, 2 * len(prefix), NEED_MORE_BYTES_MIN)
         return NeedMore(min(wanted, HEADER_BYTES_MAX, size))
 
 
 def _read(cursor: _Cursor, size: int) -> Layout:
     cursor.skip(len(MAGIC))
-    if cursor.u32() not in (2, 3):  # also what a big-endian file shows
+    if cursor.u32() not in (2, 3):  # big-endian files end here too
         raise Refused("gguf-version")
     tensor_count, metadata_count = cursor.u64(), cursor.u64()
     if tensor_count > TENSORS_MAX:

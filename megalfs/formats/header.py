@@ -1,4 +1,4 @@
-"""Which format a file has, asked with its first bytes."""
+"""Detects a file's format from its first bytes."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Ids are types, parsed once at the edge; a raw string from outside never becomes a path or a key.
+"""Typed ids, parsed once on entry. A raw string from outside never becomes a path or a key.
 
-A digest is 32 bytes. Which 32 bytes they are is in the type: an `Oid` (SHA-256 of a blob, as in a git-lfs
-pointer file), a `ChunkId` (BLAKE3-256 of a chunk), a `ManifestId` (SHA-256 of an encoded manifest).
-
-Limits that more than one format has.
+A digest has 32 bytes, and its type gives the meaning: `Oid` (SHA-256 of a blob, as in a git-lfs pointer file),
+`ChunkId` (BLAKE3-256 of a chunk) or `ManifestId` (SHA-256 of an encoded manifest). This module also has the limits that
+several formats share.
 """
 
 from __future__ import annotations
@@ -59,4 +58,4 @@ class ManifestId(Digest, frozen=True):
     """SHA-256 of the canonical encoding of a manifest."""
 
 
-SIZE_MAX: Final = (1 << 63) - 1  # bytes: what off_t, SQLite and most parsers of others hold
+SIZE_MAX: Final = (1 << 63) - 1  # bytes; the limit of off_t, SQLite and most other parsers

@@ -1,9 +1,8 @@
-"""What a header says about a file: where its tensors lie, or why it is cut as plain bytes.
+"""The layout of a file: where its tensors are, or why it is chunked as plain bytes.
 
-A reader of one format looks at the first bytes and answers a `Layout`, `Plain`, or `NeedMore`. The answer
-depends on the file only, never on how long a prefix it was shown, because every publisher must cut alike.
-Reasons are short stable words for the same reason: the manifest records them, so they are part of the
-profile.
+A format's reader takes the first bytes, and returns `Layout`, `Plain` or `NeedMore`. The result depends only on the
+file, never on the prefix length, because all publishers must make the same chunks. Reasons are short, stable words. The
+manifest records them, so they are part of the profile.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class Refused(ValueError):  # noqa: N818 - control flow inside the readers, neve
 
 
 def layout_fault(layout: Layout, size: int) -> str | None:
-    """Why this layout cannot be of a file of `size` bytes; None when it can."""
+    """The reason why this layout does not fit a file of `size` bytes, or None."""
     if not 0 < layout.header_bytes <= min(size, HEADER_BYTES_MAX + 8):
         return "header-size"
     if len(layout.tensors) > TENSORS_MAX:

@@ -1,8 +1,7 @@
-"""The parts of a manifest: layout, tensors and chunk rows as JSON values, and the one encoding of them all.
+"""The fields of a manifest (layout, tensors, chunk rows) as JSON values, and the manifest's canonical encoding.
 
-Shapes are checked, truth is not. numpy is imported only where rows become arrays: `encode_manifest` and
-`manifest_fault` are shared by `Manifest`, whose columns are arrays, and by a publisher, which has plain bytes
-and must not wait for numpy.
+This module checks structure, not hashes. It imports numpy only to turn rows into arrays. `Manifest` and the publisher
+share `encode_manifest` and `manifest_fault`, and the publisher must not pay for importing numpy.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 
 MAGIC = b"megalfsM"
 VERSION = 1
-SEGMENT_BYTES = 1 << 20  # the distance of two states
+SEGMENT_BYTES = 1 << 20  # bytes between two states
 MANIFEST_BYTES_MAX = 256 << 20  # enough for 890 GB at the default profile
 CHUNKS_MAX = MANIFEST_BYTES_MAX // (4 + 2 * DIGEST_BYTES)
 EMPTY_OID = Oid(hashlib.sha256(b"").digest())
@@ -52,14 +51,14 @@ class ChunkColumns(Struct, frozen=True):
 
 
 def layout_to_json(layout: Layout | Plain) -> JsonValue:
-    """`{"plain": reason}`, or `{"format", "header_bytes"}`; the tensors stand apart."""
+    """`{"plain": reason}` or `{"format", "header_bytes"}`. Tensors are stored separately."""
     if isinstance(layout, Plain):
         return {"plain": layout.reason}
     return {"format": layout.format, "header_bytes": layout.header_bytes}
 
 
 def layout_from_json(value: JsonValue, tensors: tuple[Tensor, ...] | None) -> Layout | Plain:
-    """Puts both parts together again; a plain file has no tensor table, any other has one."""
+    """Joins layout and tensor table. Every file except a plain one has a tensor table."""
     match value:
         case {"plain": str(reason), **rest} if not rest and tensors is None and _REASON.match(reason):
             return Plain(reason)
@@ -159,7 +158,7 @@ def state_count(size: int) -> int:
 
 
 class LengthSummary(NamedTuple):
-    """What must hold of the chunks' lengths together, in bytes; all 0 where there are no chunks."""
+    """The figures of the chunk lengths that validation needs, in bytes. All are 0 without chunks."""
 
     chunks: int
     total: int
@@ -252,7 +251,7 @@ def _digest_column(name: str, digests: ReadableBuffer) -> Column:
 
 
 class EncodedManifest(Struct, frozen=True):
-    """A manifest that was checked and encoded and is only to be kept: what `Manifest` is, without its columns."""
+    """A validated, encoded manifest for storing. Unlike `Manifest`, it has no columns."""
 
     id: ManifestId
     oid: Oid

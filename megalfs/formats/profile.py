@@ -19,7 +19,7 @@ from megalfs.errors import PolicyError, UsageError
 KIB = 1024
 CHUNK_BYTES_MAX = 16 * 1024 * KIB  # fastcdc-rs v2020 MAXIMUM_MAX
 AVERAGE_BYTES_MAX = 4 * 1024 * KIB  # fastcdc-rs v2020 AVERAGE_MAX
-AVERAGE_BYTES_MIN = 64 * KIB  # below, the manifest passes 0.1 % of the blob
+AVERAGE_BYTES_MIN = 64 * KIB  # with smaller chunks the manifest exceeds 0.1 % of the blob
 MINIMUM_BYTES_MAX = 1024 * KIB  # fastcdc-rs v2020 MINIMUM_MAX
 _ID = re.compile(r"tensor-fastcdc-([1-9][0-9]{0,4})-([1-9][0-9]{0,4})-([1-9][0-9]{0,4})/1\Z")
 _SIZE = re.compile(r"([1-9][0-9]{0,6})([KM])\Z")
@@ -44,7 +44,7 @@ class Profile(Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> str:
-        """What a manifest records."""
+        """The profile's id, as manifests record it."""
         return f"tensor-fastcdc-{self.min // KIB}-{self.avg // KIB}-{self.max // KIB}/1"
 
     @classmethod
@@ -60,10 +60,10 @@ class Profile(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def sized(cls, text: str) -> Self:
-        """As `around`, of an average that people type: `128K` or `1M`, binary.
+        """Like `around`, for a typed average such as `128K` or `1M` (binary units).
 
         Raises:
-            UsageError: as `around`, or no such size.
+            UsageError: the text is not a size, or `around` refuses it.
         """
         found = _SIZE.match(text)
         if found is None:
@@ -87,4 +87,5 @@ class Profile(Struct, frozen=True, kw_only=True):
         raise PolicyError(f"unknown chunking profile {profile_id[:80]!r}", hint="upgrade megalfs")
 
 
-DEFAULT_PROFILE = Profile(min=64 * KIB, avg=256 * KIB, max=1024 * KIB)  # finer ones find little more
+# smaller chunks deduplicate little more
+DEFAULT_PROFILE = Profile(min=64 * KIB, avg=256 * KIB, max=1024 * KIB)

@@ -24,7 +24,7 @@ from megalfs.formats.layout import (
 from megalfs.formats.strict_json import JsonFault, JsonValue
 
 LENGTH_BYTES = 8
-ALIGNMENT = 8  # of where the tensors begin
+ALIGNMENT = 8  # alignment of the tensor data
 PROBE_BYTES = LENGTH_BYTES + 1
 
 _BITS = {
@@ -54,7 +54,7 @@ _BITS = {
 
 
 def is_safetensors(prefix: bytes | memoryview) -> bool:
-    """Whether the first nine bytes can start one; there is no magic, but the header must start with `{`."""
+    """Whether nine bytes can start a safetensors file. The format has no magic, but its header starts with `{`."""
     return len(prefix) >= PROBE_BYTES and prefix[LENGTH_BYTES : LENGTH_BYTES + 1] == b"{"
 
 
@@ -82,13 +82,13 @@ def read(prefix: bytes | memoryview, size: int) -> Reading:
 
 
 def read_metadata(prefix: bytes) -> dict[str, str]:
-    """What the header of a file that `read` accepts says beside its tensors, such as `{"format": "pt"}`."""
+    """The header's metadata, such as `{"format": "pt"}`. The file must have passed `read`."""
     header = json.loads(prefix[LENGTH_BYTES : LENGTH_BYTES + int.from_bytes(prefix[:LENGTH_BYTES], "little")])
     return dict(header.get("__metadata__", {}))
 
 
 def write_header(tensors: Iterable[Tensor], metadata: Mapping[str, str]) -> bytes:
-    """The beginning of a file with these tensors, one behind the other; their bytes follow."""
+    """The header for a file with these tensors in sequence."""
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     end = 0
     for tensor in tensors:
@@ -128,7 +128,7 @@ def _tensor(name: str, entry: JsonValue, data_start: int) -> Tensor:
 
 
 def _is_size_of(dtype: str, shape: tuple[int, ...], length: int) -> bool:
-    """A dtype from the future is believed: only offsets matter for cutting."""
+    """Unknown dtypes are accepted, since chunking needs only offsets."""
     if dtype not in _BITS:
         return True
     bits = _BITS[dtype]

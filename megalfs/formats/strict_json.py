@@ -1,8 +1,7 @@
-"""JSON with everything ambiguous taken out, and one canonical way to write it.
+"""An unambiguous subset of JSON, and its canonical encoding.
 
-Parsers differ on duplicate keys, floats, NaN, huge integers and deep nesting; whoever signs or hashes JSON
-must refuse them all. Depth is measured before parsing, because the recursion
-limit of an interpreter is not part of a format.
+Parsers differ on duplicate keys, floats, NaN, huge integers and deep nesting. Signed or hashed JSON must contain none
+of these. Depth is measured before parsing, because an interpreter's recursion limit is not part of a format.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def parse(text: bytes) -> JsonValue:
         )
     except JsonFault:
         raise
-    except ValueError as e:  # JSONDecodeError and UnicodeDecodeError are both
+    except ValueError as e:  # covers JSONDecodeError and UnicodeDecodeError
         raise JsonFault("json-invalid") from e
     return value
 
@@ -77,7 +76,7 @@ def parse_canonical(text: bytes) -> JsonValue:
 
 
 def _depth(bare: bytes) -> int:
-    """Deepest nesting of JSON whose strings were taken out; headers are read before numpy is imported."""
+    """The nesting depth of JSON without its strings. It avoids numpy, which is imported after headers are read."""
     brackets = bare.translate(None, _NO_BRACKET)
     return max(accumulate(map(_STEP.__getitem__, brackets)), default=0)
 

@@ -1,7 +1,7 @@
-"""`*.safetensors.index.json` and its like: which files of a sharded model a loader will open, by `weight_map`.
+"""Reads the `weight_map` of index files such as `*.safetensors.index.json`: the shards that a loader will open.
 
-Loaders join these names to the directory without a look, so a name that is not a file of
-the same directory tree is worth a word before one runs: a shard that was left out, or a path that leads away.
+Loaders join these names to the directory unchecked. A name outside the directory's files deserves a warning: it is a
+missing shard, or a path that escapes the directory.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ import json
 from collections.abc import Collection
 
 INDEX_SUFFIX = ".index.json"
-INDEX_BYTES_MAX = 64 << 20  # that of the largest models, of 100,000 tensors, has some 10 MB
+INDEX_BYTES_MAX = 64 << 20  # the largest models have 100,000 tensors and an index of about 10 MB
 
 
 def missing_shards(name: str, content: bytes, names: Collection[str]) -> list[str]:
-    """The files that an index names and that are not there, sorted; none for what is no index.
+    """The missing files that an index names, sorted. Empty if the content is not an index.
 
     Args:
-        name: of the index below its directory, joined by `/`; the shards lie beside it.
-        names: of all files below that directory.
+        name: the index's relative path, with `/`. The shards are beside it.
+        names: the relative paths of all files in the directory.
     """
     try:
         document = json.loads(content)

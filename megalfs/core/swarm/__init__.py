@@ -1,1 +1,1 @@
-"""The scheduler of a swarm: told what happened, it says what to ask, send and announce."""
+"""The swarm scheduler. It takes events, and returns what to request, send and announce."""

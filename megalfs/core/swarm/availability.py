@@ -1,7 +1,7 @@
-"""How many connected peers hold each piece, by tier.
+"""Counts the connected peers that hold each piece, by tier.
 
-Peers that hold everything are a number, not a row: a `HaveAll` costs nothing. Rows are made when a tier
-gets its first partial holder, so a swarm without labels has one.
+Seeders share one counter, so a `HaveAll` costs nothing. A tier gets its row with its first partial holder. A swarm
+without labels therefore has one row.
 """
 
 from __future__ import annotations
@@ -31,45 +31,45 @@ class Availability:
         self._granters = dict.fromkeys(Tier, 0)
 
     def add_full(self, tier: Tier) -> None:
-        """One more peer that holds everything."""
+        """Adds a peer that holds every piece."""
         self._full[tier] += 1
 
     def remove_full(self, tier: Tier) -> None:
-        """One such peer fewer."""
+        """Removes a peer that holds every piece."""
         self._full[tier] -= 1
 
     def add_granter(self, tier: Tier) -> None:
-        """One more seeder that sends what it chooses."""
+        """Adds a granting seeder."""
         self._granters[tier] += 1
 
     def remove_granter(self, tier: Tier) -> None:
-        """One such seeder fewer."""
+        """Removes a granting seeder."""
         self._granters[tier] -= 1
 
     def add_holder(self, tier: Tier, bits: Bits) -> None:
-        """One more peer, which holds `bits`."""
+        """Adds a peer that holds `bits`."""
         self._row(tier)[:] += bits
         self._holders[tier] += 1
 
     def remove_holder(self, tier: Tier, bits: Bits) -> None:
-        """The peer that holds `bits` is gone."""
+        """Removes a peer that holds `bits`."""
         self._row(tier)[:] -= bits
         self._holders[tier] -= 1
 
     def gain(self, tier: Tier, first: int, new: Bits) -> None:
-        """A peer already added holds the pieces from `first` on where `new` is set."""
+        """Counts a known peer's new pieces. The mask `new` starts at piece `first`."""
         self._row(tier)[first : first + len(new)] += new
 
     def gain_all(self, tier: Tier, first: int, count: int) -> None:
-        """A peer already added holds `count` pieces from `first` on, all of them new of it."""
+        """Counts a run that is entirely new to a known peer."""
         self._row(tier)[first : first + count] += ONE
 
     def gain_one(self, tier: Tier, index: int) -> None:
-        """A peer already added holds one piece more."""
+        """Counts one new piece of a known peer."""
         self._row(tier)[index] += 1
 
     def lose(self, tier: Tier, first: int, gone: Bits) -> None:
-        """A peer already added no longer holds the pieces from `first` on where `gone` is set."""
+        """Subtracts a known peer's lost pieces. The mask `gone` starts at piece `first`."""
         self._row(tier)[first : first + len(gone)] -= gone
 
     @property
@@ -78,7 +78,7 @@ class Availability:
         return sum(self._full.values()) - self._full[Tier.ORIGIN]
 
     def counts(self, low: int, high: int, *, tier: Tier = Tier.ORIGIN) -> Counts:
-        """Copies of the pieces low..high at partial holders no dearer than `tier`; to be read only."""
+        """Copies of the pieces low..high at partial holders in `tier` or nearer. Do not modify the result."""
         rows = [row for other, row in self._rows.items() if self._holders[other] and other <= tier]
         if len(rows) == 1:
             return rows[0][low:high]
@@ -89,15 +89,15 @@ class Availability:
 
     @property
     def granters(self) -> int:
-        """How many seeders send what they choose."""
+        """The number of granting seeders."""
         return sum(self._granters.values())
 
     def is_full_nearer(self, tier: Tier) -> bool:
-        """Whether a peer cheaper than `tier` holds everything, and gives it now or later."""
+        """Whether a seeder, granting or not, is nearer than `tier`."""
         return any(self._full[nearer] or self._granters[nearer] for nearer in _NEARER[tier])
 
     def nearer(self, tier: Tier, low: int, high: int) -> Bits | None:
-        """Which of the pieces low..high a peer cheaper than `tier` holds; None when there is no such peer."""
+        """The pieces in low..high that a peer nearer than `tier` holds. None without such a peer."""
         rows = [row for other, row in self._rows.items() if other < tier and self._holders[other]]
         if not rows:
             return None

@@ -1,4 +1,4 @@
-"""What the swarm wants done, as data; the driver matches on the union and does it."""
+"""The scheduler's effects, as values. The driver matches on their union and performs them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PeerId = NewType("PeerId", int)
 
 
 class Send(Struct, frozen=True, gc=False):
-    """Send this control message. Equal news for many peers is one object: encode it once."""
+    """Send this control message. Peers share one object for equal messages, so encode it once."""
 
     peer: PeerId
     message: SwarmMessage
@@ -47,7 +47,7 @@ class Serve(Struct, frozen=True, gc=False):
 
 
 class Ban(Struct, frozen=True, gc=False):
-    """Drop this peer and keep it away. The swarm has forgotten it already."""
+    """Disconnect and ban this peer. The swarm has already removed it."""
 
     peer: PeerId
     reason: str

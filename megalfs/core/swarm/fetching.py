@@ -1,7 +1,7 @@
-"""The leecher's half: keeps each peer asked for as much as it can send, and gives up on those that do not.
+"""The download side: keeps each peer's request queue full, and gives up on silent peers.
 
-One run is asked of one peer, so wrong bytes name the liar. Only in the endgame, when everything missing is
-on its way, an idle peer is asked for an old run a second time; whichever comes first cancels the other.
+Each run is requested from one peer, so wrong bytes identify their sender. The endgame begins when every missing piece
+is requested. An idle peer may then get a second request for an old run. The first copy to arrive cancels the other.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from megalfs.core.swarm.state import SwarmState
 
 MEAN_WEIGHT = 0.1  # of the newest run in a running mean
 COPIES_MAX = 2  # peers asked for one piece at a time, in the endgame
-UNSOLICITED_WEIGHT = 50  # strikes for data nobody asked for: four of them ban
+UNSOLICITED_WEIGHT = 50  # strikes for unrequested data; four such runs ban the peer
 
 
 class Fetching:
-    """Decides what is asked of whom, and when to stop waiting."""
+    """Decides which runs to request from which peer, and when to stop waiting."""
 
     def __init__(self, state: SwarmState, now: float) -> None:
         self._state = state
         self._mean_s: float | None = None
         self._due: float | None = None
-        self._unbegun: dict[Flight, Peer] = {}  # by peers that have queues, the oldest first
+        self._unbegun: dict[Flight, Peer] = {}  # requests queued at nodes, oldest first
         self.rate = Meter(now)
 
     @property
@@ -37,7 +37,7 @@ class Fetching:
     # -- asking
 
     def feed(self, peer: Peer, now: float) -> None:
-        """Asks the peer for as much as it should have outstanding."""
+        """Fills the peer's request queue."""
         if peer.can_be_asked:
             self._fill(peer, now)
             if not peer.flights and not self._state.pieces.is_complete:
@@ -45,25 +45,25 @@ class Fetching:
             self._watch(peer, now)
 
     def feed_if_idle(self, peer: Peer, now: float) -> None:
-        """As `feed`, for events that leave the peer's queue as it is: most find it full, and cost nothing."""
+        """Like `feed`, for events that leave the queue unchanged. It is usually full, so this is cheap."""
         if len(peer.flights) < peer.room:
             self.feed(peer, now)
 
     def take_over_if_idle(self, peer: Peer, now: float) -> None:
-        """As `feed_if_idle`, when the peer has nothing new to be asked for: others' queues may still be long."""
+        """Lets an idle peer without new pieces take over runs from other peers' queues."""
         if not peer.flights and peer.can_be_asked:
             self._use_idle(peer, now)
             self._watch(peer, now)
 
     def feed_all(self, now: float) -> None:
-        """Asks every peer, those with least outstanding first."""
+        """Fills all queues, the shortest first."""
         peers = [peer for peer in self._state.peers.values() if peer.can_be_asked]
         self._state.rng.shuffle(peers)
         for peer in sorted(peers, key=_tier_and_load):
             self.feed(peer, now)
 
     def give_credit(self, peer: Peer) -> None:
-        """Lets a granting seeder send more of its choice."""
+        """Lets a granting seeder send more runs."""
         state = self._state
         granted = sum(flight.is_granted for flight in peer.flights)
         count = state.params.credits - peer.credit_given - granted
@@ -74,7 +74,7 @@ class Fetching:
     # -- what happened
 
     def begun(self, peer: Peer, run: Run, now: float) -> bool:
-        """Data of a run is arriving; returns whether it may."""
+        """Records that a run starts to arrive. Returns whether it is wanted."""
         peer.touched_at = now
         peer.recalls = 0
         flight = peer.flight_around(run)
@@ -95,10 +95,9 @@ class Fetching:
         return True
 
     def delivered(self, peer: Peer, run: Run, *, size: int, new: int, now: float) -> bool:
-        """A run, or part of one, came from this peer and is verified; `new` bytes of it were missing.
+        """Records a verified run, or part of one, from this peer. `new` of its bytes were missing.
 
-        The caller feeds the peer once it has told everybody else. Returns whether the run is settled: nobody
-        else was asked for it.
+        The caller feeds the peer after announcing the run. Returns True if no other peer has a request for the run.
         """
         peer.touched_at = now
         peer.failures = 0
@@ -110,15 +109,15 @@ class Fetching:
         return self._land(peer, run, now)
 
     def settle(self, runs: list[Run], now: float) -> None:
-        """The runs are here: whoever was asked for them need not send them."""
+        """Cancels the remaining requests for runs that have arrived."""
         late: dict[PeerId, Peer] = {}
         for run in runs:
             late |= self._cancel_all(run)
-        for peer in late.values():  # now that nobody is waited for in vain
+        for peer in late.values():  # only after all stale requests are gone
             self.feed(peer, now)
 
     def failed(self, peer: Peer, run: Run, now: float) -> None:
-        """The rest of this run will not come."""
+        """Releases the rest of a failed run, and pauses the peer."""
         params = self._state.params
         peer.failures += 1
         self._give_up(peer, run)
@@ -126,16 +125,16 @@ class Fetching:
         self._pause(peer, now + pause)
 
     def interrupted(self, peer: Peer, now: float) -> None:
-        """What this peer was asked for may be lost, by no fault of its own: it is asked anew."""
+        """Repeats this peer's requests without a penalty, since they may be lost."""
         for flight in list(peer.flights):
             self._cancel(peer, flight.run)
         self.feed(peer, now)
 
     def recalled(self, peer: Peer, run: Run, now: float) -> None:
-        """The peer has not begun this run and will not send it: the idle peer that it was taken back for may."""
+        """The peer confirms a recall. The run goes to the idle peer for which it was recalled."""
         for flight in list(peer.flights):
             if flight.recalled_for is None:
-                continue  # what we cancelled for good
+                continue  # a cancel, not a recall
             parts = self._take_out(peer, flight, run)
             peer.recalls += bool(parts)
             taker = self._state.peers.get(flight.recalled_for)
@@ -144,24 +143,24 @@ class Fetching:
         self.feed(peer, now)
 
     def dropped(self, peer: Peer) -> None:
-        """The peer is gone: all that it was asked for is wanted again."""
+        """Releases all requests of a peer that left."""
         for flight in list(peer.flights):
             self._release(peer, flight)
 
     def give_back(self, peer: Peer) -> None:
-        """Nothing more is asked of this peer, and what it was asked for is wanted again."""
+        """Cancels all requests to this peer. Their pieces are wanted again."""
         for flight in list(peer.flights):
             self._cancel(peer, flight.run)
 
     def progressed(self, peer: Peer, size: int, now: float) -> None:
-        """Bytes that cannot be verified yet arrive: a sign of life, if there are enough of them."""
+        """Counts bytes that cannot be verified yet. Enough of them show that the peer is alive."""
         peer.unsigned_bytes += size
         if peer.unsigned_bytes >= self._state.params.progress_bytes_min:
             peer.unsigned_bytes = 0
             peer.touched_at = now
 
     def finish(self) -> None:
-        """Nothing is missing: nothing is waited for."""
+        """Cancels all requests and timers of a complete blob."""
         for peer in self._state.peers.values():
             for flight in list(peer.flights):
                 self._cancel(peer, flight.run)
@@ -186,7 +185,7 @@ class Fetching:
             self._watch(peer, now)
 
     def expected_s(self) -> float:
-        """The mean time from asking to having, or a guess."""
+        """The mean time from request to arrival, or an initial guess."""
         return self._mean_s if self._mean_s is not None else self._state.params.timeout_s_initial / 8
 
     # -- inside
@@ -214,14 +213,14 @@ class Fetching:
         self._state.pieces.ask(run)
         flight = Flight(run, now, is_granted=False, remaining=[run])
         peer.flights.append(flight)
-        if peer.kind is NODE:  # an origin has no queue, and answers nothing
+        if peer.kind is NODE:  # an origin has no queue and cannot confirm a recall
             self._unbegun[flight] = peer
         peer.last_end = run.end
         self._promise(peer, run)
         self._state.effects.append(Fetch(peer.id, run.first, run.count))
 
     def _promise(self, source: Peer, run: Run) -> None:
-        """Leechers cheaper than this source to each other need not ask it for the same."""
+        """Tells leechers that are nearer than the source not to request the same run from it."""
         state = self._state
         if (state.is_growing and not state.is_beside) or not state.has_leecher_nearer(source.tier):
             return
@@ -231,7 +230,7 @@ class Fetching:
                 self._state.send(peer, message)
 
     def _await_others(self) -> None:
-        """If a promise is broken, or a gateway does not ask, we ask all the same."""
+        """Schedules a check, in case a promise is broken or a gateway does not fetch its pieces."""
         gateways = self._state.gateways
         for time in (self._state.promises.next_at, gateways.opens_at):
             if time is not None:
@@ -251,12 +250,12 @@ class Fetching:
         peer.delay_mean_s += MEAN_WEIGHT * (delay - peer.delay_mean_s)
 
     def _land(self, peer: Peer, run: Run, now: float) -> bool:
-        """The run is here, and no longer expected of this peer; returns whether of nobody else either."""
+        """Removes an arrived run from this peer's flights. Returns True if no other peer has it in flight."""
         first, count = run
         for flight in peer.flights:
             head = flight.remaining[0]
             if head.first == first and head.count >= count and self._state.pieces.settle(run):
-                # As lanes bring it, in order, and the only peer asked for it: 3,000 times a second at 3 GB/s.
+                # Fast path: in-order data from the only peer asked. It runs 3,000 times a second at 3 GB/s.
                 if head.count > count:
                     flight.remaining[0] = Run(first + count, head.count - count)
                     return True
@@ -271,7 +270,7 @@ class Fetching:
         return self._state.pieces.asked(run) == 0
 
     def _take_out(self, peer: Peer, flight: Flight, run: Run) -> list[Run]:
-        """What of the run this flight was to bring is no longer expected of it."""
+        """Removes the run from this flight, and returns the removed parts."""
         parts = [part for each in flight.remaining if (part := each.overlap(run)) is not None]
         for part in parts:
             self._state.pieces.unask(part)
@@ -320,7 +319,7 @@ class Fetching:
         for flight in list(peer.flights):
             parts = self._take_out(peer, flight, run)
             peer.cancelled.extend([flight.run] * len(parts))
-            if peer.kind is not NODE:  # it is read to the end of a run of which anything is wanted
+            if peer.kind is not NODE:  # an origin's request continues while any part of it is wanted
                 parts = [flight.run] if parts and not flight.remaining else []
             self._state.effects += [Cancel(peer.id, part.first, part.count) for part in parts]
         self.give_credit(peer)
@@ -344,7 +343,7 @@ class Fetching:
         for flight in list(peer.flights):
             if peer.kind is NODE:
                 self._cancel(peer, flight.run)
-            else:  # it may need long for its first byte: what it then sends is welcome
+            else:  # an origin may be slow to start, so its late data is accepted
                 peer.cancelled.append(flight.run)
                 self._release(peer, flight)
         pause = min(params.snub_s_max, params.snub_s_min * 2.0**peer.snubs)
@@ -373,7 +372,7 @@ class Fetching:
             run = pick(state, peer, size, now)
             if run is None:
                 self._await_others()
-                if peer.kind is not NODE:  # nodes that are slow are found out with time
+                if peer.kind is not NODE:  # it takes time to see that nodes are slow
                     self._look_again(now + params.slow_nodes_s)
                 return
             self._ask(peer, run, now)
@@ -381,15 +380,15 @@ class Fetching:
         peer.room = len(flights)
 
     def _use_idle(self, peer: Peer, now: float) -> None:
-        """A peer that has nothing new for us can still take over what waits elsewhere."""
+        """Lets a peer without new pieces take over runs that are queued elsewhere."""
         if not self._recall(peer, now) and not self._state.pieces.unasked:
             self._hedge(peer, now)
 
     def _recall(self, peer: Peer, now: float) -> bool:
-        """Takes back the oldest run that another peer has not begun to send: it waits in a longer queue there.
+        """Recalls the oldest run that still waits in another peer's queue. Returns True while a recall is open.
 
-        The other peer says whether the word came in time, and only then is this one asked: to ask it at once
-        fetched 6 % of all bytes twice at N = 16. True while an answer is waited for.
+        This peer gets the request only after the other one confirms. Requesting at once fetched 6 % of all bytes twice
+        at N = 16.
         """
         before = now - self._state.params.recall_factor * self.expected_s()
         oldest: Flight | None = None
@@ -405,7 +404,7 @@ class Fetching:
         return True
 
     def _take_over(self, peer: Peer, parts: list[Run], now: float) -> None:
-        """Asks an idle peer for what was taken back for it, if it is still idle and that still missing."""
+        """Requests recalled runs from a peer, if it is still idle and they are still missing."""
         for run in parts:
             is_wanted = bool(self._state.pieces.wanted[run.first : run.end].all())
             if is_wanted and peer.can_be_asked and not peer.flights and peer.holds_all(run):
@@ -440,14 +439,14 @@ class Fetching:
         return run_bytes(self._state, rate=rate, rate_total=rate_total, sources=sources)
 
     def _may_hedge(self, peer: Peer, run: Run, now: float) -> bool:
-        # Origins stay the last resort in the endgame too: only for what nobody else could send, or not soon.
+        # Origins are the last resort in the endgame too. They get only runs that no node can send soon.
         if peer.kind is NODE or outruns_nodes(self._state, peer, now):
             return True
         peers = self._state.peers.values()
         return not any(one is not peer and one.can_be_asked and one.holds_all(run) for one in peers)
 
     def _watch(self, peer: Peer, now: float) -> None:
-        """Moves the next check forward to what this peer needs."""
+        """Schedules the next check for this peer's earliest deadline."""
         times = []
         if peer.paused_until is not None:
             times.append(peer.paused_until)

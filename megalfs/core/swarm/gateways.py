@@ -1,11 +1,12 @@
-"""Which member of a rack asks a far source for which pieces, so that each crosses a thin link about once.
+"""Assigns far pieces to the members of a rack, so that each piece crosses a slow link about once.
 
-A far holder's haves reach all members of a rack at once, and all would ask before the word of the first
-one (`Expecting`) reaches the others: 32 members fetched each far piece eight times. So members are ranked for
-every block of pieces by rendezvous hashing (Thaler and Ravishankar 1998): each computes the same order from
-the instance ids of those it is connected to. The first, the block's gateway, asks at once; the one of rank r
-waits `gateway_s` x log2(1 + r) first. A gateway that is dead, busy or knows no holder thus costs a delay and
-no piece, and the more members have failed to ask, the more are let in at a time.
+A far peer's haves reach all members at once. All would request a piece before the first `Expecting` arrives: 32 members
+fetched each far piece eight times. Rendezvous hashing (Thaler and Ravishankar 1998) therefore ranks the members for
+each block of pieces. Each member computes the same order from the instance ids of its peers.
+
+The first member is the block's gateway, and requests at once. The member of rank r waits `gateway_s` x log2(1 + r). A
+gateway that is dead, busy or knows no holder thus only causes a delay. The more members fail to request a piece, the
+more are admitted at a time.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from megalfs.core.swarm.pieces import Pieces
 from megalfs.core.topology import Tier
 from megalfs.formats.ids import ManifestId
 
-BLOCKS_MIN = 1024  # of a blob with so many pieces: enough to share them out evenly among dozens of members
+BLOCKS_MIN = 1024  # if the blob has that many pieces; they divide evenly among dozens of members
 
 Weights = npt.NDArray[np.uint64]
 Seconds = npt.NDArray[np.float64]
 
 
 class Gateways:
-    """This node's rank among its connected peers for every block, and since when far pieces are in sight."""
+    """This node's rank among its peers for each block, and the time at which each far piece appeared."""
 
     def __init__(
         self, manifest: ManifestId, instance: bytes, pieces: Pieces, *, block_bytes_max: int, delay_s: float
@@ -35,7 +36,7 @@ class Gateways:
         self._manifest = manifest
         self._instance = instance
         self._size = pieces.count
-        # A function of the manifest alone: all members must cut the same blocks.
+        # The block size depends only on the manifest, because all members must agree on it.
         mean = max(1, pieces.bytes_total // max(1, pieces.count))
         self._block = max(1, min(block_bytes_max // mean, pieces.count // BLOCKS_MIN))
         self._delay_s = delay_s
@@ -44,24 +45,24 @@ class Gateways:
         self._waits: dict[Tier, Seconds | None] = {}
         self._seen: dict[Tier, Seconds] = {}
         self.opens_at: float | None = None
-        """When the next piece held back may be asked for, as far as `open_to` was asked since this was None."""
+        """The earliest time at which a delayed piece opens. `open_to` lowers it, and the caller resets it."""
 
     def joined(self, tier: Tier, instance: bytes) -> None:
-        """A peer of this tier takes part: for dearer sources it is a member of our rack."""
+        """Adds a peer. It counts as a member of our rack for all sources farther than its tier."""
         self._members[tier].append(instance)
         self._waits.clear()
 
     def left(self, tier: Tier, instance: bytes) -> None:
-        """It takes part no longer."""
+        """Removes a peer."""
         self._members[tier].remove(instance)
         self._above.pop(instance, None)
         self._waits.clear()
 
     def open_to(self, tier: Tier, low: int, bits: Bits, hidden: Bits | None, now: float) -> Bits:
-        """Which of the pieces `bits`, from `low` on, may be asked of a source of this tier by now.
+        """The pieces in `bits` that may now be requested from this tier. `bits` starts at piece `low`.
 
         Args:
-            hidden: pieces that a nearer peer holds or has promised: their time begins anew after that.
+            hidden: pieces that a nearer peer holds or has promised. Their delay restarts when that ends.
         """
         wait = self._wait(tier)
         if wait is None:

@@ -1,17 +1,18 @@
-"""What a seeder sends by its own choice: each piece out once before any piece goes out twice.
+"""Granting: the seeder chooses what it sends, and sends each piece once before it sends any piece twice.
 
-The seeder's uplink is what a broadcast is short of. If leechers chose, several would ask it for the same
-piece at once (other swarms send up to twice the file from the seeder). So it shows nothing and chooses late,
-when a slot is free: the next run that nobody holds, to the leecher with credit that has waited longest and has
-few runs that it alone holds.
+The seeder's uplink limits a broadcast. If leechers chose, several would request the same piece at once; seeders of
+other swarms send up to twice the file. So the seeder announces no pieces, and chooses when an upload slot is free. It
+takes the next run that no leecher holds. The receiver is the leecher with credit that has waited longest and holds few
+unspread runs.
 
-It sends the file from its beginning, since somebody may read it there while it comes. Several seeders do not hear of
-each other and would all send the same. So each sends a run from elsewhere now and then: whoever hears of pieces that
-it did not send works mostly elsewhere itself.
+The seeder starts at the beginning of the file, since a client may read it while it arrives. Seeders do not know of each
+other, and would all send the same runs. So each one sometimes sends a run from elsewhere. A seeder that hears of pieces
+it did not send then works mostly elsewhere.
 
-The pool is what no leecher is known to hold and is not on its way. A run returns to it when its leecher
-leaves, or when it has not arrived in time. One that arrived and does not spread is asked for once all is out:
-a leecher that passes nothing on holds back a few runs, and leechers that never meet are not granted for ever.
+The pool has the pieces that no leecher is known to hold and that are not in transit. A run returns to the pool when its
+leecher leaves, or when it does not arrive in time. A run that arrives and does not spread is requested normally once
+the pool is empty. So a leecher that never uploads delays only a few runs, and granting also ends for leechers that
+never meet.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ from megalfs.core.swarm.peer import Peer
 from megalfs.core.swarm.pieces import Pieces
 
 MEAN_WEIGHT = 0.1  # of the newest run in the running mean
-MEAN_S_INITIAL = 0.5  # a piece to one of 8 at 100 Mbit/s takes 0.2 s, to one of 16 at 50 Mbit/s 0.8 s
-FIRST_SHARE = 0.125  # of the runs, where others send too: readers go on, and few runs are sent twice
-ELSEWHERE_SHARE = 0.125  # of the runs of a seeder that seems to be alone
+MEAN_S_INITIAL = 0.5  # a piece takes 0.2 s with 8 leechers at 100 Mbit/s, and 0.8 s with 16 at 50 Mbit/s
+# Share of runs sent in file order beside other seeders. Readers progress, and few runs are sent twice.
+FIRST_SHARE = 0.125
+ELSEWHERE_SHARE = 0.125  # share of runs sent out of order by a seeder that seems alone
 SPREAD_COPIES = 2  # leechers that hold a run: its receiver and one more
 
 
@@ -53,21 +55,21 @@ class Grants:
         self._pool: Bits = np.zeros(pieces.count, dtype=np.bool_)
         self._left = 0
         self._open: dict[int, Grant] = {}
-        self._travelling: dict[int, Grant] = {}  # of them, in the order of sending
+        self._travelling: dict[int, Grant] = {}  # open grants in transit, in sending order
         self.mean_s = MEAN_S_INITIAL
-        """How long a run took lately from being sent to being announced."""
+        """The recent mean time from sending a run to its announcement."""
         self._number = 0
         self._grant_of: npt.NDArray[np.int32] = np.zeros(pieces.count, dtype=np.int32)
         self._is_alone = True
-        self._front = 0  # where it works while it is not alone
+        self._front = 0  # the position of out-of-order runs
 
     @property
     def has_pool(self) -> bool:
-        """Whether there is a piece that nobody holds and nobody is being sent."""
+        """Whether the pool has a piece."""
         return self._left > 0
 
     def refill(self) -> None:
-        """Sets the pool to what is here, no leecher is known to hold, and none is being sent."""
+        """Rebuilds the pool: local pieces that no leecher holds and that are not in transit."""
         if self._availability.full:
             self._pool[:] = False
         else:
@@ -76,7 +78,7 @@ class Grants:
         self._left = int(np.count_nonzero(self._pool))
 
     def offer(self, run: Run) -> None:
-        """Adds pieces that have come here only now, unless somebody holds them."""
+        """Adds newly arrived pieces to the pool, unless a peer holds them."""
         if self._availability.full:
             return
         part = self._pool[run.first : run.end]
@@ -85,11 +87,11 @@ class Grants:
         part |= fresh
 
     def has_for(self, peer: Peer) -> bool:
-        """Whether the pool holds a piece that this leecher lacks: what did not spread may be its own."""
+        """Whether the pool has a piece that this leecher lacks. The pool may contain its own unspread runs."""
         return bool(self._open_to(peer).any())
 
     def take(self, peer: Peer, size: int, now: float) -> Run:
-        """Gives the next run, of about `size` bytes, to this leecher; `has_for` said that there is one."""
+        """Grants this leecher the next run of about `size` bytes. Requires `has_for`."""
         pool = self._open_to(peer)
         is_first = self._rng.random() < (1 - ELSEWHERE_SHARE if self._is_alone else FIRST_SHARE)
         at = int(pool.argmax()) if is_first else self._elsewhere(pool)
@@ -114,7 +116,7 @@ class Grants:
             if grant is None:
                 continue
             if number in self._travelling and grant.peer is not peer:
-                self._is_alone = False  # its receiver would have told us first
+                self._is_alone = False  # our own receiver would have announced it first
             elif number in self._travelling and peer.holds_all(grant.run):
                 del self._travelling[number]
                 self.mean_s += MEAN_WEIGHT * (now - grant.sent_at - self.mean_s)
@@ -122,18 +124,18 @@ class Grants:
                 self._close(number)
 
     def travelling(self, since: float) -> list[PeerId]:
-        """The leechers of runs sent since then that they have not announced."""
-        # What sendfile has handed to a socket may still be seconds from its leecher; only the leecher's
-        # word counts. Without that, late binding ends at the socket buffer (3 % of the time at N = 16).
+        """The receivers of unannounced runs that were sent after `since`."""
+        # Data in a socket buffer may still be seconds from its leecher, so only the leecher's announcement counts.
+        # Otherwise the choice is made too early, which costs 3 % at N = 16.
         return [grant.peer.id for grant in self._travelling.values() if grant.sent_at > since]
 
     def left(self, peer: Peer) -> None:
-        """The leecher is gone: what only it was given may go out again."""
+        """Returns the unspread runs of a departed leecher to the pool."""
         for number in list(peer.unspread):
             self._return(self._close(number))
 
     def failed(self, peer: Peer, run: Run) -> bool:
-        """The run did not reach its leecher; False when it was not given to it."""
+        """Returns a failed run to the pool. False if the run was not granted to this leecher."""
         is_ours = False
         for number in np.unique(self._grant_of[run.first : run.end]).tolist():
             grant = self._open.get(number)
@@ -143,18 +145,18 @@ class Grants:
         return is_ours
 
     def expire(self, now: float, patience_s: float) -> None:
-        """Runs that have not arrived in time go out again."""
+        """Returns overdue runs to the pool."""
         for number, grant in list(self._travelling.items()):
             if grant.sent_at + patience_s > now:
                 break
             self._return(self._close(number))
 
     def oldest_at(self) -> float | None:
-        """When the oldest run that has not arrived was sent."""
+        """The sending time of the oldest run in transit."""
         return next(iter(self._travelling.values())).sent_at if self._travelling else None
 
     def _elsewhere(self, pool: Bits) -> int:
-        """Where it sent last, or anywhere: not simply the next open piece, where another seeder works just now."""
+        """Continues at the last position, or at a random one. Another seeder may be at the next open piece."""
         if 0 < self._front < self._pieces.count and pool[self._front]:
             return self._front
         open_ = np.flatnonzero(pool)

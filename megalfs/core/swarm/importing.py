@@ -1,18 +1,19 @@
-"""Which node of a growing swarm reads the blob from its origin: one, for all.
+"""Elects the importer: the one node that reads a growing blob from its origin for the whole swarm.
 
-A blob that nobody has yet spreads while it arrives. The node that reads the origin grants what it read at once, as a
-seeder does, so that about one copy leaves the origin and one copy leaves that node. When all read it, each another
-part, the last node was done half as late again; when it announced its pieces instead, seven times as late.
+The importer grants each piece at once, like a seeder. About one copy leaves the origin, and one leaves the importer.
+When every node read a different part, the last node took 1.5 times as long. When the importer announced pieces instead
+of granting them, it took seven times as long.
 
-Each node decides by itself: of those that may read the origin, the one that rendezvous hashing puts first does. Whoever
-is of rank r waits for others as long as pieces come, and `import_s` x (1 + r) longer: so one that died, hangs, or
-only says that it reads is replaced, and nobody has to notice why. Strangers are left out: a cluster reads by itself.
+Each node decides locally. Rendezvous hashing ranks the nodes that may read the origin, and the first one imports. A
+node of rank r waits while pieces arrive, and `import_s` x (1 + r) longer. This replaces an importer that died, hangs or
+only claims to read, whatever the cause. Untrusted nodes are not ranked, so a cluster reads for itself.
 
-While that one is slow, others read *beside* it, one after the other, from the end of the blob, where they take nothing
-twice. After a moment each knows: who gets much more has a better way to the origin, and goes on for all; where both
-together do, the origin limits each client, and both go on; else it is slow for all, and the first goes on alone.
+While the importer is slow, other nodes try reading *beside* it, one after another. They start at the end of the blob,
+so nothing is read twice. A node that is much faster has a better route, and becomes the importer. If only the sum is
+much faster, the origin limits each client, and both continue. Otherwise the origin is slow for all, and the importer
+continues alone.
 
-Whoever takes over has a later *turn*: who reads in an earlier one leaves off, also when it was only thought to hang.
+A node that takes over gets a higher *turn*. An importer with a lower turn stops, even if it only seemed to hang.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from megalfs.core.swarm.meter import Meter
 from megalfs.core.swarm.peer import ALL, GRANTS, NOTHING, Peer
 from megalfs.core.swarm.state import SwarmState
 
-SPEAK_S = 0.1  # nodes that begin together hear first who else may read the origin
-TOLD_S = 1.0  # between two words about the rate
+SPEAK_S = 0.1  # nodes that start together first learn which others may read the origin
+TOLD_S = 1.0  # between two rate reports
 PATIENCE_S_MAX = 60.0
-SLOW_S = 30.0  # who needs longer for the rest is slow
-LOOK_S = 3.0  # then a rate is known
+SLOW_S = 30.0  # an importer that needs longer for the rest is slow
+LOOK_S = 3.0  # time to measure a rate
 BESIDE_MAX = 3  # nodes in one turn
 GAIN = 1.5  # less is not worth a change
 TURN_MAX = (1 << 24) - 1
 
 
 class Importing:
-    """Says when it is this node's turn; `Swarm` acts on it."""
+    """Decides when this node imports. `Swarm` acts on the decision."""
 
     def __init__(self, state: SwarmState, instance: bytes, now: float) -> None:
         self._state = state
@@ -44,31 +45,31 @@ class Importing:
         self._told = OriginState.CLOSED, 0
         self._told_at = now
         self.origin: Peer | None = None
-        """The origin, where this node may read it."""
+        """The origin, if this node may read it."""
         self._opened_at = now
         self.is_on = False
-        """This node reads it for all."""
-        self._turn = 0  # the last one in which we read, for all or beside
-        self._look_at: float | None = None  # when this node, which reads beside, sees what that brings
-        self._rate_before = 0  # of who reads for all
-        self._changed_at = now  # when somebody else last began or ended to read it
+        """This node is the importer."""
+        self._turn = 0  # the last turn in which this node read the origin
+        self._look_at: float | None = None  # when to evaluate reading beside the importer
+        self._rate_before = 0  # the importer's rate before this node joined in
+        self._changed_at = now  # when another node last started or stopped reading the origin
         self.progress_at = now
         """When a piece last came from anywhere."""
         self._rate = Meter(now)  # of the origin
-        self._early_bytes = 0  # that were counted before their piece was whole
+        self._early_bytes = 0  # bytes counted before their piece was complete
 
     def found(self, origin: Peer, now: float) -> None:
         """This node may read the origin."""
         self.origin, self._opened_at = origin, now
 
     def heard(self, peer: Peer, word: Origin, now: float) -> None:
-        """A node said what it has to do with the origin."""
+        """Records a peer's `Origin` message."""
         if (peer.origin, peer.origin_turn) != (word.state, word.turn):
             self._changed_at = now
         peer.origin, peer.origin_rate, peer.origin_turn = word.state, word.rate, word.turn
 
     def is_our_turn(self, now: float) -> bool:
-        """Whether this node is to read the origin from now on, or still."""
+        """Whether this node should start or continue as the importer."""
         if self.origin is None or self.origin.is_paused or self._state.pieces.is_complete:
             return False
         if self.is_on:
@@ -78,7 +79,7 @@ class Importing:
         return now >= self._due_at()
 
     def go_beside(self, now: float) -> bool:
-        """Decides whether this node reads the origin beside the one that does for all, from now on or still."""
+        """Decides whether this node should start or continue reading beside the importer."""
         is_free = self.origin is not None and not self.origin.is_paused and not self.is_on
         if not is_free or self._state.pieces.is_complete or not self._is_worth_it(now):
             self._look_at = None
@@ -87,7 +88,7 @@ class Importing:
         return self._look_at is not None
 
     def due(self) -> float | None:
-        """When `is_our_turn` or `go_beside` may answer otherwise though nothing happens."""
+        """The time at which `is_our_turn` or `go_beside` may change without an event."""
         if self.origin is None or self._state.pieces.is_complete or self.origin.is_paused:
             return None
         if self.is_on:
@@ -95,7 +96,7 @@ class Importing:
         return min(self._due_at(), self._beside_at() if self._look_at is None else self._look_at)
 
     def begin(self, now: float) -> None:
-        """This node reads the origin from now on: whoever was to bring the blob counts no longer."""
+        """Makes this node the importer, and stops relying on granting peers."""
         self._turn = min(TURN_MAX, 1 + max((peer.origin_turn for peer in self._ours()), default=0))
         self.is_on, self.progress_at, self._look_at = True, now, None
         for peer in self._state.nodes():
@@ -105,17 +106,17 @@ class Importing:
                 peer.origin = OriginState.CLOSED
 
     def progressed(self, size: int, now: float) -> None:
-        """Bytes came from the origin that are no whole piece yet."""
+        """Counts bytes of an incomplete piece from the origin."""
         self._early_bytes += size
         self._rate.add(size, now)
 
     def delivered(self, size: int, now: float) -> None:
-        """Whole pieces came from the origin."""
+        """Counts complete pieces from the origin."""
         self._rate.add(max(0, size - self._early_bytes), now)
         self._early_bytes = max(0, self._early_bytes - size)
 
     def word(self, now: float) -> Origin | None:
-        """What the others are to hear, if it is news to them."""
+        """The `Origin` message to broadcast, or None if peers are up to date."""
         state, origin = OriginState.CLOSED, self.origin
         if self.is_on:
             state = OriginState.READS
@@ -128,12 +129,12 @@ class Importing:
         return self.latest(now)
 
     def latest(self, now: float) -> Origin:
-        """What the others have heard, for one who comes later."""
+        """The last broadcast state, for a new peer."""
         rate = int(self._rate.rate(now)) if self.is_on else 0
         return Origin(self._state.manifest, self._told[0], rate, self._told[1])
 
     def _ours(self) -> list[Peer]:
-        """The nodes that we rely on."""
+        """The trusted nodes."""
         return [peer for peer in self._state.nodes() if not peer.is_stranger]
 
     def _readers(self) -> list[Peer]:
@@ -146,14 +147,14 @@ class Importing:
         return max((peer.origin_rate for peer in self._readers()), default=0)
 
     def _relieves(self, peer: Peer) -> bool:
-        """Whether it has the blob, or reads it in our place; two may have begun before they heard of each other."""
+        """Whether the peer has the blob or replaces us as importer. Two nodes may start before they meet."""
         if peer.origin is not OriginState.READS:
             return peer.shows in (ALL, GRANTS) and not peer.is_paused
         is_later = peer.origin_turn > self._turn or (peer.origin_turn == self._turn and self._is_above(peer))
         return is_later and not peer.is_stranger
 
     def _has_holder(self) -> bool:
-        """Whether somebody has the blob, or will."""
+        """Whether a peer has the blob or is importing it."""
         return any(
             peer.shows in (ALL, GRANTS) and not peer.is_paused
             for peer in self._state.nodes()
@@ -161,7 +162,7 @@ class Importing:
         )
 
     def _due_at(self) -> float:
-        """When it is our turn if no piece comes until then."""
+        """The time at which this node takes over, unless a piece arrives first."""
         nodes, params = self._state.nodes(), self._state.params
         if not nodes:
             return self._opened_at
@@ -174,7 +175,7 @@ class Importing:
         return self.progress_at + min(PATIENCE_S_MAX, (params.import_s + 2 * piece_s) * (1 + rank))
 
     def _beside_at(self) -> float:
-        """When we are to read beside the one that reads for all, if that stays slow."""
+        """The time at which this node starts reading beside a slow importer."""
         turn = self._turn_of_reader()
         if turn <= self._turn or self._state.pieces.missing_bytes < SLOW_S * self._rate_of_reader():
             return math.inf
@@ -185,7 +186,7 @@ class Importing:
         return self._changed_at + (LOOK_S + TOLD_S) * (1 + rank)
 
     def _is_worth_it(self, now: float) -> bool:
-        """Whether to begin to read beside another node, or to go on."""
+        """Whether to start or continue reading beside the importer."""
         if self._look_at is None:
             if now < self._beside_at():
                 return False

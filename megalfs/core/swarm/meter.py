@@ -1,11 +1,11 @@
-"""Rates: bytes per second with exponential forgetting, right from the first byte on."""
+"""Measures rates in bytes per second, with exponential decay and no start-up bias."""
 
 from __future__ import annotations
 
 import math
 
 TAU_S = 1.0
-"""Time constant; long against a run (50 ms), short against a user's patience."""
+"""Time constant. It is long compared to a run (50 ms), and short for a waiting user."""
 
 
 class Meter:
@@ -20,7 +20,7 @@ class Meter:
         self._at = now
 
     def add(self, size: int, now: float) -> None:
-        """`size` bytes came or went."""
+        """Counts `size` transferred bytes."""
         if now > self._at:
             self._advance(now)
         self._bytes += size
@@ -34,8 +34,8 @@ class Meter:
 
     def _advance(self, now: float) -> None:
         elapsed = now - self._at
-        # The span forgets like the bytes do; so bytes / span is unbiased from the start, where a plain
-        # moving average would take a second to believe in a fast peer.
+        # The span decays like the bytes, so their ratio is unbiased from the start. A plain moving average would need a
+        # second to recognise a fast peer.
         keep = math.exp(-elapsed / TAU_S)
         self._bytes *= keep
         self._span = self._span * keep + TAU_S * (1 - keep)

@@ -1,7 +1,7 @@
-"""When peers hear of the pieces verified here, in batches.
+"""Announces verified pieces to peers, in batches.
 
-At once, when no other leecher is known to hold the piece: from here on it can spread. A little later, when one does:
-who lacks the piece has asked there. Seeders, which only keep statistics with it, last.
+A piece that no other leecher holds is announced at once, so that it can spread. Other pieces wait a little, since peers
+have already requested them elsewhere. Seeders hear last, because they only keep statistics.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from megalfs.core.swarm.peer import ALL, SOME, Peer
 from megalfs.core.swarm.picker import relay_bytes_max
 from megalfs.core.swarm.state import SwarmState
 
-SUPPRESS_RUNS_MAX = 4  # longer news are rarely all known; looking would cost 2 us a run and peer
+SUPPRESS_RUNS_MAX = 4  # peers rarely hold all of a longer batch, and the check costs 2 us per run and peer
 
 
 class _Batch:
-    """Runs of which somebody is to hear, and when."""
+    """Runs to announce, and their deadline."""
 
     def __init__(self) -> None:
         self.runs: list[Run] = []
         self.due: float | None = None
 
     def add(self, runs: list[Run], due: float) -> None:
-        """The batch is due when its oldest runs are."""
+        """Adds runs. The oldest runs set the deadline."""
         self.runs += runs
         if runs and self.due is None:
             self.due = due
 
     def is_due(self, now: float) -> bool:
-        """Whether its time has come."""
+        """Whether the deadline has passed."""
         return self.due is not None and now >= self.due
 
     def take(self) -> list[Run]:
-        """Empties it."""
+        """Removes and returns all runs."""
         runs, self.runs, self.due = self.runs, [], None
         return runs
 
@@ -46,7 +46,7 @@ class News:
 
     def __init__(self, state: SwarmState) -> None:
         self._state = state
-        self._first = _Batch()  # of which ours is the first copy among leechers
+        self._first = _Batch()  # runs that no other leecher holds
         self._further = _Batch()
         self._statistics = _Batch()  # told to leechers, not yet to seeders
 
@@ -60,11 +60,11 @@ class News:
         return earliest
 
     def add(self, runs: list[Run], *, rate: Meter, fetch_s: float, now: float) -> None:
-        """The runs are verified and may be asked of us.
+        """Queues verified runs for announcement.
 
         Args:
-            rate: of what arrives.
-            fetch_s: what a fetch takes lately.
+            rate: the download rate.
+            fetch_s: the recent duration of a fetch.
         """
         first: list[Run] = []
         further: list[Run] = []
@@ -75,7 +75,7 @@ class News:
         self._further.add(further, now + min(params.have_further_share * fetch_s, params.have_further_s_max))
 
     def flush(self, *, now: float, everything: bool = False) -> None:
-        """Tells what is due, or all that is untold."""
+        """Sends the batches that are due, or all batches."""
         fresh: list[Run] = []
         if everything or self._first.is_due(now) or self._further.is_due(now):
             fresh = self._first.take() + self._further.take()  # one message costs less than two
@@ -87,25 +87,25 @@ class News:
             self._tell(_merged(self._statistics.take()), to_seeders=True)
 
     def drop(self) -> None:
-        """Nobody is to hear of what is untold: this node chooses itself what it sends from now on."""
+        """Discards pending announcements, because this node starts granting."""
         for batch in (self._first, self._further, self._statistics):
             batch.take()
 
     def introduce(self, peer: Peer) -> None:
-        """First words to a peer: what is held here, in as many frames as it takes."""
+        """Announces all local pieces to a new peer, in as many frames as needed."""
         for message in self._batches(self._state.pieces.have.runs()) or [HaveRuns(self._state.manifest, ())]:
             self._state.send(peer, message)
 
     def _is_first(self, run: Run) -> bool:
-        # Where some are dearer than others, all news is urgent: who hears late of a copy nearby asks for a distant one
-        # (32 nodes in two racks fetched 1.7 copies across instead of 1.1).
+        # With several tiers every announcement is urgent: a peer that hears late of a near copy requests a far one.
+        # With delays, 32 nodes in two racks fetched 1.7 copies across instead of 1.1.
         if sum(leechers > 0 for leechers in self._state.leechers_at.values()) != 1:
             return True
         return not self._state.availability.counts(run.first, run.end).all()
 
     def _delay_s(self, rate: float) -> float:
-        # Many peers: fewer, larger batches, as long as their age is small against the time of one run; 30 ms
-        # cost 64 nodes a quarter of a pull of 3 s.
+        # More peers get fewer, larger batches. The delay must stay small compared to one run: with 64 nodes, 30 ms cost
+        # a quarter of a 3 s pull.
         params = self._state.params
         many = params.have_delay_per_peer_s * len(self._state.peers)
         patience = params.have_delay_share * relay_bytes_max(self._state) / rate if rate > 0 else many
@@ -125,7 +125,7 @@ class News:
         # A leecher that holds the pieces itself learns nothing it can use (libtorrent's have suppression).
         useful = tuple(run for run in message.runs if not peer.holds_all(run))
         if len(useful) == len(message.runs):
-            return [message]  # the very object that others get: it is encoded once
+            return [message]  # shared with other peers, so it is encoded once
         return [HaveRuns(message.manifest, useful)] if useful else []
 
     def _batches(self, runs: list[Run]) -> list[HaveRuns]:

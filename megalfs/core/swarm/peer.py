@@ -1,4 +1,4 @@
-"""What this node knows about one connected peer of one swarm."""
+"""The state of one connected peer in one swarm."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from megalfs.core.swarm.effects import PeerId
 from megalfs.core.swarm.meter import Meter
 from megalfs.core.topology import Tier
 
-CANCELLED_MAX = 32  # runs a peer may still be sending after we changed our mind
+CANCELLED_MAX = 32  # cancelled runs that a peer may still be sending
 
 
 class PeerKind(Enum):
-    """Who the other side is."""
+    """The kind of source."""
 
     NODE = "node"
-    ORIGIN = "origin"  # a plain HTTP server: holds everything, hears no messages, costs most
+    ORIGIN = "origin"  # an HTTP server: has every piece, gets no messages, costs most
 
 
 class Shows(Enum):
-    """What a peer has let us know of its pieces."""
+    """The pieces that a peer has announced."""
 
     NOTHING = "nothing yet"
     SOME = "some pieces"
@@ -31,8 +31,8 @@ class Shows(Enum):
     GRANTS = "every piece, but it chooses what to send"
 
 
-# The scheduler compares with these hundreds of thousands of times a second at 3 GB/s: Python 3.11 finds a global
-# in 0.01 us, where a member of an Enum goes through a property and takes 0.17.
+# At 3 GB/s the scheduler reads these hundreds of thousands of times a second. Python 3.11 finds a global in 0.01 us. An
+# Enum member goes through a property, and takes 0.17 us.
 NODE: Final = PeerKind.NODE
 NOTHING: Final = Shows.NOTHING
 SOME: Final = Shows.SOME
@@ -50,24 +50,24 @@ class Flight:
         self.asked_at = asked_at
         self.is_granted = is_granted
         self.remaining = remaining
-        """What of it is neither verified nor given up."""
+        """The parts that are neither verified nor given up."""
         self.has_begun = has_begun
         self.recalled_for: PeerId | None = None
-        """The idle peer that gets it if the one that was asked says that it has not begun."""
+        """The idle peer that gets the run if the recall is confirmed."""
 
 
 class Promise:
-    """A run that a peer will soon hold, it says; not believed for ever."""
+    """A peer's claim that it will soon hold a run. The claim expires."""
 
     def __init__(self, peer: Peer, until: float, left: list[Run]) -> None:
         self.peer = peer
         self.until = until
         self.left = left
-        """What it does not hold yet."""
+        """The parts that the peer does not hold yet."""
 
 
 class Peer:
-    """One peer: what it holds, what we expect from it, what it may expect from us."""
+    """One peer: its pieces, our requests to it, and our grants to it."""
 
     def __init__(
         self,
@@ -93,43 +93,43 @@ class Peer:
         """Set while `shows` is SOME."""
 
         self.is_stranger = is_stranger
-        """We read an origin ourselves rather than leave that to it."""
+        """The peer is not trusted to read the origin for us."""
         self.origin = OriginState.CLOSED
-        """What it said of the blob's origin."""
+        """The peer's reported access to the origin."""
         self.origin_rate = 0
         self.origin_turn = 0
 
         self.promises: list[Promise] = []
-        """What it expects from a dear source, and will then hold."""
+        """Runs that the peer has requested from a far source."""
         self.broken_promises = 0
 
         # -- what we fetch from it
         self.flights: list[Flight] = []
         self.room = 1
-        """How many flights it should have, when it was last fed."""
+        """The target number of flights, as of the last `feed`."""
         self.cancelled: deque[Run] = deque(maxlen=CANCELLED_MAX)
         self.credit_given = 0
         self.late_grants = 0
-        """Runs it may still send on credit that has ended since."""
+        """Runs that the peer may still send on expired credit."""
         self.paused_until: float | None = None
         self.snubs = 0
         self.recalls = 0
-        """Runs that were taken back from it since it last sent anything: they do not make it less silent."""
+        """Runs recalled since the peer last sent data. Recalls do not reset its time-out."""
         self.failures = 0
         self.delay_s: float | None = None
-        """From asking to the first byte, at best."""
+        """The shortest time from request to first byte."""
         self.delay_mean_s = 0.0
         self.rate_used = 0.0
-        """Bytes per second while its last run came, with those that came beside it: what it can do when it is asked."""
+        """The peer's capacity: bytes per second during its last run, concurrent runs included."""
         self.last_end = 0
-        """Where the last run asked of it ended: an origin is read on from there."""
+        """The end of the last requested run. Requests to an origin continue there."""
 
         # -- what it fetches from us
         self.credit = 0
         self.granted = 0
-        """Bytes that were granted to it, or to those whose turn it was before it came: who has least is next."""
+        """Bytes granted to the peer, counted from the level at which it joined. The lowest is served next."""
         self.unspread: dict[int, float] = {}
-        """The runs granted to it that nobody else has, by number, and when each was sent; the oldest first."""
+        """Sending times of granted runs that only this peer has, by grant number, oldest first."""
 
         # -- accounts
         self.strikes = 0
@@ -141,36 +141,36 @@ class Peer:
 
     @property
     def is_leecher(self) -> bool:
-        """Whether it is known to lack something."""
+        """Whether the peer is known to lack a piece."""
         return self.shows is SOME
 
     @property
     def is_paused(self) -> bool:
-        """Whether it is not to be asked for now: snubbed, or its last fetch failed."""
+        """Whether the peer gets no requests for now, after a snub or a failed fetch."""
         return self.paused_until is not None
 
     @property
     def can_be_asked(self) -> bool:
-        """Whether a run may be requested of it at all."""
+        """Whether the peer accepts requests."""
         return self.paused_until is None and (self.shows is SOME or self.shows is ALL)
 
     def holds_all(self, run: Run) -> bool:
-        """Whether it can be asked for the whole run."""
+        """Whether the whole run can be requested from the peer."""
         if self.holds is not None:
             return self.holds.has_all(run.first, run.count)
         return self.shows is ALL
 
     def flight_around(self, run: Run) -> Flight | None:
-        """The flight that this run is all or part of."""
+        """The flight that contains this run."""
         for flight in self.flights:
             if flight.run.covers(run):
                 return flight
         return None
 
     def has_cancelled(self, run: Run) -> bool:
-        """Whether the run was lately asked of it, and cancelled."""
+        """Whether we recently cancelled a request for the run."""
         return any(cancelled.covers(run) for cancelled in self.cancelled)
 
     def end_credit(self) -> None:
-        """The rules change: what it sends on the credit it had is late, not wrong."""
+        """Ends the peer's credit. Runs that it still sends on that credit count as late, not as unrequested."""
         self.late_grants, self.credit_given = self.late_grants + self.credit_given, 0

@@ -1,10 +1,12 @@
-"""Which run to ask of a peer: policy only, nothing here changes anything.
+"""Chooses the run to request from a peer. This module changes no state.
 
-Rarest first among what the peer holds, ties at random, when others fetch too: that is what keeps every
-leecher interesting to every other. In file order when nobody else fetches, since disks like it, and when somebody
-reads the file while it comes: the rarest first would leave a reader without a byte for most of the pull. The order is
-strict, since choosing within a window starves its first pieces. A peer is never asked for what a cheaper one offers,
-and an origin only for what no peer can give, or beside peers that are far slower than it.
+With other leechers it picks the rarest piece, and breaks ties at random. That keeps every leecher useful to every
+other. A lone leecher fetches in file order, which suits disks. So does a node whose client reads the file while it
+arrives: rarest-first would starve that client for most of the pull. File order is strict, since a choice within a
+window starves the window's first pieces.
+
+A peer gets no request for a piece that a nearer peer offers. An origin gets requests only for pieces that no peer has,
+or when the peers are far slower.
 """
 
 from __future__ import annotations
@@ -22,11 +24,12 @@ from megalfs.core.swarm.pieces import Pieces
 from megalfs.core.swarm.state import SwarmState
 
 WHOLE_MAX = 4096
-"""Pieces all compared for rarity, in 20 us: 1 GiB. Exactness over 560,000 pieces would cost 2 ms a decision."""
+"""Up to this many pieces (1 GiB), all are compared for rarity, in 20 us. 560,000 would cost 2 ms a decision."""
 SAMPLES = (1024, 16 * 1024)
-"""Of a bigger blob, whose rarity is spread evenly: so many pieces at a random place; more if none of them will do."""
+"""Sample sizes for larger blobs, where rarity is spread evenly. The next is used if a random sample has no candidate.
+"""
 
-COPIES_MAX = np.uint16(0xFFFF)  # stands for a piece that may not be asked for; no swarm has so many peers
+COPIES_MAX = np.uint16(0xFFFF)  # marks pieces that may not be requested; no swarm is this large
 
 
 def pick(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
@@ -48,9 +51,9 @@ def pick(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
 
 
 def outruns_nodes(state: SwarmState, origin: Peer, now: float) -> bool:
-    """Whether an origin is asked though nodes have everything: they are slow, and it is far faster, or not tried yet.
+    """Whether to use an origin beside seeders: they are slow, and the origin is far faster or untried.
 
-    Where others fetch too, each reads another part of it, and they give each other what they have.
+    Several leechers each read a different part of the origin, and exchange their pieces.
     """
     if state.is_growing:
         return False
@@ -79,13 +82,13 @@ def run_bytes(state: SwarmState, *, rate: float, rate_total: float, sources: int
 
 
 def import_bytes(params: SwarmParams, rate: float) -> int:
-    """How long a range to ask for of the origin of a growing blob, which sends `rate` over all connections."""
+    """The range length for the origin of a growing blob, which sends `rate` over all connections."""
     size = rate * params.import_run_s / params.import_flights
     return int(max(min(size, params.import_bytes_max), params.run_bytes_initial))
 
 
 def relay_bytes_max(state: SwarmState) -> float:
-    """The largest run that still spreads well: what is relayed must be small against the file."""
+    """The largest run that still spreads well. Relayed runs must be small compared to the file."""
     if not state.leechers:
         return math.inf
     hops = math.ceil(math.log2(state.leechers + 2))  # N counts this node too
@@ -95,8 +98,8 @@ def relay_bytes_max(state: SwarmState) -> float:
 def depth(params: SwarmParams, peer: Peer, *, rate: float, size: int, is_alone: bool) -> int:
     """How many runs of `size` may be outstanding at a peer, however short they are.
 
-    One while others fetch too and links are slow: what is queued deep is chosen too early. Nobody else
-    fetches: each lane busy and one run queued behind it.
+    With other leechers and slow links the depth is one, since a deep queue forces early choices. A lone leecher keeps
+    each lane busy, with one run queued behind it.
     """
     run_s = size / rate if rate > 0 else params.run_s
     queue_s = max(params.queue_s, peer.delay_s or 0.0)
@@ -107,11 +110,11 @@ def depth(params: SwarmParams, peer: Peer, *, rate: float, size: int, is_alone: 
 
 
 def wanted_bytes(params: SwarmParams, peer: Peer, *, rate: float, rate_total: float, size: int) -> float:
-    """The bytes outstanding at a peer that sends `rate`, in runs of `size`, below which it is asked for one more.
+    """The outstanding bytes below which a peer gets another request. The peer sends `rate`, in runs of `size`.
 
-    In bytes, not in runs, since runs end where the next piece is not wanted. The time until the first byte comes is
-    filled: the shortest, which is the round trip, and as much of the usual one as the peer sends of all that comes.
-    Queues of the network can be long where one peer sends most, and where many send, those of the peers are.
+    The unit is bytes, since a run ends early at an unwanted piece. Requests cover the time to the first byte: at least
+    the round trip, and the mean latency weighted by the peer's share of all traffic. With one main sender, latency
+    comes from the network's queues. With many senders it comes from their own queues.
     """
     share = rate / rate_total if rate_total > 0 else 0.0
     usual_s = min(share * peer.delay_mean_s, params.delay_s_max)
@@ -119,8 +122,7 @@ def wanted_bytes(params: SwarmParams, peer: Peer, *, rate: float, rate_total: fl
 
 
 def _candidates(state: SwarmState, peer: Peer, low: int, high: int, now: float) -> Bits:
-    """What may be asked of the peer: wanted, held by it, neither held nor expected by a cheaper one, and left
-    to us by those of our rack that it was for to ask."""
+    """The wanted pieces that the peer holds, except those that a nearer peer holds, expects or is the gateway for."""
     bits = state.pieces.wanted[low:high]
     if peer.holds is not None:
         bits = bits & peer.holds.bits[low:high]
@@ -139,7 +141,7 @@ def _rarest(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
     pieces, availability, rng = state.pieces, state.availability, state.rng
     for low, high in _windows(pieces.count, rng):
         bits = _candidates(state, peer, low, high, now)
-        # Without a branch: numpy's `where` takes twice as long.
+        # numpy's `where` would take twice as long.
         copies = availability.counts(low, high, tier=peer.tier) | ~bits * COPIES_MAX
         fewest = copies[copies.argmin()]
         if fewest != COPIES_MAX:
@@ -152,7 +154,7 @@ def _rarest(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
 
 
 def _windows(count: int, rng: Random) -> Iterator[tuple[int, int]]:
-    """Where to look, one place after the other: whole, or samples of growing size."""
+    """Yields the ranges to search: samples of growing size, then the whole blob."""
     for size in SAMPLES if count > WHOLE_MAX else ():
         if size < count:
             low = rng.randrange(count - size + 1)
@@ -163,7 +165,7 @@ def _windows(count: int, rng: Random) -> Iterator[tuple[int, int]]:
 def _aligned(pieces: Pieces, bits: Bits, at: int, low: int, size: int) -> int:
     """Moves a start back to a multiple of the run's length, as far as bits are true.
 
-    Random starts would cut what is left into ever shorter runs; on a grid it stays in whole ones.
+    Random starts would fragment the remaining pieces. A grid keeps them in full-length runs.
     """
     start = max(0, pieces.grid(low + at, size) - low)
     if start == at:
@@ -173,13 +175,13 @@ def _aligned(pieces: Pieces, bits: Bits, at: int, low: int, size: int) -> int:
 
 
 def _draw(rng: Random, count: int, *, from_end: bool) -> int:
-    # The better of two draws leans to the end, yet leaves peers different from each other.
+    # The higher of two draws favours the end, and peers still choose differently.
     at = int(rng.random() * count)
     return max(at, int(rng.random() * count)) if from_end else at
 
 
 def _next(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
-    """The first piece in the file that the peer can give: nearly always one of the first that are wanted."""
+    """The first run in file order that the peer can send. It is nearly always near the first wanted piece."""
     if state.is_beside and peer.kind is PeerKind.ORIGIN:
         return _last(state, peer, size, now)
     pieces = state.pieces
@@ -212,7 +214,7 @@ def _last(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
 
 
 def _stretch(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
-    """Where the last run from this origin ended, else anywhere: each leecher reads another stretch."""
+    """Continues after the origin's last run, or at a random place, so that leechers read different parts."""
     pieces = state.pieces
     bits = _candidates(state, peer, 0, pieces.count, now)
     at = peer.last_end
@@ -220,7 +222,7 @@ def _stretch(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None
         open_ = np.flatnonzero(bits)
         if not len(open_):
             return None
-        # Alone from the beginning on, which is all that a server without Range can do.
+        # A lone leecher starts at 0, which also works with a server without Range.
         at = int(open_[state.rng.randrange(len(open_)) if state.leechers else 0])
     return pieces.provable_run(_forward(pieces, bits, at, 0, size))
 

@@ -1,7 +1,7 @@
-"""The pieces of one blob on this node: which are here, which are asked for, which may be asked.
+"""The state of each piece of one blob on this node: present, requested or wanted.
 
-Bookkeeping only; `picker` decides. A piece is *wanted* when it is not here, not asked of anybody, and not
-reserved for a local source. Every change is a slice of numpy arrays, whatever the length of the run.
+This module only keeps the books; `picker` decides. A piece is *wanted* when it is missing, not requested, and not
+reserved for a local source. Every change is one slice of numpy arrays, whatever the length of the run.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from megalfs.core.bitfield import Bitfield, Bits, Run
 Lengths = npt.NDArray[np.uint32] | npt.NDArray[np.uint64]
 
 ONE = np.array(1, dtype=np.uint8)  # numpy converts a Python int at every call, which costs more than the sum
-# Runs of so many pieces are of whole chunks, which need no proofs.
+# Runs of at least this many pieces consist of whole chunks, which need no proofs.
 LONG = 8
 
 
@@ -44,7 +44,7 @@ class Pieces:
         """How many pieces the blob has."""
         self._offsets = np.zeros(len(lengths) + 1, dtype=np.int64)
         np.cumsum(lengths, out=self._offsets[1:])
-        # an index of it is a Python int, for a fifth of what numpy takes
+        # Indexing the memoryview gives a Python int, five times as fast as numpy.
         self._offset_at = self._offsets.data
         self._chunk_starts = chunk_starts
         self.bytes_total = self._offset_at[-1]
@@ -60,12 +60,12 @@ class Pieces:
 
     @property
     def unasked(self) -> int:
-        """How many pieces are wanted and asked of nobody."""
+        """The number of wanted pieces."""
         return self._wanted.count
 
     @property
     def unasked_bytes(self) -> int:
-        """About how much is wanted and asked of nobody."""
+        """The estimated size of the wanted pieces."""
         return self.unasked * self.bytes_total // max(1, self.count)
 
     @property
@@ -99,7 +99,7 @@ class Pieces:
         return count
 
     def grid(self, piece: int, size: int) -> int:
-        """Where a run of `size` bytes that holds a piece begins, when runs lie side by side."""
+        """The start of the run that contains this piece, on a grid of runs of `size` bytes."""
         count = self.fit(piece, size)
         start = piece - piece % count
         return self._chunk_at(start).first if self._is_of_chunks(count) else start
@@ -108,8 +108,10 @@ class Pieces:
         return count >= LONG and self._chunk_starts is not None
 
     def provable(self, bits: Bits) -> Bits:
-        """Which of these wanted pieces a source without proofs may be asked for: those of chunks of which all is
-        wanted, or a part is here, and so the proof."""
+        """The wanted pieces that a source without proofs may send.
+
+        Their chunk is either wanted as a whole, or a part of it is here and brought the proof.
+        """
         starts = self._chunk_starts
         if starts is None:
             return bits
@@ -119,7 +121,7 @@ class Pieces:
         return provable
 
     def provable_run(self, run: Run) -> Run:
-        """A run of `provable` pieces, moved to the limits of chunks of which nothing is here."""
+        """Aligns a run of `provable` pieces to the boundaries of chunks that are missing entirely."""
         starts = self._chunk_starts
         if starts is None:
             return run
@@ -145,22 +147,22 @@ class Pieces:
         return self._wanted.has_any(*run)
 
     def ask(self, run: Run) -> None:
-        """The run is asked of one more peer."""
+        """Counts one more request for the run."""
         first, count = run
         self._asked[first : first + count] += ONE
         self._wanted.remove(first, count)
 
     def unask(self, run: Run) -> None:
-        """One peer fewer is asked for the run; what nobody else is asked for is wanted again."""
+        """Removes one request for the run. Pieces without a request are wanted again."""
         first, count = run
         self._asked[first : first + count] -= ONE
         if not self.have.has_all(first, count):
             self._reconsider(run)
 
     def settle(self, run: Run) -> bool:
-        """The run has come, and nobody is asked for it any more; False, and no change, if not one peer was.
+        """Removes the only request for an arrived run. Returns False, and changes nothing, unless there is exactly one.
 
-        What `unask` does, for the common case: no array of numpy is made, and nothing needs to be reconsidered.
+        This is the fast path of `unask`: it creates no numpy array and recomputes nothing.
         """
         first, count = run
         if not self._asked_bytes.startswith(b"\1" * count, first):
@@ -169,9 +171,9 @@ class Pieces:
         return True
 
     def asked(self, run: Run) -> int:
-        """Of how many peers at most a piece of the run is asked."""
+        """The highest number of requests for any piece of the run."""
         first, count = run
-        if self._asked_bytes.startswith(bytes(count), first):  # as nearly always when it has come
+        if self._asked_bytes.startswith(bytes(count), first):  # the usual case after an arrival
             return 0
         return int(self._asked[first : first + count].max())
 
@@ -192,7 +194,7 @@ class Pieces:
         return size
 
     def reserve(self, run: Run) -> None:
-        """A local source works on the run: it is not to be asked of peers."""
+        """Reserves the run for a local source, so that it is not requested from peers."""
         self._reserved.add(*run)
         self._wanted.remove(*run)
 

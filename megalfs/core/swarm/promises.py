@@ -1,7 +1,7 @@
-"""What peers said that they will soon hold, because they have asked a dear source for it (`Expecting`).
+"""Promises: runs that peers have requested from a far source, and will soon hold (`Expecting`).
 
-Whoever is nearer to such a peer than to the source waits for it instead of asking too. A word is believed
-for `promise_s`, and no longer at all from a peer that broke too many.
+A node that is nearer to the peer than to the source waits for the peer. A promise lasts `promise_s`. Promises are
+ignored from a peer that broke too many.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from megalfs.core.swarm.availability import Counts
 from megalfs.core.swarm.peer import Peer, Promise
 from megalfs.core.topology import Tier
 
-PROMISES_MAX = 64  # of one peer; ours makes one a flight
-BROKEN_PROMISES_MAX = 16  # then its word is no reason to wait any more
+PROMISES_MAX = 64  # per peer; megalfs makes one for each flight
+BROKEN_PROMISES_MAX = 16  # after that, the peer's promises are ignored
 
 
 class Promises:
@@ -29,11 +29,11 @@ class Promises:
 
     @property
     def next_at(self) -> float | None:
-        """When the oldest one is believed no longer."""
+        """The time at which the oldest promise expires."""
         return next(iter(self._open)).until if self._open else None
 
     def add(self, peer: Peer, run: Run, *, until: float) -> None:
-        """The peer says that it will hold this run. `until` never goes back from call to call."""
+        """Records a promise. `until` must not decrease from call to call."""
         if peer.broken_promises >= BROKEN_PROMISES_MAX or len(peer.promises) >= PROMISES_MAX:
             return
         promise = Promise(peer, until, [run])
@@ -55,18 +55,18 @@ class Promises:
                 peer.broken_promises = max(0, peer.broken_promises - 1)
 
     def expire(self, now: float) -> None:
-        """What has not been kept in time counts against its peer."""
+        """Counts overdue promises against their peers."""
         while self._open and (promise := next(iter(self._open))).until <= now:
             self._close(promise)
             promise.peer.broken_promises += 1
 
     def forget(self, peer: Peer) -> None:
-        """The peer is gone, and its word with it."""
+        """Drops the promises of a peer that left."""
         for promise in list(peer.promises):
             self._close(promise)
 
     def nearer(self, tier: Tier, low: int, high: int) -> Bits | None:
-        """Which of the pieces low..high a peer cheaper than `tier` will soon hold; None when none is promised."""
+        """The pieces in low..high that peers nearer than `tier` have promised. None without promises."""
         if not self._open:
             return None
         rows = [counts[low:high] for other, counts in self._counts.items() if other < tier]

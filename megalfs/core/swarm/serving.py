@@ -1,6 +1,6 @@
-"""The uploader's half: answers requests, and while it is a lone seeder of several leechers, grants.
+"""The upload side: answers requests, and grants while this node is the only seeder of several leechers.
 
-So does whoever reads a growing blob from its origin: to the others it is a seeder.
+The importer of a growing blob grants too, since it acts as the seeder.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from megalfs.core.swarm.state import SwarmState
 from megalfs.core.swarm.uploads import Uploads
 
 IMPORT_TICK_S = 0.1
-GRANT_LEECHERS_MIN = 2  # one leecher alone is best served by what it asks for
+GRANT_LEECHERS_MIN = 2  # a single leecher does best with its own requests
 
 
 class Serving:
-    """Decides what is sent to whom, and when."""
+    """Decides which run goes to which peer, and when."""
 
     def __init__(self, state: SwarmState, now: float) -> None:
         self._state = state
         self._uploads = Uploads(state.params)
-        self._grants: Grants | None = None  # of a node that has everything, however it came by it
+        self._grants: Grants | None = None  # set for every complete node, also a former leecher
         self.completed()
         self._granted = 0
         self.is_granting = False
@@ -45,29 +45,29 @@ class Serving:
         return self._grants is not None and self._state.pieces.is_complete
 
     def completed(self) -> None:
-        """Whoever has everything may grant: newcomers would else all ask the one holder for the same pieces."""
+        """Lets a complete node grant. Otherwise new leechers would all ask it for the same pieces."""
         state = self._state
         if self._grants is None and state.pieces.is_complete and state.pieces.count:
             self._grants = Grants(state.pieces, state.availability, state.rng)
 
     def begin_import(self) -> None:
-        """New pieces go out by our choice, each once, before anybody asks for them."""
+        """Starts granting: each imported piece is sent once, without a request."""
         if self._grants is None:
             self._grants = Grants(self._state.pieces, self._state.availability, self._state.rng)
         self._grants.refill()
         self.is_granting = True
-        for peer in self._state.nodes():  # strangers too: they have heard what we hold
+        for peer in self._state.nodes():  # also peers that have announced nothing: they got our haves
             self.reveal(peer)
 
     def imported(self, run: Run) -> None:
-        """A piece is here that may be new to the swarm; the caller then lets it `go_on`."""
+        """Adds an arrived run to the pool. The caller then calls `go_on`."""
         assert self._grants is not None
         self._grants.offer(run)
 
     # -- what happened
 
     def introduced(self, now: float, *, stranger: Peer | None = None) -> None:
-        """A peer told what it holds, came or left: grants begin or end, and a stranger is answered."""
+        """Starts or stops granting after a peer joined, left or announced its state. Answers a new peer."""
         grants = self._grants
         if grants is not None and self._state.pieces.is_complete:
             wanted = self._state.leechers >= GRANT_LEECHERS_MIN
@@ -78,17 +78,17 @@ class Serving:
             elif stranger is not None:
                 self.reveal(stranger)
         elif grants is not None and self.is_granting:
-            grants.refill()  # whoever left may have been the only one to hold something
+            grants.refill()  # a departed peer may have held the only copy of a piece
         self.go_on(now)
 
     def reveal(self, peer: Peer) -> None:
-        """Tells a peer whether it may ask or must wait to be given."""
+        """Tells a peer whether to send requests or wait for grants."""
         manifest = self._state.manifest
         peer.credit = 0
         self._state.send(peer, Granting(manifest) if self.is_granting else HaveAll(manifest))
 
     def stop_granting(self) -> None:
-        """We no longer hold everything; the caller tells the peers what is left."""
+        """Stops acting as a seeder. The caller announces the pieces that this node has."""
         self.is_granting = False
 
     def announced(self, peer: Peer, run: Run, now: float) -> None:
@@ -106,12 +106,12 @@ class Serving:
             self.go_on(now)
 
     def cancelled(self, peer: Peer, run: Run) -> None:
-        """A peer no longer wants a run; it hears what of it had not begun, so that it may ask elsewhere."""
+        """Cancels a peer's request. Confirms the parts that had not started, so the peer can ask elsewhere."""
         for part in self._uploads.cancel(peer.id, run):
             self._state.send(peer, Reject(self._state.manifest, *part, RejectReason.RECALLED))
 
     def credited(self, peer: Peer, count: int, now: float) -> None:
-        """A leecher takes more runs of our choice."""
+        """Adds a leecher's credit for more grants."""
         peer.credit = min(peer.credit + count, self._state.params.credits_max)
         self.go_on(now)
 
@@ -140,7 +140,7 @@ class Serving:
         self.go_on(now)
 
     def go_on(self, now: float) -> None:
-        """Fills free slots: what was asked for first, then grants."""
+        """Fills free slots with requested runs first, then with grants."""
         while self._uploads.has_room(now):
             chosen = self._uploads.next(per_peer=self._per_peer()) or self._grant(now)
             if chosen is None:
@@ -155,7 +155,7 @@ class Serving:
     def _next_due(self, now: float) -> float | None:
         slow_at = self._uploads.next_slow_at(now)
         if self.is_granting and not self._state.pieces.is_complete and self._grants and self._grants.has_pool:
-            # Whom a run may go to changes with time alone, and while we import nobody can ask for it.
+            # Time alone changes which peer may get a run, and peers cannot request during an import.
             slow_at = min(slow_at or math.inf, now + IMPORT_TICK_S)
         oldest = self._grants.oldest_at() if self._grants is not None else None
         if oldest is None:
@@ -166,11 +166,11 @@ class Serving:
     def _turn_granting(self) -> None:
         self.is_granting = not self.is_granting
         for peer in self._state.nodes():
-            if peer.shows is not NOTHING:  # strangers are answered when they have spoken
+            if peer.shows is not NOTHING:  # new peers get their answer after their first announcement
                 self.reveal(peer)
 
     def _per_peer(self) -> int:
-        """Runs on the way to one peer: all slots for a lone leecher, one each when there are enough."""
+        """Concurrent runs per peer: all slots for a lone leecher, and one each for many leechers."""
         params = self._state.params
         shared = -(-params.upload_slots // max(1, self._state.leechers))
         return max(1, min(shared, 2 * params.lanes))
@@ -180,22 +180,22 @@ class Serving:
         if grants is None or not self.is_granting:
             return None
         if not grants.has_pool:
-            if self._state.pieces.is_complete:  # everything is out once: from here on peers ask
+            if self._state.pieces.is_complete:  # every piece was sent once, so peers request from now on
                 self._turn_granting()
             return None
         since = now - self._slow_s()
         leechers = [peer for peer in self._state.peers.values() if peer.is_leecher]
-        # All that take anything hold runs that nobody else gets: thin uplinks, or leechers that never met.
+        # No active leecher passes its runs on: their uplinks are slow, or they never met.
         all_stuck = all(_is_stuck(one, since) for one in leechers if one.credit or one.unspread)
-        # Then a late choice is worth nothing, and what a socket has taken is done.
+        # A late choice then gains nothing, so a run counts as done once the socket has taken it.
         receivers = self._uploads.receivers() if all_stuck else grants.travelling(since)
         grantee = self._grantee(grants, leechers, receivers, all_stuck=all_stuck)
         if grantee is None:
             return None
         run = grants.take(grantee, self._grant_bytes(grantee, now, all_stuck=all_stuck), now)
         grantee.credit -= 1
-        # By bytes, not by runs: one chunk of 1 MiB is as much to relay as four others, and who has nothing left to
-        # relay leaves an uplink idle. Start tags (Goyal et al., SFQ, 1996), so that nobody saves up turns.
+        # Turns count bytes, not runs: a 1 MiB chunk takes as long to relay as four others, and a leecher with nothing
+        # to relay wastes its uplink. Start tags (Goyal et al., SFQ, 1996) keep peers from saving up turns.
         self._granted = max(self._granted, grantee.granted)
         grantee.granted = self._granted + self._state.pieces.bytes_of(run)
         return grantee.id, run
@@ -203,10 +203,10 @@ class Serving:
     def _grantee(
         self, grants: Grants, leechers: list[Peer], receivers: list[PeerId], *, all_stuck: bool
     ) -> Peer | None:
-        """The nearest leecher with credit that is not busy, does spread, and was given least.
+        """The nearest leecher that has credit, is not busy, passes runs on, and was granted least.
 
         Args:
-            receivers: whom runs are on their way to, each as often as it has some.
+            receivers: the receiver of each run in transit.
         """
         params, per_peer = self._state.params, self._per_peer()
         newcomers = sum(receivers.count(peer.id) for peer in leechers if _is_new(peer))
@@ -219,7 +219,7 @@ class Serving:
         ]
         spreading = [one for one in ready if len(one.unspread) < params.unspread_max]
         if not spreading and (all_stuck or not receivers):
-            spreading = ready  # an idle uplink helps nobody
+            spreading = ready  # better than an idle uplink
         return next(filter(grants.has_for, sorted(spreading, key=_turn)), None)
 
     def _grant_bytes(self, peer: Peer, now: float, *, all_stuck: bool) -> int:
@@ -250,10 +250,10 @@ def _turn(peer: Peer) -> tuple[int, int, PeerId]:
 
 
 def _is_stuck(peer: Peer, since: float) -> bool:
-    """Whether it holds a run that was sent before `since` and that nobody else has."""
+    """Whether the peer is still the only holder of a run sent before `since`."""
     return bool(peer.unspread) and next(iter(peer.unspread.values())) < since
 
 
 def _is_new(peer: Peer) -> bool:
-    """Whether it holds nothing yet, so that it can relay nothing."""
+    """Whether the peer has no piece to relay yet."""
     return peer.holds is not None and peer.holds.count == 0

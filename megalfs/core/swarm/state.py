@@ -1,4 +1,4 @@
-"""What the parts of a swarm share: the pieces, the peers, and the list of effects they write to."""
+"""The state that the scheduler's parts share: pieces, peers, and pending effects."""
 
 from __future__ import annotations
 
@@ -41,54 +41,54 @@ class SwarmState:
         self.params = params
         self.rng = rng
         self.is_growing = is_growing
-        """Nobody may have the whole blob yet: one node reads it from its origin."""
+        """Possibly no node has the whole blob yet, and one node reads it from the origin."""
         self.peers: dict[PeerId, Peer] = {}
         self.effects: list[Effect] = []
         self.leechers = 0
         """Connected nodes known to lack something; this node does not count."""
         self.leechers_at = dict.fromkeys(Tier, 0)
-        """The same by tier."""
+        """The number of leechers in each tier."""
         self.is_read = False
-        """Somebody reads the file while it comes."""
+        """A client reads the file while it arrives."""
         self.is_beside = False
-        """This node reads the blob's end from the origin, beside the one that reads it for all."""
+        """This node reads the blob's end from the origin, beside the importer."""
 
     def send(self, peer: Peer, message: SwarmMessage) -> None:
-        """Says something to a node; origins hear nothing."""
+        """Sends a message to a node. Origins get none."""
         if peer.kind is NODE:
             self.effects.append(Send(peer.id, message))
 
     def nodes(self) -> list[Peer]:
-        """The peers that hear messages."""
+        """The peers that are nodes, not origins."""
         return [peer for peer in self.peers.values() if peer.kind is NODE]
 
     def has_leecher_nearer(self, tier: Tier) -> bool:
-        """Whether a leecher is cheaper to us than that."""
+        """Whether a leecher is nearer than `tier`."""
         return any(count and nearer < tier for nearer, count in self.leechers_at.items())
 
     def check(self, first: int, count: int) -> Run:
-        """The run, if the blob has those pieces.
+        """Validates a run.
 
         Raises:
-            RemoteProtocolError: it has not.
+            RemoteProtocolError: the blob has no such pieces.
         """
         return self.check_run(Run(first, count))
 
     def check_run(self, run: Run) -> Run:
-        """As `check`, of a run as it stands in a message."""
+        """Like `check`, for a `Run` from a message."""
         first, count = run
         if count < 1 or first < 0 or first > self.pieces.count - count:
             raise RemoteProtocolError(f"{count} pieces from {first}, of {self.pieces.count}")
         return run
 
     def show(self, peer: Peer, shows: Shows, holds: Bitfield | None = None) -> None:
-        """The peer let us know what it holds."""
+        """Records the pieces that a peer has announced."""
         self._count_out(peer)
         peer.shows, peer.holds = shows, holds
         self._count_in(peer)
 
     def pause(self, peer: Peer, until: float) -> None:
-        """The peer is not asked, and what it holds is not counted on, until then."""
+        """Stops requests to the peer, and ignores its pieces, until the given time."""
         if peer.is_paused:
             peer.paused_until = until
             return
@@ -97,20 +97,20 @@ class SwarmState:
         self._count_in(peer)
 
     def resume(self, peer: Peer) -> None:
-        """The pause is over."""
+        """Ends the peer's pause."""
         if peer.is_paused:
             self._count_out(peer)
             peer.paused_until = None
             self._count_in(peer)
 
     def meet(self, peer: Peer) -> None:
-        """A peer takes part from now on."""
+        """Adds a peer."""
         self.peers[peer.id] = peer
         if peer.kind is NODE:
             self.gateways.joined(peer.tier, peer.instance)
 
     def forget(self, peer: Peer) -> None:
-        """The peer is gone."""
+        """Removes a peer."""
         self._count_out(peer)
         self.promises.forget(peer)
         if peer.kind is NODE:
@@ -123,7 +123,7 @@ class SwarmState:
         assert holds is not None
         if peer.promises:
             self.promises.keep(peer, run)
-        if run.count == 1:  # most of what a node hears on slow links
+        if run.count == 1:  # the usual case on slow links
             if not holds.add_one(run.first):
                 return False
             if not peer.is_paused:
@@ -154,12 +154,12 @@ class SwarmState:
             self.availability.lose(peer.tier, run.first, gone)
 
     def promise(self, peer: Peer, run: Run, now: float) -> None:
-        """A leecher says that it will soon hold a run, from a source dearer than it is."""
+        """Records that a leecher will soon get a run from a farther source."""
         if run.count == 1 or self.pieces.bytes_of(run) <= self.params.run_bytes_max:
             self.promises.add(peer, run, until=now + self.params.promise_s)
 
     def strike(self, peer: Peer, weight: int, reason: str) -> None:
-        """Counts a senseless act; too many are a reason to ban."""
+        """Counts an invalid message. Too many get the peer banned."""
         peer.strikes += weight
         if peer.strikes > self.params.strikes_max and peer.ban_reason is None:
             peer.ban_reason = reason

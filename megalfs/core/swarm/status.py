@@ -1,4 +1,4 @@
-"""Answers to what people ask about a swarm; plain values, made on demand."""
+"""The status of a swarm for display: plain values, made on demand."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class PeerStatus(Struct, frozen=True):
     tier: Tier
     shows: str
     pieces: int
-    """Pieces it is known to hold; haves that we had already may be untold."""
+    """Pieces that the peer announced. It may omit pieces that we already have."""
     rate_in: float
     rate_out: float
     bytes_in: int
@@ -36,4 +36,4 @@ class PeerStatus(Struct, frozen=True):
     uploading: int
     is_paused: bool
     rejected: int
-    """Pieces that came from it with wrong bytes."""
+    """Corrupt pieces received from the peer."""

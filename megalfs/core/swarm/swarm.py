@@ -1,10 +1,10 @@
-"""One blob's swarm on one node: told what happened, it says what to fetch, serve and send.
+"""The scheduler of one blob on one node. It takes events, and returns what to fetch, serve and send.
 
-Pure: `now` and `rng` are arguments, effects are values, bytes of pieces are never seen. So the scheduler
-that a simulation runs ten thousand times is the one on a real node. Four parts share one `SwarmState`:
-`fetching` asks, `serving` answers, `news` announces, and this file tells each of them what happened.
+It is pure: `now` and `rng` are arguments, effects are values, and it never sees piece data. Simulations therefore run
+the same code as real nodes. Four parts share one `SwarmState`: `fetching` requests, `serving` uploads, `news`
+announces, and this file dispatches events to them.
 
-Calls about a peer that the swarm does not know (any more) are ignored: the driver's events race with ours.
+Events for unknown or removed peers are ignored, since the driver's events race with the scheduler's effects.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ class Swarm:
     ) -> None:
         """
         Args:
-            is_growing: nobody may have the whole blob yet, and one node that has an origin reads it for all.
-            chunk_starts: the first piece of each chunk, where chunks have several: an origin, which has no proofs, is
-                asked for whole ones.
+            is_growing: possibly no node has the whole blob yet, and one node reads the origin for all.
+            chunk_starts: the first piece of each chunk, if chunks have several pieces. Origins send no proofs, so they
+                are asked for whole chunks.
         """
         pieces = Pieces(lengths, have, chunk_starts)
         self._state = SwarmState(
@@ -103,11 +103,11 @@ class Swarm:
         instance: bytes = b"",
         is_stranger: bool = False,
     ) -> None:
-        """A peer takes part in this swarm from now on.
+        """Adds a peer to this swarm.
 
         Args:
-            instance: names the node behind it, to all alike.
-            is_stranger: it is not relied on to read an origin for us.
+            instance: the id by which all nodes know this peer.
+            is_stranger: the peer is not trusted to read the origin for us.
         """
         assert peer_id not in self._state.peers
         meters = {"down": Meter(now), "up": Meter(now)}
@@ -118,7 +118,8 @@ class Swarm:
             importing.found(peer, now)
             self._reconsider(now)
         elif importing is not None and not self._state.pieces.is_complete:
-            self._state.send(peer, importing.latest(now))  # first: who grants and does not read has all
+            # This goes first: a granting node that does not import is taken for a complete seeder.
+            self._state.send(peer, importing.latest(now))
             if importing.is_on:
                 self._serving.reveal(peer)
             else:
@@ -130,10 +131,10 @@ class Swarm:
             self._news.introduce(peer)
         elif not self._serving.can_grant:
             self._serving.reveal(peer)
-        # A seeder that may grant speaks second: what it says depends on what the other lacks.
+        # A seeder that may grant waits for the peer's announcement, since its answer depends on it.
 
     def disconnected(self, peer_id: PeerId, *, now: float) -> None:
-        """The peer is gone; what it was asked for is wanted again."""
+        """Removes a peer. The pieces requested from it are wanted again."""
         peer = self._state.peers.get(peer_id)
         if peer is not None:
             self._drop(peer)
@@ -153,10 +154,10 @@ class Swarm:
         self._dispatch(peer, message, now)
         self._ban_if_due(peer, now)
 
-    # -- data that comes
+    # -- downloads
 
     def receiving(self, peer_id: PeerId, first: int, count: int, *, now: float) -> bool:
-        """A data header arrived; False when its bytes are not wanted: read them and throw them away.
+        """Handles a data header. Returns False if the caller should read and discard the bytes.
 
         Raises:
             RemoteProtocolError: the blob has no such pieces.
@@ -170,7 +171,7 @@ class Swarm:
         return is_wanted
 
     def progressed(self, peer_id: PeerId, size: int, *, now: float) -> None:
-        """`size` bytes of a run came that cannot be verified yet; saves slow but living peers."""
+        """Counts bytes that cannot be verified yet, so that a slow peer does not time out."""
         peer = self._state.peers.get(peer_id)
         if peer is not None:
             self._fetching.progressed(peer, size, now)
@@ -178,14 +179,14 @@ class Swarm:
                 self._importing.progressed(size, now)
 
     def verified(self, peer_id: PeerId | None, first: int, count: int, *, now: float) -> None:
-        """These pieces are verified and readable here: a run, or a part of one. None: found on this disk."""
+        """Records a verified, readable run or part of one. `peer_id` is None for pieces from this disk."""
         self.verified_many([(peer_id, first, count)], now=now)
 
     def verified_many(self, parts: Iterable[tuple[PeerId | None, int, int]], *, now: float) -> None:
-        """As `verified`, of all that came lately: who is idle now is asked once, when all of it is known.
+        """Like `verified`, for a batch. Idle peers get new requests once, after the whole batch.
 
         Args:
-            parts: by whom (None: found on this disk), first piece, and count, in the order in which they came.
+            parts: sender (None for this disk), first piece and count, in order of arrival.
         """
         pieces, peers = self._state.pieces, self._state.peers
         was_complete = pieces.is_complete
@@ -216,7 +217,7 @@ class Swarm:
             self._fetching.feed_if_idle(peer, now)
 
     def corrupt(self, peer_id: PeerId, pieces: Sequence[int], *, now: float) -> None:
-        """These pieces came with wrong bytes: their sender is banned, nobody else."""
+        """Bans the sender of corrupt pieces, and no other peer."""
         peer = self._state.peers.get(peer_id)
         if peer is None:
             return
@@ -231,12 +232,12 @@ class Swarm:
             self._go_on(now)
 
     def interrupted(self, peer_id: PeerId, *, now: float) -> None:
-        """A way from this peer broke, nobody knows what was on it: all that it was asked for is asked again."""
+        """Repeats all requests to a peer after a lane broke, since any of them may be lost."""
         peer = self._state.peers.get(peer_id)
         if peer is not None:
             self._fetching.interrupted(peer, now)
 
-    # -- data that goes
+    # -- uploads
 
     def served(self, peer_id: PeerId, first: int, count: int, *, ok: bool, now: float) -> None:
         """An upload that `Serve` asked for has ended."""
@@ -254,10 +255,10 @@ class Swarm:
         self._state.pieces.release(Run(first, count))
         self._go_on(now)
 
-    # -- time and wishes
+    # -- order and timers
 
     def read_along(self, is_read: bool) -> None:
-        """Whether somebody reads the file while it comes: then pieces are asked for in its order."""
+        """Sets whether a client reads the file while it arrives. Pieces are then requested in file order."""
         self._state.is_read = is_read
 
     def timeout(self, *, now: float) -> None:
@@ -278,7 +279,7 @@ class Swarm:
         return earliest
 
     def effects(self) -> list[Effect]:
-        """What is to be done since the last call, in order."""
+        """The effects since the last call, in order."""
         drained = self._state.effects
         self._state.effects = []
         return drained
@@ -287,7 +288,7 @@ class Swarm:
 
     @property
     def manifest(self) -> ManifestId:
-        """The manifest whose pieces this is about."""
+        """The manifest of this swarm."""
         return self._state.manifest
 
     @property
@@ -302,7 +303,7 @@ class Swarm:
 
     @property
     def have(self) -> Bitfield:
-        """The pieces here; to be read only."""
+        """The local pieces. Do not modify them."""
         return self._state.pieces.have
 
     @property
@@ -405,14 +406,14 @@ class Swarm:
             self._fetching.recalled(peer, run, now)
             return
         if peer.flight_around(run) is None:
-            return  # it crossed a cancel of ours
+            return  # the reject crossed our cancel
         if reason is not RejectReason.BUSY:
             self._state.lose(peer, run)
         self._fetching.failed(peer, run, now)
         self._go_on(now)
 
     def _reconsider(self, now: float) -> None:
-        """Begins or ends to read the origin for all, and tells the others what is new about that."""
+        """Starts or stops importing, and tells peers of the change."""
         importing = self._importing
         if importing is None:
             return
@@ -445,16 +446,16 @@ class Swarm:
         self._fetching.feed(importing.origin, now)
 
     def _turn_beside(self, now: float) -> None:
-        """Begins or ends to read the origin beside the node that reads it for all."""
+        """Starts or stops reading the origin beside the importer."""
         importing, state = self._importing, self._state
         assert importing is not None
         state.is_beside = not state.is_beside
-        if importing.origin is not None:  # what is on its way still comes
+        if importing.origin is not None:  # requests in flight continue
             state.show(importing.origin, ALL if state.is_beside else NOTHING)
             self._fetching.feed(importing.origin, now)
 
     def _stop_importing(self, now: float) -> None:
-        """Another node reads the origin: what we hold is announced, like any leecher's."""
+        """Hands the import to another node, and announces our pieces like any leecher."""
         importing = self._importing
         assert importing is not None
         importing.is_on = False
@@ -467,7 +468,7 @@ class Swarm:
         self._fetching.feed_all(now)
 
     def _came(self, senders: dict[PeerId, Peer], fresh: list[Run], now: float) -> bool:
-        """Pieces of a growing blob came; whether they go out by our choice, and are not announced."""
+        """Records arrived pieces of a growing blob. Returns True if they are granted instead of announced."""
         importing = self._importing
         assert importing is not None
         if fresh:

@@ -1,7 +1,7 @@
-"""Requests waiting here and runs being sent: a few slots, one run per peer and lane, first come first served.
+"""The upload queue: a few slots, one run per peer and lane, first come first served.
 
-Peers take turns in the order in which they came; a slot that crawls stops counting, so that one dead or
-slow peer does not cost the others a slot.
+Peers take turns in order of arrival. A very slow upload stops counting as a slot, so a dead or slow peer does not block
+others.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Uploads:
         return True
 
     def cancel(self, peer: PeerId, run: Run) -> list[Run]:
-        """What of the run is still queued for the peer is not sent, and is returned."""
+        """Removes the parts of the run that are still queued, and returns them."""
         queue = self._waiting.get(peer)
         gone = [part for queued in queue or () if (part := queued.overlap(run)) is not None]
         if queue is None or not gone:
@@ -69,7 +69,7 @@ class Uploads:
         return sum(upload.peer == peer for upload in self._active)
 
     def receivers(self) -> list[PeerId]:
-        """Whom runs are being sent to, each as often as it has some."""
+        """The receiver of each active upload."""
         return [upload.peer for upload in self._active]
 
     def has_room(self, now: float) -> bool:
@@ -79,7 +79,7 @@ class Uploads:
         return counted < self._params.upload_slots
 
     def next(self, *, per_peer: int) -> tuple[PeerId, Run] | None:
-        """Takes the request whose turn it is, of a peer with fewer than `per_peer` runs on the way."""
+        """Takes the next request from a peer with fewer than `per_peer` active uploads."""
         for peer, queue in self._waiting.items():
             if self.active_for(peer) < per_peer:
                 run = queue.popleft()
