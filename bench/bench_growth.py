@@ -24,12 +24,12 @@ from msgspec import Struct
 
 from megalfs.cli.process import allow_many_files
 from megalfs.config import Settings
-from megalfs.core.fleet import State
+from megalfs.core.fleet import MachineState
 from megalfs.core.keep import Disk, Kept
 from megalfs.core.signing import SigningKey
-from megalfs.core.tracker import Announcement
+from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.formats.hostport import HostPort
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
 from megalfs.store.publishing import publish_link
 from megalfs.store.root import Root
@@ -143,11 +143,11 @@ def machines(run: GrowthRun, count: int) -> None:
         Kept(name=f"m{n}", path=f"/srv/models/m{n}", seq=1, have=1, key=key, state="ready") for n in range(10)
     )
 
-    async def join(store: Store, number: int) -> Node:
-        node = Node(store, Settings(discover=False), SigningKey(os.urandom(32)))
+    async def join(store: Store, number: int) -> PeerNode:
+        node = PeerNode(store, Settings(discover=False), SigningKey(os.urandom(32)))
         place = HostPort(f"10.9.{number // 250}.{number % 250 + 1}", run.port)
-        said = Announcement(host="", port=7427, labels=node.swarms.labels, whole=oids)
-        state = State(
+        said = TrackerAnnouncement(host="", port=7427, labels=node.swarms.labels, whole=oids)
+        state = MachineState(
             name=f"gpu{number}", at=place.host, kept=kept, disk=Disk(path="/", total=1, free=1, ours=0)
         )
         await node.calls.ask(place, "announce", said, AnyAnswer)

@@ -19,7 +19,7 @@ from pathlib import Path
 from megalfs.cli.main import GC_THRESHOLD
 from megalfs.config import load
 from megalfs.core.signing import SigningKey
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.formats.hostport import HostPort
 from megalfs.node import hub
 from megalfs.node.api import run_pull
@@ -41,7 +41,7 @@ async def main() -> None:
     store = Store(Root.open(Path(root), create=True))
     options = PullOptions(
         dest=Path(out),
-        whom=Whom(
+        sources=Sources(
             peers=tuple(HostPort.parse(each) for each in sources if "//" not in each),
             origins=tuple(each for each in sources if "//" in each),
         ),

@@ -25,7 +25,7 @@ from megalfs.formats.text import decode_text
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.core.repos.announcements import NodeAddress
-    from megalfs.core.whom import Whom
+    from megalfs.core.sources import Sources
     from megalfs.formats.hostport import HostPort
 
 Proof = Literal["auto", "always"]
@@ -188,11 +188,11 @@ class Settings(Struct, frozen=True, kw_only=True):
     durable: bool = True
 
     @property
-    def whom(self) -> Whom:
+    def sources(self) -> Sources:
         """Whom every pull asks."""
-        from megalfs.core.whom import Whom
+        from megalfs.core.sources import Sources
 
-        return Whom(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=self.trusted_keys)
+        return Sources(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=self.trusted_keys)
 
 
 # One reader per kind of value: each takes what TOML or the environment gave, and raises ConfigError.

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
 from megalfs.config import KEYS, Settings, load, parse_duration, proxies, root_path
 from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.link import Link
+from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot
-from megalfs.core.whom import Whom
 from megalfs.errors import CancelledByUserError, ConfigError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.profile import Profile
@@ -84,8 +84,8 @@ def _read(name: str, value: object) -> Any:
         raise ConfigError(f"{name}: {error}", hint=error.hint) from error
 
 
-def _whom(peer: Texts, tracker: Texts, origin: Texts, key: Texts) -> Whom:
-    return Whom(
+def _sources(peer: Texts, tracker: Texts, origin: Texts, key: Texts) -> Sources:
+    return Sources(
         peers=_read("peers", listed(peer)),
         trackers=_read("trackers", listed(tracker)),
         origins=_read("origins", listed(origin)),
@@ -240,7 +240,9 @@ async def pull_async(
     options = PullOptions(
         dest=None if dest is None else Path(dest),
         is_dest_directory=dest is not None and os.fspath(dest).endswith(os.sep),
-        whom=_whom(listed(peer, peers), tracker, listed(origin, origins), _keys(listed(key, keys), root)),
+        sources=_sources(
+            listed(peer, peers), tracker, listed(origin, origins), _keys(listed(key, keys), root)
+        ),
         force=force,
         listen=None if listen is None else settings.listen,
         proxies=proxies(os.environ),

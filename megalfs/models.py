@@ -115,7 +115,7 @@ async def snapshot_download_async(
     """
     _check(others)
     access = _access(cache_dir, token, endpoint, include=allow_patterns or (), exclude=ignore_patterns or ())
-    wanted = _Wanted(access, _repo(repo_id, repo_type), revision or MAIN, "", _directory(local_dir))
+    wanted = _RevisionFile(access, _repo(repo_id, repo_type), revision or MAIN, "", _directory(local_dir))
     if dry_run:
         return await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False))
     with _bar(tqdm_class, repo_id, on_progress) as tell:
@@ -149,7 +149,7 @@ async def hf_hub_download_async(
     _check(others)
     path = f"{subfolder}/{filename}" if subfolder else filename
     access, repo = _access(cache_dir, token, endpoint), _repo(repo_id, repo_type)
-    wanted = _Wanted(access, repo, revision or MAIN, path, _directory(local_dir))
+    wanted = _RevisionFile(access, repo, revision or MAIN, path, _directory(local_dir))
     if dry_run:
         return (await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
     with _bar(tqdm_class, filename, on_progress) as tell:
@@ -197,7 +197,7 @@ def _directory(local_dir: str | os.PathLike[str] | None) -> Path | None:
     return None if local_dir is None else Path(local_dir).expanduser().resolve()
 
 
-class _Wanted(Struct, frozen=True):
+class _RevisionFile(Struct, frozen=True):
     """A file of a revision, or with the path "" all that `access` names of it.
 
     Attributes:

@@ -268,7 +268,7 @@ def withhold(chunk: str) -> None:
     from megalfs.core.swarm.effects import PeerId
     from megalfs.node import swarms
     from megalfs.node.driver import SwarmDriver
-    from megalfs.node.http.sending import Holding
+    from megalfs.node.http.sending import ServedFile
 
     class Withholding(SwarmDriver):
         def _serve(self, peer: PeerId, first: int, count: int) -> None:
@@ -276,11 +276,11 @@ def withhold(chunk: str) -> None:
             if withheld.overlap(Run(first, count)) is None:
                 super()._serve(peer, first, count)
 
-    def holds(self: Holding, offset: int, size: int) -> bool:  # the plain route keeps the chunk back too
+    def holds(self: ServedFile, offset: int, size: int) -> bool:  # the plain route keeps the chunk back too
         return False
 
     swarms.SwarmDriver = Withholding  # type: ignore[misc]
-    Holding.holds = holds  # type: ignore[method-assign]
+    ServedFile.holds = holds  # type: ignore[method-assign]
 
 
 def send_false_proofs(_: str) -> None:

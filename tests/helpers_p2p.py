@@ -22,7 +22,7 @@ from megalfs.net import reach
 from megalfs.net.p2p.certificates import contexts_of
 from megalfs.net.p2p.connection import Connection
 from megalfs.net.p2p.quic import QuicCarrier
-from megalfs.net.p2p.stream import Handler, IsAllowed, Link, Reception
+from megalfs.net.p2p.stream import Handler, IsAllowed, PeerLink, Reception
 from megalfs.net.p2p.tls import TlsCarrier
 from megalfs.net.sockets import cannot_listen
 from megalfs.store.repos import Repos
@@ -49,7 +49,7 @@ class TlsPeer(TlsCarrier):
         super().__init__(private)
         self.private, self.is_allowed = private, is_allowed
 
-    async def dial(self, address: HostPort, key: NodeKey) -> Link:
+    async def dial(self, address: HostPort, key: NodeKey) -> PeerLink:
         reach.name([address])
         return await super().dial(address, key)
 
@@ -82,7 +82,7 @@ class QuicPeer(QuicCarrier):
         super().__init__(private)
         self.is_allowed = is_allowed
 
-    async def dial(self, address: HostPort, key: NodeKey) -> Link:
+    async def dial(self, address: HostPort, key: NodeKey) -> PeerLink:
         reach.name([address])
         return await super().dial(address, key)
 

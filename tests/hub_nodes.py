@@ -19,7 +19,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.node.api import http_server
 from megalfs.node.hf.gateway import HubGateway
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.questions import Held, WantedBlob
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
@@ -27,12 +27,12 @@ from megalfs.store.root import Root
 
 
 @asynccontextmanager
-async def hub_node(directory: Path, upstream: str = "", **settings: object) -> AsyncIterator[Node]:
+async def hub_node(directory: Path, upstream: str = "", **settings: object) -> AsyncIterator[PeerNode]:
     """A running node with a root and a cache of its own in `directory`."""
     directory.mkdir(parents=True, exist_ok=True)
     chosen = Settings(discover=False, hub_upstream=upstream or None, **settings)  # type: ignore[arg-type]
     with Store(Root.open(directory / "root", create=True)) as store:
-        node = Node(
+        node = PeerNode(
             store,
             chosen,
             store.root.load_or_create_key(),
@@ -46,14 +46,14 @@ async def hub_node(directory: Path, upstream: str = "", **settings: object) -> A
             await node.close()
 
 
-async def get(node: Node, path: str, *, token: str = "", method: str = "GET", **headers: str) -> Reply:
+async def get(node: PeerNode, path: str, *, token: str = "", method: str = "GET", **headers: str) -> Reply:
     """What a client of this machine is told."""
     more = {"Authorization": f"Bearer {token}"} if token else {}
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     return await asyncio.to_thread(ask, f"127.0.0.1:{node.port}", path, {**more, **named}, method=method)
 
 
-async def has(asker: Node, node: Node, content: bytes) -> bool:
+async def has(asker: PeerNode, node: PeerNode, content: bytes) -> bool:
     """Whether a node gives another one a file, or will once it is hashed."""
     wanted = WantedBlob(hashlib.sha256(content).digest())
     try:

@@ -15,9 +15,9 @@ from megalfs.core.keep import Keeping
 from megalfs.formats.hostport import HostPort
 from megalfs.net.hf import Hub
 from megalfs.node.api import http_server
-from megalfs.node.hf.names import HubNames
+from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.keeper import Keeper
-from megalfs.node.node import Node, ServiceFactory
+from megalfs.node.node import PeerNode, ServiceFactory
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.blobs import Store
@@ -29,12 +29,12 @@ from megalfs.store.root import Root
 @asynccontextmanager
 async def running(
     directory: Path, *, services: Sequence[ServiceFactory] = (), is_tracker: bool = False, **settings: Any
-) -> AsyncIterator[Node]:
+) -> AsyncIterator[PeerNode]:
     """A node with its root in a directory, which serves on a port of its own."""
     with Store(Root.open(directory, create=True)) as store:
         key = store.root.load_or_create_key()
         known = Settings(**{"discover": False, "hub_upstream": "", **settings})
-        node = Node(store, known, key, services=services, is_tracker=is_tracker)
+        node = PeerNode(store, known, key, services=services, is_tracker=is_tracker)
         await node.start(HostPort("127.0.0.1", 0), http=http_server)
         node.is_ready = True
         try:
@@ -43,12 +43,12 @@ async def running(
             await node.close()
 
 
-def place(node: Node, host: str = "127.0.0.1") -> HostPort:
+def place(node: PeerNode, host: str = "127.0.0.1") -> HostPort:
     """Where it listens."""
     return HostPort(host, node.port)
 
 
-def url(node: Node, host: str = "127.0.0.1") -> str:
+def url(node: PeerNode, host: str = "127.0.0.1") -> str:
     """The same as a tracker is written."""
     return f"http://{place(node, host)}"
 
@@ -58,7 +58,7 @@ def keeper(cache: Path) -> ServiceFactory:
     return lambda node: Keeper(node, HubNames(node, HfAccess(hub=Hub("", "", {}), cache=HfCache(cache))))
 
 
-def publish(node: Node, path: Path, content: bytes, *, name: str | None = None) -> PublishedLink:
+def publish(node: PeerNode, path: Path, content: bytes, *, name: str | None = None) -> PublishedLink:
     """Writes a file and publishes it; where the path ends with a slash, a directory with that file."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
@@ -67,7 +67,7 @@ def publish(node: Node, path: Path, content: bytes, *, name: str | None = None) 
     )
 
 
-async def get(node: Node, path: str, **more: Any) -> Reply:
+async def get(node: PeerNode, path: str, **more: Any) -> Reply:
     """One HTTP request, as a program on this machine makes it."""
     return await in_daemon_thread(ask, str(place(node)), path, **more)
 

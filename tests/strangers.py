@@ -14,7 +14,7 @@ from megalfs.config import Settings
 from megalfs.core.signing import SigningKey
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
@@ -25,12 +25,14 @@ T = TypeVar("T")
 Found = TypeVar("Found", bound=Struct)
 
 
-def as_stranger(work: Callable[[Node], Awaitable[T]], *, key: SigningKey = EVIL, instance: bytes = b"") -> T:
+def as_stranger(
+    work: Callable[[PeerNode], Awaitable[T]], *, key: SigningKey = EVIL, instance: bytes = b""
+) -> T:
     """Runs `work` with a node that does not listen; `instance` is whose process it claims to be."""
 
     async def run() -> T:
         with TemporaryDirectory() as directory, Store(Root.open(Path(directory), create=True)) as store:
-            node = Node(store, Settings(discover=False), key)
+            node = PeerNode(store, Settings(discover=False), key)
             node.hub.instance = instance or node.hub.instance
             try:
                 return await work(node)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from megalfs.core.repos.board import Author, Board, Item
     from megalfs.core.repos.drafts import Draft
     from megalfs.core.repos.notes import Note
-    from megalfs.git.repos.origin import WorkTree
+    from megalfs.git.repos.origin import CurrentRepo
     from megalfs.store.notes import RepoNotes
     from megalfs.store.repos import Repo, Repos
 
@@ -40,11 +40,11 @@ class Desk:
     """The notes of the repository that a command is about, and who writes here."""
 
     def __init__(self, context: Context, repos: Repos) -> None:
-        from megalfs.git.repos.origin import WorkTree, origin_of
+        from megalfs.git.repos.origin import CurrentRepo, origin_of
         from megalfs.git.repos.shared import find_repository
 
         self.repos = repos
-        self.tree: WorkTree | None = WorkTree.find(Path())
+        self.tree: CurrentRepo | None = CurrentRepo.find(Path())
         self.ui = context.ui
         self._context = context
         named: str | None = getattr(context.args, "repo", None)

@@ -177,10 +177,10 @@ def _found_row(model: Model, oid: Oid) -> dict[str, object]:
 
 
 def _line(held: Holding, tags: list[str], *, is_served: bool) -> str:
-    from megalfs.store.state import State
+    from megalfs.store.state import FileState
 
     state = held.state.value
-    if held.state is State.WHOLE:
+    if held.state is FileState.WHOLE:
         state = "served" if is_served else "here"
     if held.is_directory and held.files_held < held.files:
         state = f"{held.files_held} of {held.files} files, {state}"

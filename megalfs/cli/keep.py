@@ -70,12 +70,12 @@ def _keep(context: Context) -> int:
         for kept in _ask(post, [], again=False, who=args.who, wait=0):
             context.ui.answer(kept, _line(kept))
         return 0
-    wish = {
+    subscription = {
         "who": args.who,
         "until": None if args.until is None else time.time() + args.until,  # noqa: TID251 - compared by the node
         "dir": "" if args.dir is None else str(args.dir.absolute()),
     }
-    found = _wait(context, post, wish)
+    found = _wait(context, post, subscription)
     if not found:
         raise NotFoundError(f"no name is kept for {args.who}")
     for kept in found:
@@ -100,7 +100,7 @@ def find_node(context: Context) -> Post:
         return partial(post_machine, context.settings())
 
 
-def _wait(context: Context, post: Post, wish: dict[str, object]) -> list[dict[str, object]]:
+def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list[dict[str, object]]:
     """Asks until every name is here or cannot be, or the time is over."""
     ui, wait_s = context.ui, context.args.wait
     deadline = None if wait_s is None else time.monotonic() + wait_s
@@ -110,7 +110,7 @@ def _wait(context: Context, post: Post, wish: dict[str, object]) -> list[dict[st
         asked_at = time.monotonic()
         left_s = None if deadline is None else max(0.0, deadline - asked_at)
         try:
-            found = _ask(post, names, again=again, wait=left_s, **wish)
+            found = _ask(post, names, again=again, wait=left_s, **subscription)
         except (NotFoundError, TemporaryError):
             if again or not left_s:
                 raise
@@ -147,8 +147,8 @@ def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, obj
     raise _ERRORS.get(codes.pop(), MegalfsError)("; ".join(texts))
 
 
-def _ask(post: Post, names: Sequence[str], *, again: bool, **wish: object) -> list[dict[str, object]]:
-    body = {"who": "", "until": None, "dir": "", **wish, "names": names, "again": again}
+def _ask(post: Post, names: Sequence[str], *, again: bool, **subscription: object) -> list[dict[str, object]]:
+    body = {"who": "", "until": None, "dir": "", **subscription, "names": names, "again": again}
     answer = post("/v1/local/keep", timeout_s=ASK_S_MAX, body=body)
     return cast("list[dict[str, object]]", answer["kept"])
 

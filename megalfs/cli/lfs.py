@@ -177,13 +177,13 @@ def _prune(context: Context) -> int:
         raise UsageError("no git work tree here")
     if args.min_copies < 1:
         raise UsageError(f"--min-copies {args.min_copies}: at least one other node must have an object")
-    sources = tree.sources(context.settings())
+    remotes = tree.remotes(context.settings())
     body = {
         "oids": tree.prunable(),
         "storage": str(tree.storage),
-        "peers": [str(each) for each in sources.whom.peers],
-        "trackers": list(sources.whom.trackers),
-        "strangers": sorted(sources.whom.strangers),
+        "peers": [str(each) for each in remotes.sources.peers],
+        "trackers": list(remotes.sources.trackers),
+        "strangers": sorted(remotes.sources.strangers),
         "min_copies": args.min_copies,
         "dry": args.dry_run,
     }

@@ -27,9 +27,9 @@ from megalfs.cli import (
     keep,
     lfs,
     mango,
-    names,
     patch,
     persona,
+    petnames,
     publish,
     pull,
     repo,
@@ -164,7 +164,7 @@ def _unexpected(ui: Ui, error: Exception) -> int:
 
 def _run(run: Callable[[Context], int], context: Context) -> int:
     signal.signal(signal.SIGTERM, _raise_terminated)
-    names.resolve_key_names(context)
+    petnames.resolve_key_names(context)
     code = run(context)
     sys.stdout.flush()  # here, where a reader that left is still handled
     return code
@@ -195,7 +195,7 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
     families = (
         *(publish, unpublish, pull, send, serve, keep, versions, fleet, inspect),
-        *(auth, persona, config, lfs, repo, issue, patch, names, mango),
+        *(auth, persona, config, lfs, repo, issue, patch, petnames, mango),
     )
     for family in {"publish": [publish], "pull": [pull]}.get(command, families):
         family.add_commands(commands)

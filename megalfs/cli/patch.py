@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.core.node_key import NodeKey
     from megalfs.core.repos.board import Item
-    from megalfs.core.repos.versions import Version
+    from megalfs.core.repos.versions import PatchVersion
 
 
 def add_commands(commands: Commands) -> None:
@@ -97,7 +97,7 @@ def _update(context: Context) -> int:
     return 0
 
 
-def _version(context: Context, desk: Desk) -> Version:
+def _version(context: Context, desk: Desk) -> PatchVersion:
     """The commits of HEAD that the repository lacks."""
     from megalfs.git.repos.bundles import make_version
 
@@ -119,7 +119,7 @@ def _main_branch(desk: Desk) -> str:
     return states[0].state.branch.removeprefix("refs/heads/") if states else _head()[1]
 
 
-def _message(version: Version) -> str:
+def _message(version: PatchVersion) -> str:
     """That of a single commit; of several what the first one says, and a list."""
     from megalfs.git.gitcmd import git_as_user
 
@@ -198,7 +198,7 @@ def _fetch(desk: Desk, item: Item) -> str:
     return tip
 
 
-def _fetch_elsewhere(desk: Desk, version: Version) -> None:
+def _fetch_elsewhere(desk: Desk, version: PatchVersion) -> None:
     """From where the author of another program says that his commits are."""
     from megalfs.errors import MegalfsError, TemporaryError
     from megalfs.git.gitcmd import git_as_user

@@ -13,7 +13,7 @@ from megalfs.node.reload import reload
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
     from megalfs.config import Settings
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 FILES_MAX = 65536
 
@@ -26,7 +26,7 @@ def allow_many_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def obey_hangups(context: Context, stop: asyncio.Event, node: Node) -> None:
+def obey_hangups(context: Context, stop: asyncio.Event, node: PeerNode) -> None:
     """At SIGHUP the settings are read again, as `systemctl reload` asks. A node ends when its terminal closes."""
     # Under nohup the node outlives its terminal.
     had_terminal = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN

@@ -36,7 +36,7 @@ class View(Protocol):
     def close(self) -> None: ...
 
 
-class Progress:
+class ProgressBar:
     """Shows snapshots until closed; use as a context manager."""
 
     def __init__(self, ui: Ui, verb: str) -> None:
@@ -202,8 +202,8 @@ def _is_looking(now: Snapshot) -> bool:
 def _looking(now: Snapshot, seconds: float) -> str:
     """Who waits wants to know whom for."""
     what = f"looking for {fit(now.name, NAME_COLUMNS_MAX)}" if now.name else "looking"
-    whom = f" at {', '.join(now.asked)}" if now.asked else ""
-    return f"{what}{whom} ({_clock(seconds)})"
+    sources = f" at {', '.join(now.asked)}" if now.asked else ""
+    return f"{what}{sources} ({_clock(seconds)})"
 
 
 def _clock(seconds: float) -> str:
@@ -247,7 +247,7 @@ class HashProgress:
         self._total = total
         self._done = 0
         # Programs were promised one object a result here, and nothing else.
-        self._progress = None if ui.is_json or not total else Progress(ui, verb)
+        self._progress = None if ui.is_json or not total else ProgressBar(ui, verb)
         self.add(0)
 
     def set_name(self, name: str) -> None:

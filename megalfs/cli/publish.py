@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.formats.profile import Profile
     from megalfs.store.blobs import Store
-    from megalfs.store.publishing import Entry, PublishedLink
+    from megalfs.store.publishing import PublishedLink, PublishedPath
 
 
 def add_commands(commands: Commands) -> None:
@@ -191,7 +191,14 @@ def publish_paths(
 
 
 def _send(
-    ui: Ui, store: Store, entry: Entry, link: Link, to: str, *, name: str | None, progress: HashProgress
+    ui: Ui,
+    store: Store,
+    entry: PublishedPath,
+    link: Link,
+    to: str,
+    *,
+    name: str | None,
+    progress: HashProgress,
 ) -> None:
     """Brings to a bucket what it lacks."""
     from megalfs.node.filling import fill
@@ -234,11 +241,11 @@ def record_of(blob: PublishedLink) -> dict[str, object]:
     }
 
 
-def _summary(entry: Entry, seconds: float) -> str:
+def _summary(entry: PublishedPath, seconds: float) -> str:
     what = count_text(*((entry.files, "file") if entry.kind == "tree" else (entry.blob.chunks, "chunk")))
     pace = f"{time_text(seconds)}, {rate_text(entry.bytes_total, seconds)}"
-    whom = ""
+    sources = ""
     if entry.readers:  # we are one of them
         others = len(entry.readers) - 1
-        whom = f", for {count_text(others, 'other key')} only" if others else ", for nobody else"
-    return f"published {entry.path}: {size_text(entry.bytes_total)}, {what}, {pace}{whom}"
+        sources = f", for {count_text(others, 'other key')} only" if others else ", for nobody else"
+    return f"published {entry.path}: {size_text(entry.bytes_total)}, {what}, {pace}{sources}"

@@ -100,7 +100,7 @@ def _pull(context: Context) -> int:
     if context.args.dry_run:
         return _dry_run(context)
     settings = context.settings()
-    from megalfs.cli.progress import Progress
+    from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
     from megalfs.git.lfs.pull import pull_targets
     from megalfs.store.blobs import store_for_pull
@@ -109,7 +109,7 @@ def _pull(context: Context) -> int:
     with (
         store_for_pull(lambda: context.root_path, context.ui.note) as store,
         for_output(context, store, _options(context, settings)) as options,
-        Progress(context.ui, "pull") as progress,
+        ProgressBar(context.ui, "pull") as progress,
     ):
 
         def show(summary: PullSummary) -> None:
@@ -143,7 +143,7 @@ def _pull(context: Context) -> int:
 
 def _options(context: Context, settings: Settings) -> PullOptions:
     from megalfs.core.excerpt import Share
-    from megalfs.core.whom import Whom
+    from megalfs.core.sources import Sources
     from megalfs.node.pull.hf_target import HfAccess
     from megalfs.node.pull.request import PullOptions
 
@@ -151,7 +151,7 @@ def _options(context: Context, settings: Settings) -> PullOptions:
     return PullOptions(
         dest=None if args.output is None else Path(args.output),
         is_dest_directory=bool(args.output) and args.output.endswith(os.sep),
-        whom=Whom(
+        sources=Sources(
             peers=tuple(args.peer),
             trackers=tuple(args.tracker),
             origins=tuple(args.origin),

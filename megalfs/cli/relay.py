@@ -41,7 +41,7 @@ def _add(context: Context) -> int:
     from megalfs.core.repos.notes import ANNOUNCEMENT
     from megalfs.core.repos.refs import object_format
     from megalfs.git.repos.relays import announcement_tags
-    from megalfs.store.repos import BRIDGE_SCHEMES, DHT, Relay
+    from megalfs.store.repos import BRIDGE_SCHEMES, DHT, RepoRelay
 
     url: str = context.args.url
     if url == DHT:
@@ -51,7 +51,7 @@ def _add(context: Context) -> int:
     if urlsplit(url).scheme not in {"ws", "wss"} or not urlsplit(url).hostname:
         raise UsageError(f"not the URL of a relay: {url!r}", hint="wss://HOST")
     with Desk.opened(context) as desk:
-        desk.repos.put_relay(Relay(desk.repo.id, url, context.args.kind_111))
+        desk.repos.put_relay(RepoRelay(desk.repo.id, url, context.args.kind_111))
         if desk.repo.is_external:
             desk.wake()
         else:
@@ -64,7 +64,7 @@ def _add(context: Context) -> int:
 
 
 def _add_dht(context: Context) -> int:
-    from megalfs.store.repos import DHT, Relay
+    from megalfs.store.repos import DHT, RepoRelay
 
     settings = context.settings()
     if settings.socks or settings.allow_keys:
@@ -75,7 +75,7 @@ def _add_dht(context: Context) -> int:
         repo = _shared_here(context, desk)
         if desk.repos.access.readers(repo.id):
             raise PolicyError("a private repository is never published in the DHT")
-        desk.repos.put_relay(Relay(repo.id, DHT))
+        desk.repos.put_relay(RepoRelay(repo.id, DHT))
         desk.wake()
     context.ui.answer({"repo": str(repo.id), "url": DHT}, f"{repo.name} {DHT}")
     if settings.dht:
@@ -102,9 +102,9 @@ def _add_bridge(context: Context, url: str) -> int:
 def _bridge(context: Context, desk: Desk, url: str) -> Bridge:
     from megalfs.config import api_proxies
     from megalfs.git.repos.bridge import Bridge
-    from megalfs.store.repos import Relay
+    from megalfs.store.repos import RepoRelay
 
-    return Bridge(desk.repos, Relay(desk.repo.id, url), api_proxies(context.environ))
+    return Bridge(desk.repos, RepoRelay(desk.repo.id, url), api_proxies(context.environ))
 
 
 def _read_token() -> str:

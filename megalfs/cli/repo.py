@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     from megalfs.cli.ui import Ui
     from megalfs.core.node_key import NodeKey
     from megalfs.core.repos.repoid import RepoId
-    from megalfs.git.repos.push_log import Push
+    from megalfs.git.repos.push_log import PushRecord
     from megalfs.store.repos import Repo, Repos
 
 UPDATES = "⚠️ HAS UPDATES"
 
 
-def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[Push]) -> dict[str, object]:
+def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[PushRecord]) -> dict[str, object]:
     """What is known of a repository; `pushes` are those to it, the oldest first."""
     from megalfs.git.repos.shared import has_updates
 
@@ -102,7 +102,7 @@ def repo_lines(fields: dict[str, object]) -> list[str]:
     return lines + [f"  {fault['peer']} {fault['reason']} ({fault['count']} times)" for fault in faults]
 
 
-def push_fields(push: Push) -> dict[str, object]:
+def push_fields(push: PushRecord) -> dict[str, object]:
     """One push."""
     return {
         "time": push.time,
@@ -114,7 +114,7 @@ def push_fields(push: Push) -> dict[str, object]:
     }
 
 
-def push_line(push: Push, aliases: Mapping[NodeKey, str]) -> str:
+def push_line(push: PushRecord, aliases: Mapping[NodeKey, str]) -> str:
     """The same for people; `aliases` are what nodes call themselves, which proves nothing: the key does."""
     alias = f" ({aliases[push.key]})" if aliases.get(push.key) else ""
     signed = f", signed by {push.signer}" if push.signer else ""
@@ -294,10 +294,10 @@ def _share(context: Context, path: Path) -> int:
 
 def _check_persona(context: Context, path: Path) -> None:
     """A persona shares only its own commits, and those that it cloned. The repository is then the persona's."""
-    from megalfs.git.repos.origin import WorkTree
+    from megalfs.git.repos.origin import CurrentRepo
     from megalfs.git.repos.shared import shared_refs
 
-    if context.args.persona and path.is_dir() and (tree := WorkTree.find(path)) is not None:
+    if context.args.persona and path.is_dir() and (tree := CurrentRepo.find(path)) is not None:
         from megalfs.git.personas import Persona
 
         persona = Persona(context.root_path)
@@ -630,9 +630,9 @@ def _find(context: Context, repos: Repos) -> Repo:
 
 def _repository_here(repos: Repos) -> Repo:
     """The shared repository around the current directory. A fork counts before its origin."""
-    from megalfs.git.repos.origin import WorkTree, origin_of
+    from megalfs.git.repos.origin import CurrentRepo, origin_of
 
-    if (tree := WorkTree.find(Path())) is not None:
+    if (tree := CurrentRepo.find(Path())) is not None:
         with suppress(NotFoundError):
             own = (repo for repo in repos.all() if repo.path == str(tree.git_dir))
             return next(own, None) or origin_of(repos, tree)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Outcome(Struct, Generic[T], frozen=True):
+class RunResult(Struct, Generic[T], frozen=True):
     """What came out, and the signal that ended it early, if one did."""
 
     value: T
@@ -36,7 +36,7 @@ class Outcome(Struct, Generic[T], frozen=True):
 
 def run_until_signal(
     ui: Ui, work: Callable[[asyncio.Event], Awaitable[T]], *, is_server: bool = False
-) -> Outcome[T]:
+) -> RunResult[T]:
     """Runs `work`, whose event is set by SIGINT or SIGTERM; it then ends in its own time.
 
     Args:
@@ -50,7 +50,7 @@ def run_until_signal(
     return asyncio.run(_run(work))
 
 
-async def _run(work: Callable[[asyncio.Event], Awaitable[T]]) -> Outcome[T]:
+async def _run(work: Callable[[asyncio.Event], Awaitable[T]]) -> RunResult[T]:
     stop = asyncio.Event()
     received: list[signal.Signals] = []
     loop = asyncio.get_running_loop()
@@ -72,7 +72,7 @@ async def _run(work: Callable[[asyncio.Event], Awaitable[T]]) -> Outcome[T]:
         cancelled = CancelledByUserError(_word(received[0]), exit_code=128 + received[0])
         cancelled.bytes_kept = error.bytes_kept
         raise cancelled from error
-    return Outcome(value, received[0] if received else None)
+    return RunResult(value, received[0] if received else None)
 
 
 def _word(number: signal.Signals) -> str:

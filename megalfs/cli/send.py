@@ -67,7 +67,7 @@ def _temporary_store() -> Iterator[Store]:
 
 
 def _send(context: Context) -> int:
-    from megalfs.cli.progress import Progress
+    from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
     from megalfs.node.api import unless_stopped
     from megalfs.node.handoff.sender import SendingNode
@@ -80,11 +80,11 @@ def _send(context: Context) -> int:
         what = (
             f"{sent.link.name or sent.path} ({count_text(sent.files, 'file')}, {size_text(sent.bytes_total)})"
         )
-        progress: Progress | None = None
+        progress: ProgressBar | None = None
 
         def show(now: Snapshot) -> None:
             nonlocal progress
-            progress = progress or stack.enter_context(Progress(ui, "send"))
+            progress = progress or stack.enter_context(ProgressBar(ui, "send"))
             progress.update(now)
 
         async def work(stop: asyncio.Event) -> None:
@@ -135,7 +135,7 @@ def _show_code(context: Context, code: str) -> None:
 
 
 def _receive(context: Context) -> int:
-    from megalfs.cli.progress import Progress
+    from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
     from megalfs.node.api import unless_stopped
     from megalfs.node.handoff.protocol import SendCode
@@ -153,7 +153,7 @@ def _receive(context: Context) -> int:
         wait_peers_s=args.wait_peers,
     )
     with _temporary_store() as store, for_output(context, store, wanted) as options:
-        with Progress(context.ui, "receive") as progress:
+        with ProgressBar(context.ui, "receive") as progress:
             work = receive(code, options, store=store, settings=settings, on_progress=progress.update)
             summary = run_until_signal(context.ui, lambda stop: unless_stopped(stop, work)).value
         if args.output == "-":

@@ -219,7 +219,7 @@ def _links(context: Context) -> list[ServiceFactory]:
     """Links, gossip and repositories, as the flags and settings say; and what this machine keeps."""
     from megalfs.git.repos.service import repo_layer
     from megalfs.net.hf import Hub
-    from megalfs.node.hf.names import HubNames
+    from megalfs.node.hf.kept_models import HubNames
     from megalfs.node.keeper import Keeper
     from megalfs.node.p2p import P2pOptions
     from megalfs.node.pull.hf_target import HfAccess

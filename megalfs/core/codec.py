@@ -30,7 +30,7 @@ from megalfs.core.messages import (
     Leave,
     Message,
     OpenData,
-    Origin,
+    OriginReport,
     OriginState,
     PeerAddress,
     Peers,
@@ -112,7 +112,7 @@ def _payload(message: Message) -> tuple[int, bytes]:  # noqa: PLR0911, PLR0912 -
             return _GRANTING, manifest.raw
         case Expecting(manifest, runs):
             return _EXPECTING, manifest.raw + _pack_runs(runs)
-        case Origin(manifest, state, rate, turn):
+        case OriginReport(manifest, state, rate, turn):
             return _ORIGIN_TYPE, manifest.raw + _ORIGIN.pack(state, turn << _RATE_BITS | rate)
         case Join(manifest, oid, piece_count, is_seeder):
             return _JOIN, manifest.raw + oid.raw + _U32.pack(piece_count) + bytes([is_seeder])
@@ -292,12 +292,12 @@ def _read_reject(payload: _Payload) -> Reject:
     return Reject(manifest, run.first, run.count, RejectReason(reason))
 
 
-def _read_origin(payload: _Payload) -> Origin:
+def _read_origin(payload: _Payload) -> OriginReport:
     manifest, number = payload.manifest(), payload.u8()
     # A name of its own: under that of an integer it would be one where this is compiled, and `is` no state.
     state = OriginState(_within(number, 0, 2, "state of an origin"))
     turn, rate = divmod(payload.number(_U64), 1 << _RATE_BITS)
-    return Origin(manifest, state, rate, turn)
+    return OriginReport(manifest, state, rate, turn)
 
 
 def _read_credit(payload: _Payload) -> Credit:

@@ -55,7 +55,7 @@ def count_fitting(items: Sequence[Struct]) -> int:
     return next((max(1, count) for count, size in enumerate(sizes) if size > MESSAGE_BYTES_MAX), len(items))
 
 
-class State(Struct, frozen=True, kw_only=True):
+class MachineState(Struct, frozen=True, kw_only=True):
     """What a machine says of itself; rates in bytes per second.
 
     Attributes:
@@ -72,7 +72,7 @@ class State(Struct, frozen=True, kw_only=True):
     troubles: Annotated[tuple[Trouble, ...], Meta(max_length=TROUBLES_MAX)] = ()
     left: int = 0
 
-    def shortened(self, names_max: int) -> State:
+    def shortened(self, names_max: int) -> MachineState:
         """The same for a tracker that takes so many names: those that need somebody first."""
         if len(self.kept) <= min(names_max, count_fitting(self.kept)):
             return self
@@ -81,10 +81,10 @@ class State(Struct, frozen=True, kw_only=True):
         return replace(self, kept=tuple(kept[:count]), left=len(kept) - count)
 
 
-class Seen(Struct, frozen=True):
+class SeenMachine(Struct, frozen=True):
     """A machine, and how many seconds ago it said so."""
 
-    state: State
+    state: MachineState
     seen_s: float
 
     @property
@@ -93,7 +93,7 @@ class Seen(Struct, frozen=True):
         return self.state.rack, self.state.name, self.state.at
 
 
-class Finding(Struct, frozen=True):
+class FleetFinding(Struct, frozen=True):
     """Something that needs somebody (`bad`), or that he may want to know (`slow`)."""
 
     level: Literal["bad", "slow"]
@@ -107,7 +107,7 @@ class Told(Struct, frozen=True):
     """What a machine said, and when: as a tracker keeps it while it is not running."""
 
     key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
-    state: State
+    state: MachineState
     at: float
 
 
@@ -115,14 +115,14 @@ class Fleet(Struct):
     """The table of one tracker. `now` in seconds on any steady clock."""
 
     # By name too: machines that began as copies of one disk have one key, and each is to be seen.
-    _told: dict[tuple[NodeKey, str], tuple[State, float]] = field(default_factory=dict)
+    _told: dict[tuple[NodeKey, str], tuple[MachineState, float]] = field(default_factory=dict)
     _chars: dict[tuple[NodeKey, str], int] = field(default_factory=dict)
     _chars_sum: int = 0
     full_at: float | None = None  # when a machine was last dropped for lack of room
     # when, which machine, what; newest first
     events: list[tuple[float, str, str]] = field(default_factory=list)
 
-    def put(self, key: NodeKey, state: State, *, now: float) -> float:
+    def put(self, key: NodeKey, state: MachineState, *, now: float) -> float:
         """Takes what a machine says in place of what it said before; returns when to say it again, in seconds."""
         machine = key, state.name
         before = self._drop(machine)
@@ -143,12 +143,12 @@ class Fleet(Struct):
         is_busy = any(each.state == "fetching" for each in state.kept)
         return max(5.0 if is_busy else 30.0, len(self._told) / 50)
 
-    def _add(self, machine: tuple[NodeKey, str], state: State, at: float) -> None:
+    def _add(self, machine: tuple[NodeKey, str], state: MachineState, at: float) -> None:
         self._told[machine] = state, at
         self._chars[machine] = _chars_of(state)
         self._chars_sum += self._chars[machine]
 
-    def _drop(self, machine: tuple[NodeKey, str]) -> tuple[State, float] | None:
+    def _drop(self, machine: tuple[NodeKey, str]) -> tuple[MachineState, float] | None:
         self._chars_sum -= self._chars.pop(machine, 0)
         return self._told.pop(machine, None)
 
@@ -173,7 +173,7 @@ class Fleet(Struct):
         for each in told:
             self._add((NodeKey(each.key), each.state.name), each.state, now - max(0.0, date - each.at))
 
-    def seen(self, *, now: float) -> list[Seen]:
+    def seen(self, *, now: float) -> list[SeenMachine]:
         """Every machine of the last day, by name.
 
         One that was set up again has a new key, or a new name: it is not missed under the one before.
@@ -188,11 +188,11 @@ class Fleet(Struct):
             is_here = any((word, state.at) in here for word in machine)
             if now - at > REMEMBERED_S or (now - at >= SILENT_S and is_here):
                 self._drop(machine)
-        found = [Seen(state, now - at) for state, at in self._told.values()]
+        found = [SeenMachine(state, now - at) for state, at in self._told.values()]
         return sorted(found, key=lambda each: each.order)
 
 
-def brought_up(seen: list[Seen], signed: Mapping[Name, int]) -> list[Seen]:
+def brought_up(seen: list[SeenMachine], signed: Mapping[Name, int]) -> list[SeenMachine]:
     """A machine that has not heard yet of a newer version lacks it, or all would seem to have what was just published.
 
     Args:
@@ -212,16 +212,17 @@ def brought_up(seen: list[Seen], signed: Mapping[Name, int]) -> list[Seen]:
         return replace(kept, seq=seq, state="failed" if kept.why else "fetching", done=0) if is_old else kept
 
     return [
-        Seen(replace(each.state, kept=tuple(map(as_it_is, each.state.kept))), each.seen_s) for each in seen
+        SeenMachine(replace(each.state, kept=tuple(map(as_it_is, each.state.kept))), each.seen_s)
+        for each in seen
     ]
 
 
-def _chars_of(state: State) -> int:
+def _chars_of(state: MachineState) -> int:
     kept = sum(len(each.name) + len(each.key) + len(each.path) + len(each.why) for each in state.kept)
     return kept + len(state.disk.path)
 
 
-def findings(seen: list[Seen]) -> list[Finding]:
+def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
     """What needs somebody, the worst first."""
     found = []
     for each in seen:
@@ -229,27 +230,29 @@ def findings(seen: list[Seen]) -> list[Finding]:
         if each.seen_s >= SILENT_S:
             text = f"not heard of for {each.seen_s / 60:.0f} min"
             hint = f"is it up? systemctl status megalfs; if it is gone for good: megalfs fleet --forget {state.name}"
-            found.append(Finding("bad", state.name, "", text, hint))
+            found.append(FleetFinding("bad", state.name, "", text, hint))
             continue
         found += [
-            Finding("bad" if one.is_bad else "slow", state.name, "", one.text, one.hint)
+            FleetFinding("bad" if one.is_bad else "slow", state.name, "", one.text, one.hint)
             for one in state.troubles
         ]
         if state.left:
             text = f"{state.left} more names are kept there: this tracker takes {len(state.kept)}"
-            found.append(Finding("slow", state.name, "", text))
+            found.append(FleetFinding("slow", state.name, "", text))
         # What is here stays, though its name is not followed: such as one that expired.
         found += [
-            Finding("bad" if "failed" in {kept.state, kept.hook} else "slow", state.name, kept.name, kept.why)
+            FleetFinding(
+                "bad" if "failed" in {kept.state, kept.hook} else "slow", state.name, kept.name, kept.why
+            )
             for kept in state.kept
             if kept.why
         ]
         if disk.total and disk.free < (1 - DISK_SHARE_MAX) * disk.total:
-            found.append(Finding("slow", state.name, "", f"the disk of {disk.path} is nearly full"))
+            found.append(FleetFinding("slow", state.name, "", f"the disk of {disk.path} is nearly full"))
     return sorted([*found, *_slow(seen)], key=lambda each: each.level)
 
 
-def _slow(seen: list[Seen]) -> list[Finding]:
+def _slow(seen: list[SeenMachine]) -> list[FleetFinding]:
     rates: dict[str, dict[str, int]] = {}
     for each in seen:
         for kept in each.state.kept if each.seen_s < SILENT_S else ():
@@ -257,14 +260,14 @@ def _slow(seen: list[Seen]) -> list[Finding]:
                 rates.setdefault(kept.name, {})[each.state.name] = kept.rate
     usual = {name: median(of.values()) for name, of in rates.items() if len(of) >= SLOW_COUNT_MIN}
     return [
-        Finding("slow", node, name, f"{rate / 1e6:.1f} MB/s, the others get {others / 1e6:.1f} MB/s")
+        FleetFinding("slow", node, name, f"{rate / 1e6:.1f} MB/s, the others get {others / 1e6:.1f} MB/s")
         for name, others in usual.items()
         for node, rate in rates[name].items()
         if rate < SLOW_SHARE * others
     ]
 
 
-def sentence(seen: list[Seen], needing: int) -> str:
+def sentence(seen: list[SeenMachine], needing: int) -> str:
     """`46 of 64 machines have everything. 16 fetch. 2 need you.`"""
     if not seen:
         return "No machine has said yet what it keeps."

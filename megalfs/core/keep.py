@@ -32,7 +32,7 @@ HUB_NAMES = "hf/"  # how names begin that the Hugging Face Hub gives, and no pub
 Spot: TypeAlias = tuple[str, str]
 """The directory of models, and the name in it."""
 HookState: TypeAlias = Literal["", "running", "failed"]
-Spotted = TypeVar("Spotted", "Wish", "Version")
+Spotted = TypeVar("Spotted", "Subscription", "Version")
 
 
 def parse_kept_name(text: str) -> str:
@@ -65,7 +65,7 @@ def _main_spot(spot: Spot) -> Spot:
     return spot[0], without_channel(spot[1])
 
 
-class Wish(Struct, frozen=True, kw_only=True):
+class Subscription(Struct, frozen=True, kw_only=True):
     """Somebody wants a name to be here.
 
     Attributes:
@@ -181,19 +181,21 @@ class Plan(Struct, frozen=True):
     spare: tuple[Version, ...]
 
 
-def settle(wishes: Iterable[Wish], newest: Mapping[str, SignedName], *, now: float) -> list[Wish]:
+def settle(
+    subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName], *, now: float
+) -> list[Subscription]:
     """The wishes that still hold; those of somebody with a name stay on what is the newest version now."""
     return [
-        replace(wish, oid=str(newest[wish.name].record.oid))
-        if wish.who and wish.oid is None and wish.name in newest
-        else wish
-        for wish in wishes
-        if wish.until is None or now < wish.until
+        replace(subscription, oid=str(newest[subscription.name].record.oid))
+        if subscription.who and subscription.oid is None and subscription.name in newest
+        else subscription
+        for subscription in subscriptions
+        if subscription.until is None or now < subscription.until
     ]
 
 
 def with_newest(
-    versions: Iterable[Version], wishes: Iterable[Wish], newest: Mapping[str, SignedName]
+    versions: Iterable[Version], subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName]
 ) -> list[Version]:
     """The versions, and the newest of each wished name among them: not that of a name which jobs keep as it was.
 
@@ -204,9 +206,9 @@ def with_newest(
     oids: dict[Spot, list[str]] = {}
     for directory, name, oid in found:
         oids.setdefault((directory, name), []).append(oid)
-    for wish in wishes:
-        signed, spot = newest.get(wish.name), wish.spot
-        if signed is not None and (not wish.who or wish.oid == str(signed.record.oid)):
+    for subscription in subscriptions:
+        signed, spot = newest.get(subscription.name), subscription.spot
+        if signed is not None and (not subscription.who or subscription.oid == str(signed.record.oid)):
             record = signed.record
             known = found.get((*spot, str(record.oid)))
             if known is None:
@@ -234,17 +236,17 @@ def by_spot(each: Iterable[Spotted]) -> dict[Spot, list[Spotted]]:
     return found
 
 
-def channel_spots(wishes: Iterable[Wish]) -> dict[Spot, Spot]:
+def channel_spots(subscriptions: Iterable[Subscription]) -> dict[Spot, Spot]:
     """Maps each followed channel to the main name's spot, unless that name or a second channel is followed too."""
     followed: dict[Spot, set[Spot]] = {}
-    for wish in wishes:
-        if not wish.who:
-            followed.setdefault(_main_spot(wish.spot), set()).add(wish.spot)
+    for subscription in subscriptions:
+        if not subscription.who:
+            followed.setdefault(_main_spot(subscription.spot), set()).add(subscription.spot)
     return {min(spots): main for main, spots in followed.items() if len(spots) == 1 and main not in spots}
 
 
 def decide(
-    wishes: Sequence[Wish],
+    subscriptions: Sequence[Subscription],
     versions: Sequence[Version],
     *,
     now: float,
@@ -264,13 +266,13 @@ def decide(
     links: dict[Spot, Version | None] = {}
     drop: list[Version] = []
     spare: list[Version] = []
-    all_wished, all_here = by_spot(wishes), by_spot(versions)
-    followed = {_main_spot(wish.spot) for wish in wishes if not wish.who}
-    for spot in all_wished | all_here:
-        wished = all_wished.get(spot, [])
+    all_subscribed, all_here = by_spot(subscriptions), by_spot(versions)
+    followed = {_main_spot(subscription.spot) for subscription in subscriptions if not subscription.who}
+    for spot in all_subscribed | all_here:
+        subscribed = all_subscribed.get(spot, [])
         here = sorted(all_here.get(spot, []), key=lambda each: each.seq, reverse=True)
-        wanted = {wish.oid for wish in wished if wish.who}
-        follows = any(not wish.who for wish in wished)
+        wanted = {subscription.oid for subscription in subscribed if subscription.who}
+        follows = any(not subscription.who for subscription in subscribed)
         if follows and here and spot[1] not in withdrawn:
             wanted.add(here[0].oid)
         # While the newest arrives, the name leads to what is there.
@@ -278,7 +280,7 @@ def decide(
         links[spot] = target
         fetch += [each for each in here if each.oid in wanted and not each.is_whole]
         is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
-        earlier_left = earlier_max if wished else 0
+        earlier_left = earlier_max if subscribed else 0
         for each in here:
             if each.oid in wanted or each is target:
                 continue
@@ -288,8 +290,8 @@ def decide(
                 is_recent = True
             # What of an older version came is of use to the newest, whose files are mostly the same.
             is_useful = is_recent if each.is_whole else not is_complete
-            (spare if is_useful and (wished or _main_spot(spot) in followed) else drop).append(each)
-    links |= _main_links(wishes, versions, links)
+            (spare if is_useful and (subscribed or _main_spot(spot) in followed) else drop).append(each)
+    links |= _main_links(subscriptions, versions, links)
     linked = set(links.values())
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
     drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
@@ -297,13 +299,13 @@ def decide(
 
 
 def _main_links(
-    wishes: Sequence[Wish], versions: Sequence[Version], links: Mapping[Spot, Version | None]
+    subscriptions: Sequence[Subscription], versions: Sequence[Version], links: Mapping[Spot, Version | None]
 ) -> dict[Spot, Version | None]:
     """Points main names at their channels. A machine that joins or leaves a channel keeps its path meanwhile."""
     found = {main: links.get(main) for spot in links if (main := _main_spot(spot)) != spot}
-    channels = channel_spots(wishes)
+    channels = channel_spots(subscriptions)
     found |= {main: links[spot] for spot, main in channels.items()}
-    followed = {wish.spot for wish in wishes if not wish.who}
+    followed = {subscription.spot for subscription in subscriptions if not subscription.who}
     waiting = {main for main in (*channels.values(), *followed) if main in found and found[main] is None}
     for each in sorted(versions, key=lambda each: each.seq):
         if each.is_whole and each.spot not in followed and _main_spot(each.spot) in waiting:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.pathrules import name_fault
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import SIZE_MAX, ManifestId, Oid
@@ -82,10 +82,10 @@ class Link(Struct, frozen=True, kw_only=True):
         )
 
     @property
-    def whom(self) -> Whom:
+    def sources(self) -> Sources:
         """Whom it says to ask, and whose word to take."""
         keys = frozenset() if self.key is None else frozenset({self.key})
-        return Whom(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=keys)
+        return Sources(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=keys)
 
     def short(self) -> Link:
         """Without what a puller learns as quickly from those it asks, and proves anyway."""

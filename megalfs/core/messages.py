@@ -103,7 +103,7 @@ class OriginState(IntEnum):
     READS = 2  # it does, for all
 
 
-class Origin(Struct, frozen=True, gc=False):
+class OriginReport(Struct, frozen=True, gc=False):
     """Who may read the blob from its origin, and who does.
 
     Attributes:
@@ -224,7 +224,9 @@ class Data(Struct, frozen=True, gc=False):
     size: int
 
 
-SwarmMessage = HaveRuns | HaveAll | Granting | Expecting | Origin | Request | CancelRequest | Reject | Credit
+SwarmMessage = (
+    HaveRuns | HaveAll | Granting | Expecting | OriginReport | Request | CancelRequest | Reject | Credit
+)
 """What `Swarm.received` takes and `Send` carries; the driver answers the rest itself."""
 
 Message = (

@@ -28,7 +28,7 @@ _SUFFIX = ".megalfs"
 _IPV6 = ".ipv6"  # after an address whose colons became dashes
 
 
-class Seen(Struct, frozen=True, array_like=True):
+class ObservedAddress(Struct, frozen=True, array_like=True):
     """The first answer to a node that asks to wait: from where it came, and what follows from that.
 
     Attributes:

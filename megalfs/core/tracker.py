@@ -97,7 +97,7 @@ class Listing(Struct, frozen=True):
             yield from ((oid, is_whole) for oid in _oids(octets))
 
 
-class Announcement(Struct, frozen=True, kw_only=True):
+class TrackerAnnouncement(Struct, frozen=True, kw_only=True):
     """What one node says: where it listens, which blobs it has, and the names it signed.
 
     Attributes:

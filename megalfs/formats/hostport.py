@@ -63,7 +63,7 @@ def _ipv6(host: str) -> str:
 
 
 def _name_or_ipv4(host: str) -> str:
-    """The host, or "" if it is neither a name nor an address. Some resolvers read `127.1` or `0x7f000001` as addresses."""
+    """The host, or "" if it is invalid. Some resolvers read `127.1` or `0x7f000001` as addresses."""
     if len(host) > _NAME_CHARS_MAX or not _NAME.match(host):
         return ""
     if _ALL_DIGITS.match(host.rstrip(".").rpartition(".")[2]):

@@ -555,7 +555,7 @@ class Agent:
         if LISTS not in os.environ:
             self._pruning = argv
             try:
-                reply = self._ask("verify", {}, Progress(self._wire, "", 0))
+                reply = self._ask("verify", {}, AgentProgress(self._wire, "", 0))
                 error = str(reply.get("error") or "")
             except (FailedError, OSError) as failed:
                 error = str(failed)
@@ -567,7 +567,7 @@ class Agent:
         oid, size = str(message.get("oid")), message.get("size")
         total = size if isinstance(size, int) else 0
         # git-lfs gives the other seven nothing before the first has shown a byte.
-        progress = Progress(self._wire, oid, total)
+        progress = AgentProgress(self._wire, oid, total)
         progress.reach(1)
         try:
             reply = self._find_ready(event, oid) or self._ask(event, message, progress)
@@ -608,7 +608,7 @@ class Agent:
             return None
         return {"done": True}
 
-    def _ask(self, event: str, message: dict[str, object], progress: Progress) -> dict[str, object]:
+    def _ask(self, event: str, message: dict[str, object], progress: AgentProgress) -> dict[str, object]:
         question = {name: message.get(name) for name in ("oid", "size", "path", "action")}
         question |= {"event": event, "session": self._session}
         self._has_uploaded |= event == "upload"
@@ -668,7 +668,7 @@ class Agent:
             pass
 
 
-class Progress:
+class AgentProgress:
     """Tells git-lfs how far one file is; never backwards, never more than there is."""
 
     def __init__(self, wire: Wire, oid: str, total: int) -> None:

@@ -15,7 +15,7 @@ from megalfs.core.bulk import SIZE_BYTES, encode_oids, read_size
 from megalfs.core.signing import SigningKey
 from megalfs.errors import IntegrityError, RemoteProtocolError, TemporaryError
 from megalfs.formats.ids import Oid
-from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S, Connection, check_status
+from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S, HttpConnection, check_status
 from megalfs.net.limiter import Limiter
 from megalfs.net.webseed import READERS_HEADER, blocks
 
@@ -31,7 +31,7 @@ class BulkConnection(Struct, eq=False):
     limiter: Limiter
     stop: threading.Event = field(default_factory=threading.Event)
     readers: tuple[str, ...] = ()  # of what the last answer has: empty where everybody may read all of it
-    _connection: Connection | None = None
+    _connection: HttpConnection | None = None
 
     def ask(self, oids: Sequence[Oid]) -> Iterator[tuple[Oid, bytes | None]]:
         """The blobs in the order asked, each proven; None for one that is not there. The last ones may be left out.
@@ -64,10 +64,10 @@ class BulkConnection(Struct, eq=False):
     def _host(self) -> str:
         return urlsplit(self.url).netloc
 
-    def open(self) -> Connection:
+    def open(self) -> HttpConnection:
         """Connects, where that is needed; raises TemporaryError."""
         if self._connection is None:
-            self._connection = Connection(urlsplit(self.url), proxies={}, private=self.private)
+            self._connection = HttpConnection(urlsplit(self.url), proxies={}, private=self.private)
         self._connection.open()
         return self._connection
 

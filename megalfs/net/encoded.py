@@ -25,7 +25,7 @@ from megalfs.errors import RemoteProtocolError
 from megalfs.formats.ids import Oid
 from megalfs.net.lanes import Lane
 from megalfs.net.sealed import BLOCK_BYTES_MAX
-from megalfs.net.sinks import Bases
+from megalfs.net.sinks import BaseReader
 
 _HEAD = struct.Struct(">II")
 _BASE = struct.Struct(">32sQ")
@@ -166,7 +166,7 @@ class EncodedLane(Lane):
         self._last_at = time.monotonic()
         self._lane.send(_HEAD.pack(len(octets), len(octets)) + octets, is_last=is_last)
 
-    def send_file(self, fd: int, offset: int, size: int, bases: Bases | None = None) -> int:
+    def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:
         count, base = min(size, FILE_BYTES_MAX), None
         has_bases = bases is not None and self._encodes
         if bases is not None and self._encodes and self._differences.is_on:

@@ -198,7 +198,7 @@ class _NodeConnection(_PlainConnection):
             raise ConnectionError("somebody else answers there")
 
 
-class Connection:
+class HttpConnection:
     """One kept-alive connection to one host, through a proxy where `proxies` says so."""
 
     def __init__(
@@ -353,7 +353,7 @@ class HttpClient(Struct, frozen=True):
     ) -> Reply:
         sent = headers
         for _ in range(REDIRECTS_MAX + 1):
-            connection = Connection(
+            connection = HttpConnection(
                 parse_url(url), proxies=self.proxies, timeout_s=self.timeout_s, private=self.private
             )
             deadline = threading.Timer(self.timeout_s, connection.cut)

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from megalfs.errors import IntegrityError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.net import reach
-from megalfs.net.http import READ_BYTES, Connection, check_status, parse_url
+from megalfs.net.http import READ_BYTES, HttpConnection, check_status, parse_url
 
 SILENCE_S_MAX = 30.0  # kubo searches for an unknown CID for ever
 ANSWER_BYTES_MAX = 1 << 16
@@ -63,7 +63,7 @@ class IpfsNode:
     ) -> Iterator[bytes]:
         url, size = f"{self._url}/api/v0/{command}", 0
         with closing(
-            Connection(parse_url(url), proxies=self._proxies, timeout_s=SILENCE_S_MAX)
+            HttpConnection(parse_url(url), proxies=self._proxies, timeout_s=SILENCE_S_MAX)
         ) as connection:
             response = connection.request("POST", url, headers=headers, body=body)
             try:

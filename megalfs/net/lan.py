@@ -229,7 +229,7 @@ DELAYED_S = 1.2
 OTHERS_S = 0.15  # after the first
 
 
-async def nobody() -> AsyncIterator[Sequence[HostPort]]:
+async def no_neighbours() -> AsyncIterator[Sequence[HostPort]]:
     """As `Neighbours.heard`, where the LAN is not to be asked."""
     nodes: tuple[Sequence[HostPort], ...] = ()
     for places in nodes:

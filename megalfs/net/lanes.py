@@ -29,7 +29,7 @@ from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError, Tempor
 from megalfs.formats.ids import ManifestId
 from megalfs.net.limiter import Limiter
 from megalfs.net.sealed import BLOCK_BYTES_MAX, HEAD_BYTES, SALT_BYTES, TAG_BYTES, Seal, Ticket
-from megalfs.net.sinks import GRANULE_BYTES, Bases, GranuleBuffer, Progress, Receiver, Sink
+from megalfs.net.sinks import GRANULE_BYTES, BaseReader, GranuleBuffer, LaneReporter, Receiver, Sink
 from megalfs.net.sockets import abort, longer_send_queue, receive_exactly, set_receive_timeout
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Lane:
         self.is_exposed = is_exposed
         self.sock = sock
         self.bytes_saved = 0
-        self.bases: Bases | None = None
+        self.bases: BaseReader | None = None
         self.is_difference = False
 
     def open(self) -> None:
@@ -116,7 +116,7 @@ class Lane:
         """Sends bytes; unless they are the last for now, more will follow at once."""
         self.sock.sendall(octets, 0 if is_last else MORE)
 
-    def send_file(self, fd: int, offset: int, size: int, bases: Bases | None = None) -> int:  # noqa: ARG002
+    def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:  # noqa: ARG002
         """Some of so many bytes of a file, perhaps as the difference to a base; how many, 0 at its end."""
         return os.sendfile(self.sock.fileno(), fd, offset, size)
 
@@ -184,7 +184,7 @@ class SealedLane(Lane):
     def send(self, octets: bytes | memoryview, *, is_last: bool = False) -> None:
         self.sock.sendall(self._seal.seal(memoryview(octets), self._block), 0 if is_last else MORE)
 
-    def send_file(self, fd: int, offset: int, size: int, bases: Bases | None = None) -> int:  # noqa: ARG002
+    def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:  # noqa: ARG002
         count = os.preadv(fd, [self._plain[: min(size, BLOCK_BYTES_MAX)]], offset)
         if count:
             self.sock.sendall(self._seal.seal(self._plain[:count], self._block))
@@ -207,7 +207,7 @@ class UploadFile(Protocol):
         """The disk could not read it, or read other bytes: every later `check` raises."""
 
 
-class Upload(Struct, frozen=True):
+class LaneUpload(Struct, frozen=True):
     """One run to send: where its bytes lie, what goes before them, and who wants to know when they are out.
 
     Attributes:
@@ -223,7 +223,7 @@ class Upload(Struct, frozen=True):
     source: UploadFile
     proof: Callable[[int], bytes]
     served: Callable[[bool, int], None]
-    bases: Bases | None = None
+    bases: BaseReader | None = None
 
 
 class ReceiveLane(threading.Thread):
@@ -234,11 +234,11 @@ class ReceiveLane(threading.Thread):
         lane: Lane,
         *,
         sink_of: Callable[[ManifestId], Sink | None],
-        bases_of: Callable[[ManifestId], Bases | None],
+        bases_of: Callable[[ManifestId], BaseReader | None],
         arriving: Callable[[ManifestId, int, int], None],
         saved: Callable[[ManifestId, int], None],
         misled: Callable[[ManifestId], None],
-        progress: Progress,
+        progress: LaneReporter,
         limiter: Limiter,
         closed: Callable[[ReceiveLane, MegalfsError | None], None],
     ) -> None:
@@ -339,7 +339,7 @@ class SendLane(threading.Thread):
     def __init__(
         self,
         lane: Lane,
-        uploads: queue.SimpleQueue[Upload | None],
+        uploads: queue.SimpleQueue[LaneUpload | None],
         *,
         limiter: Limiter,
         closed: Callable[[SendLane, MegalfsError | None], None],
@@ -373,7 +373,7 @@ class SendLane(threading.Thread):
         self._stop.set()
         abort(self._lane.sock)
 
-    def _send(self, upload: Upload) -> None:
+    def _send(self, upload: LaneUpload) -> None:
         is_sent, saved = False, self._lane.bytes_saved
         try:
             with upload.source.reading() as fd:
@@ -400,7 +400,7 @@ class SendLane(threading.Thread):
         finally:
             upload.served(is_sent, self._lane.bytes_saved - saved)
 
-    def _send_file(self, upload: Upload, fd: int) -> None:
+    def _send_file(self, upload: LaneUpload, fd: int) -> None:
         offset, end = upload.offset, upload.offset + upload.size
         block_bytes = SEND_BLOCK_BYTES if self._limiter.rate is None else GRANULE_BYTES // 8
         while offset < end:

@@ -10,13 +10,13 @@ import ipaddress
 from collections.abc import Sequence
 
 from megalfs.core.places import is_loopback
-from megalfs.net.p2p.connection import Connection, Way
+from megalfs.net.p2p.connection import Connection, DialRoute
 
 
 def named_path(connection: Connection, networks: Sequence[str]) -> str:
     """Our address and the other end's, when that is in one of these networks and no relay is between; else nothing."""
     host = connection.remote[0].partition("%")[0]
-    if not networks or connection.way != Way() or is_loopback(host):
+    if not networks or connection.way != DialRoute() or is_loopback(host):
         return ""
     if not any(ipaddress.ip_address(host) in ipaddress.ip_network(each) for each in networks):
         return ""

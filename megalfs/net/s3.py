@@ -120,7 +120,9 @@ class Bucket(Struct, frozen=True):
         with self._asked(str(oid)) as client, path.open("rb") as file:
             # First, since who finds the blob there sends nothing.
             client.put_object(**self._at(f"{oid}{MANIFEST_SUFFIX}"), Body=manifest)
-            client.upload_fileobj(_Sent(file, oid, reached), **self._at(str(oid)), Config=_parts_of(size))
+            client.upload_fileobj(
+                _UploadBody(file, oid, reached), **self._at(str(oid)), Config=_parts_of(size)
+            )
 
     def find(self, oid: Oid, size: int | None, *, name: str = "") -> tuple[str, Manifest | None]:
         """The URL of the blob, which `net/webseed.py` reads, and its manifest when there is a good one.
@@ -217,7 +219,7 @@ def _parts_of(size: int) -> TransferConfig:
     return parts
 
 
-class _Sent:
+class _UploadBody:
     """A file that is being sent, as boto3 reads it. When this raises, nothing of the object appears over there."""
 
     def __init__(self, file: BinaryIO, oid: Oid, reached: Callable[[int], None]) -> None:

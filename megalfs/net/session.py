@@ -23,7 +23,7 @@ from megalfs.core.refusals import error_of, refusal_of
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import ManifestId
-from megalfs.net.lanes import ReceiveLane, SendLane, Upload
+from megalfs.net.lanes import LaneUpload, ReceiveLane, SendLane
 from megalfs.net.p2p.connection import HANDSHAKE_S_MAX, Connection
 from megalfs.net.sealed import Counts
 from megalfs.net.tasks import wait_at_most
@@ -147,7 +147,7 @@ class Session(Struct, eq=False):
     source: tuple[str, int] | None = None
     addresses: list[HostPort] = field(default_factory=list)
     totals: SessionTotals = field(default_factory=SessionTotals)
-    uploads: queue.SimpleQueue[Upload | None] = field(default_factory=queue.SimpleQueue)
+    uploads: queue.SimpleQueue[LaneUpload | None] = field(default_factory=queue.SimpleQueue)
     receive_lanes: set[ReceiveLane] = field(default_factory=set)
     send_lanes: set[SendLane] = field(default_factory=set)
     lanes_wanted: int = 0
@@ -185,7 +185,7 @@ class Session(Struct, eq=False):
         if connection.unsent_bytes > CONTROL_QUEUE_BYTES_MAX:
             self.close("does not read what it is sent")
 
-    def upload(self, upload: Upload) -> None:
+    def upload(self, upload: LaneUpload) -> None:
         """Queues one run for the sending lanes."""
         if self.is_closed:
             upload.served(False, 0)

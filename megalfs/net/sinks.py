@@ -41,7 +41,7 @@ REPORT_BYTES = 4 << 20
 Fill = Callable[[memoryview, Callable[[int], None]], None]
 
 
-class Bases(Protocol):
+class BaseReader(Protocol):
     """Other versions of a blob, which both ends of a link have."""
 
     def find(self, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
@@ -64,7 +64,7 @@ class Sink(Protocol):
         """True when the pull has ended and what still arrives is to be thrown away."""
 
 
-class Progress(Struct, frozen=True):
+class LaneReporter(Struct, frozen=True):
     """Where a lane reports, from its thread.
 
     Attributes:
@@ -115,7 +115,7 @@ def _fits(growing: Growing, piece: int, claim: bytes, digest: bytes) -> bool:
 class Receiver:
     """Reads one run of parts from any byte source into a sink, verifying all of it before it is written."""
 
-    def __init__(self, buffer: GranuleBuffer, progress: Progress) -> None:
+    def __init__(self, buffer: GranuleBuffer, progress: LaneReporter) -> None:
         self._buffer = buffer
         self._progress = progress
         self._granule_bytes = GRANULE_BYTES_FIRST

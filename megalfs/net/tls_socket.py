@@ -107,7 +107,7 @@ class TlsSocket:
     ) -> io.BufferedReader | io.RawIOBase:
         """The file that a response is read from; the connection stays open until it is closed as well."""
         assert mode == "rb"
-        raw = _Reader(self, self._sock.makefile("rb", buffering=0))
+        raw = _TlsReader(self, self._sock.makefile("rb", buffering=0))
         return io.BufferedReader(raw, buffering) if buffering else raw
 
     def shutdown(self, how: int) -> None:
@@ -119,7 +119,7 @@ class TlsSocket:
         self._sock.close()
 
 
-class _Reader(io.RawIOBase):
+class _TlsReader(io.RawIOBase):
     """The decrypted bytes; keeps the socket open by a file of its own."""
 
     def __init__(self, tls: TlsSocket, hold: io.IOBase) -> None:

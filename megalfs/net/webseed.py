@@ -30,7 +30,7 @@ from megalfs.formats.ids import Oid
 from megalfs.net.http import (
     REDIRECTS_MAX,
     RETRY_AFTER_S_MAX,
-    Connection,
+    HttpConnection,
     check_status,
     follow,
     parse_url,
@@ -40,7 +40,7 @@ from megalfs.net.http import (
 from megalfs.net.limiter import Limiter
 from megalfs.net.routes import LinkHeaders
 from megalfs.net.signed_urls import signed
-from megalfs.net.sinks import Fill, GranuleBuffer, Progress, Receiver, Sink
+from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver, Sink
 
 READERS_HEADER = "Megalfs-Readers"  # of a node: the keys that get the blob, where not everybody does
 # So many bytes are a sign of life: few of a slow origin, or it would be taken for a silent one.
@@ -116,7 +116,7 @@ class Origin:
         self._goal: tuple[str, dict[str, str]] | None = (
             None  # where the last redirect led, and what is sent there
         )
-        self._connection: Connection | None = None
+        self._connection: HttpConnection | None = None
         self._etag: str | None = None
         self._is_cut = threading.Event()
 
@@ -304,7 +304,7 @@ class Origin:
         for _ in range(REDIRECTS_MAX + 1):
             route = self._link.route(url)
             if self._connection is None:
-                self._connection = Connection(
+                self._connection = HttpConnection(
                     parse_url(url),
                     proxies=self._proxies if route.proxies is None else route.proxies,
                     private=self._private,
@@ -446,9 +446,9 @@ class _RunQueue:
 
 
 class WebSeedReports(Struct, frozen=True):
-    """Where a web seed reports, from its threads: as `Progress`, and a run that begins, and one that failed."""
+    """Where a web seed reports, from its threads: as `LaneReporter`, and a run that begins, and one that failed."""
 
-    progress: Progress
+    progress: LaneReporter
     arriving: Callable[[int, int], None]
     failed: Callable[[int, int, MegalfsError], None]
 

@@ -19,19 +19,19 @@ from msgspec.structs import replace
 
 from megalfs.config import Settings
 from megalfs.core.names import SignedName
+from megalfs.core.sources import place_of
 from megalfs.core.tracker import (
     BLOBS_PER_PART_MAX,
     ENTRIES_MAX,
     INTERVAL_S,
     NAMES_PER_PART_MAX,
     PARTS_MAX,
-    Announcement,
     Listing,
     NameTable,
     TrackedPeer,
+    TrackerAnnouncement,
     TrackerTable,
 )
-from megalfs.core.whom import place_of
 from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
@@ -44,7 +44,7 @@ from megalfs.node.swarms import Swarms
 from megalfs.node.threads import for_asker
 from megalfs.node.troubles import Troubles
 from megalfs.store.blobs import Store
-from megalfs.store.state import State
+from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
@@ -71,7 +71,7 @@ class _Announced(Struct):
     is_full: bool = False
 
 
-class _Wanted(Struct):
+class _PeersQuery(Struct):
     """Who has this blob?"""
 
     oid: Digest32
@@ -131,8 +131,8 @@ class Announcer:
         self.last_answers = last_answers
         self.also: set[Oid] = set()  # ids of services: what else this node can tell of
         self.found: set[Oid] = set()  # files of models that were here before, hashed or not
-        hub.calls.serve("announce", Announcement, self._announced)
-        hub.calls.serve("peers", _Wanted, self._listed)
+        hub.calls.serve("announce", TrackerAnnouncement, self._announced)
+        hub.calls.serve("peers", _PeersQuery, self._listed)
 
     # --- as a client ---------------------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class Announcer:
         ]
         return min(intervals, default=INTERVAL_S)  # a reload may have removed the last tracker
 
-    async def _announce(self, tracker: str, parts: Sequence[Announcement]) -> float:
+    async def _announce(self, tracker: str, parts: Sequence[TrackerAnnouncement]) -> float:
         """Tells a tracker as many parts as it takes; returns when to do it again, in seconds."""
         answer = _Announced(RETRY_S)
         for number, said in enumerate(parts):
@@ -203,7 +203,7 @@ class Announcer:
         elif self._troubles.end(topic):
             tell("tracker answers", f"{tracker} answers again", tracker=tracker)
 
-    def _say_left_out(self, tracker: str, parts: Sequence[Announcement], answer: _Announced) -> None:
+    def _say_left_out(self, tracker: str, parts: Sequence[TrackerAnnouncement], answer: _Announced) -> None:
         """Who looks for what a tracker was not told finds it only by other ways."""
         topic, count = ("left out", tracker, parts[0].is_private), sum(len(each.listing) for each in parts)
         if answer.is_full:
@@ -232,10 +232,10 @@ class Announcer:
         except MegalfsError:
             return False
 
-    def _announcements(self) -> tuple[list[Announcement], list[Announcement]]:
+    def _announcements(self) -> tuple[list[TrackerAnnouncement], list[TrackerAnnouncement]]:
         """Of what everybody gets, and of what only our cluster does; each in parts. Blocks."""
         states = self._store.states().items()
-        held = {oid for oid, state in states if state in {State.WHOLE, State.SUSPECT}}
+        held = {oid for oid, state in states if state in {FileState.WHOLE, FileState.SUSPECT}}
         # Those that we follow too: they are known as long as one machine is up that has what they mean.
         keys = self._settings.trusted_keys | {self._hub.key.public}
         names = [signed for signed in self._store.names() if signed.key in keys]
@@ -255,7 +255,7 @@ class Announcer:
         }
         advertise = self._settings.advertise
 
-        def make(*, is_private: bool) -> list[Announcement]:
+        def make(*, is_private: bool) -> list[TrackerAnnouncement]:
             chosen = [each for each in blobs.items() if (each[0] in private) is is_private]
             named = [each.encode() for each in names if (each.record.oid in private) is is_private]
             count = max(-(-len(chosen) // BLOBS_PER_PART_MAX), -(-len(named) // NAMES_PER_PART_MAX), 1)
@@ -263,7 +263,7 @@ class Announcer:
             for part in range(count):
                 told = Listing.of(dict(chosen[part * BLOBS_PER_PART_MAX :][:BLOBS_PER_PART_MAX]))
                 parts.append(
-                    Announcement(
+                    TrackerAnnouncement(
                         host=advertise.host if advertise else "",
                         port=(advertise.port or self._hub.port) if advertise else self._hub.port,
                         labels=self._swarms.labels,
@@ -282,7 +282,7 @@ class Announcer:
         trackers = dict.fromkeys([*self._settings.trackers, *self.scoped])
         if not trackers or not self._hub.port:
             return
-        said = Announcement(host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True)
+        said = TrackerAnnouncement(host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
                 await asyncio.gather(*(self._announce(tracker, [said]) for tracker in trackers))
@@ -293,7 +293,7 @@ class Announcer:
         Raises:
             TemporaryError, RemoteProtocolError: it did not answer, or with nonsense.
         """
-        listed = await self._ask(tracker, "peers", _Wanted(oid.raw), _Listed, self._listed)
+        listed = await self._ask(tracker, "peers", _PeersQuery(oid.raw), _Listed, self._listed)
         peers = [place_of(tracker)] if listed.is_here else []
         for each in listed.peers:
             if each.instance != self._hub.instance:
@@ -318,12 +318,12 @@ class Announcer:
 
     # --- as a tracker ----------------------------------------------------------------------------------------
 
-    async def _announced(self, asker: Asker, said: Announcement) -> _Announced:
+    async def _announced(self, asker: Asker, said: TrackerAnnouncement) -> _Announced:
         """A node told what it has; the answer says when to tell again."""
         self.request_count += 1
         return await for_asker(self._take_in, asker, said)
 
-    def _take_in(self, asker: Asker, said: Announcement) -> _Announced:
+    def _take_in(self, asker: Asker, said: TrackerAnnouncement) -> _Announced:
         peer = said.peer(asker.key, asker.instance, source=asker.host)
         blobs, now = said.listing, self._loop.time()
         if said.is_private and not self._hub.cluster.has(asker.key):
@@ -356,7 +356,7 @@ class Announcer:
                 )
         return _Announced(INTERVAL_S, PARTS_MAX, is_full=not has_room)
 
-    async def _listed(self, asker: Asker, wanted: _Wanted) -> _Listed:
+    async def _listed(self, asker: Asker, wanted: _PeersQuery) -> _Listed:
         """Who has a blob, and whether this node has something of it."""
         oid = Oid(wanted.oid)
         known = await for_asker(self.peers_of, oid, asker.key)
@@ -396,7 +396,7 @@ class Announcer:
         return not is_private or self._hub.cluster.has(asker)
 
 
-def _only(parts: Sequence[Announcement], oids: set[Oid]) -> list[Announcement]:
+def _only(parts: Sequence[TrackerAnnouncement], oids: set[Oid]) -> list[TrackerAnnouncement]:
     """An announcement for one repository's tracker: what else lies here, and its names, is not its business."""
     blobs = [(oid, is_whole) for said in parts for oid, is_whole in said.listing.blobs() if oid in oids]
     starts = range(0, max(1, len(blobs)), BLOBS_PER_PART_MAX)

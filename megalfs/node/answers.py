@@ -18,7 +18,7 @@ from megalfs.node.questions import (
     Held,
     ManifestPart,
     Meant,
-    News,
+    NameUpdates,
     Records,
     WantedBlob,
     WantedManifest,
@@ -102,13 +102,13 @@ class Answers:
         found = await for_asker(self._names_of, wanted.name, asker.key, keys, wanted.is_any)
         return Records([signed.encode() for signed in found[:NAMES_PER_ANSWER_MAX]])
 
-    async def _news(self, asker: Asker, wanted: WantedNews) -> News:
+    async def _news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
         return await for_asker(self._find_news, asker, wanted)
 
-    def _find_news(self, asker: Asker, wanted: WantedNews) -> News:
+    def _find_news(self, asker: Asker, wanted: WantedNews) -> NameUpdates:
         keys = {NodeKey(key) for key in wanted.keys}
         known = {wanted.known[at : at + MARK_BYTES] for at in range(0, len(wanted.known), MARK_BYTES)}
-        news, size = News([], 0), 0
+        news, size = NameUpdates([], 0), 0
         for number, name in enumerate(wanted.names):
             for signed in self._names_of(name, asker.key, keys, wanted.is_any)[:NAMES_PER_ANSWER_MAX]:
                 record = signed.encode()

@@ -19,13 +19,13 @@ from megalfs.core.signing import SigningKey
 from megalfs.core.tally import Snapshot
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.hostport import HostPort
-from megalfs.net.lan import nobody
+from megalfs.net.lan import no_neighbours
 from megalfs.net.tasks import Tasks, wait_at_most
-from megalfs.node.node import HttpServer, Node, ServiceFactory
+from megalfs.node.node import HttpServer, PeerNode, ServiceFactory
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.hf_weights import HfWeights
-from megalfs.node.pull.names import Names
+from megalfs.node.pull.name_lookup import Names
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.node.threads import in_daemon_thread
 from megalfs.node.twins import find_twin, watch_twins
@@ -55,10 +55,10 @@ class NodeInfo(Struct, frozen=True):
     blobs: tuple[PublishedLink, ...]
 
 
-async def http_server(node: Node) -> HttpServer:
+async def http_server(node: PeerNode) -> HttpServer:
     """What answers HTTP; the event loop goes on while aiohttp is imported."""
 
-    def load() -> Callable[[Node], HttpServer]:
+    def load() -> Callable[[PeerNode], HttpServer]:
         from megalfs.node.http.server import AioHttpServer
 
         return AioHttpServer
@@ -87,18 +87,18 @@ async def run_pull(
     """
     loop = asyncio.get_running_loop()
     started = loop.time()
-    node = Node(store, settings, _key(store, create=False), proxies=options.proxies)
+    node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
     node.found = _found(store, options, settings)
-    whom = options.whom | settings.whom
-    is_on_its_own = not (whom.peers or whom.trackers or options.located)
+    sources = options.sources | settings.sources
+    is_on_its_own = not (sources.peers or sources.trackers or options.located)
     uses_lan = is_on_its_own and settings.discover
     pulls = PullSet(node, options, cwd, uses_lan=uses_lan)
     names = Names(
         node.calls,
         node.record_questions,
-        whom,
-        chosen=options.whom.keys,
-        neighbours=node.neighbours.heard if uses_lan else nobody,
+        sources,
+        chosen=options.sources.keys,
+        neighbours=node.neighbours.heard if uses_lan else no_neighbours,
     )
     reporter = asyncio.create_task(_report(pulls, on_progress))
     told: Path | None = None
@@ -111,7 +111,7 @@ async def run_pull(
         if uses_lan:
             listen = options.listen or settings.listen
             host = listen.host if listen is not None else ""
-            reads_origin = whom.origins or any(target.startswith(HF_SCHEME) for target in targets)
+            reads_origin = sources.origins or any(target.startswith(HF_SCHEME) for target in targets)
             if settings.share and reads_origin:  # others may be about to read the same origin
                 node.neighbours.announce(host, node.port)
             await node.neighbours.browse(host)
@@ -146,7 +146,7 @@ async def open_weights(
         MegalfsError: the Hub refuses or is not well, or has no safetensors files there.
     """
     assert options.hf is not None
-    node = Node(store, settings, _key(store, create=False), proxies=options.proxies)
+    node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
     try:
         if settings.discover and (settings.trusted_keys or not node.cluster.is_alone):
             await node.neighbours.browse("")
@@ -185,7 +185,7 @@ async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T
     return task.result()
 
 
-async def _until_out(node: Node, stop: asyncio.Event, *, within_s: float) -> None:
+async def _until_out(node: PeerNode, stop: asyncio.Event, *, within_s: float) -> None:
     """Until others have what this node read of an origin for all of them; no longer than the pull itself took."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
@@ -193,7 +193,7 @@ async def _until_out(node: Node, stop: asyncio.Event, *, within_s: float) -> Non
                 await asyncio.sleep(PROGRESS_INTERVAL_S)
 
 
-async def _share(node: Node, options: PullOptions) -> None:
+async def _share(node: PeerNode, options: PullOptions) -> None:
     if options.listen is not None:
         await node.start(options.listen, http=http_server, answers_at_once=False)
     else:
@@ -226,7 +226,7 @@ async def run_node(
     progress: Callable[[int], None] | None = None,
     name: str | None = None,
     exclude: Sequence[str] = (),
-    on_start: Callable[[Node], None] = lambda _: None,
+    on_start: Callable[[PeerNode], None] = lambda _: None,
 ) -> None:
     """Serves what is published, and `paths` once they are, until `stop` is set; then drains.
 
@@ -242,7 +242,7 @@ async def run_node(
     key = _key(store, create=True)
     if store.root.has_moved and not tracker_only:
         key = await _key_after_move(store, settings, key)
-    node = Node(store, settings, key, services=services, is_tracker=tracker_only)
+    node = PeerNode(store, settings, key, services=services, is_tracker=tracker_only)
     beside, record = Tasks(), None
     await node.start(listen, http=http_server, ports=ports, opened=opened)
     try:
@@ -274,7 +274,7 @@ async def run_node(
 
 async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> SigningKey:
     """The root came to another machine: its key goes on, unless the one before still answers with it."""
-    node = Node(store, settings, key)
+    node = PeerNode(store, settings, key)
     try:
         twin = await find_twin(node)
     finally:
@@ -292,7 +292,7 @@ async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> 
     return new
 
 
-def _write_node(node: Node) -> None:
+def _write_node(node: PeerNode) -> None:
     """Tells other processes of this root where the node is."""
     node.store.root.write_node(
         listen=str(HostPort(node.host, node.port)),
@@ -303,7 +303,7 @@ def _write_node(node: Node) -> None:
 
 
 async def _publish_all(
-    node: Node,
+    node: PeerNode,
     paths: Sequence[Path],
     stop: asyncio.Event,
     progress: Callable[[int], None] | None,

@@ -32,10 +32,10 @@ from megalfs.errors import MegalfsError, NotFoundError, OriginRefusedError, Stor
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.http import shown_url
-from megalfs.net.lanes import Upload, UploadFile, proof_of_run
+from megalfs.net.lanes import LaneUpload, UploadFile, proof_of_run
 from megalfs.net.limiter import Limiter
 from megalfs.net.session import Session
-from megalfs.net.sinks import Bases, Progress, Sink
+from megalfs.net.sinks import BaseReader, LaneReporter, Sink
 from megalfs.net.webseed import WebSeed, WebSeedReports
 from megalfs.node.bases import SwarmBases
 from megalfs.node.events import tell
@@ -57,7 +57,7 @@ def _told(session: Session) -> list[PeerAddress]:
     return [PeerAddress(each.host, each.port, session.hello.instance) for each in session.addresses]
 
 
-class _Sent(Struct):
+class _UploadCount(Struct):
     """What one peer was sent, and how many runs lanes still send to it."""
 
     key: NodeKey
@@ -123,7 +123,7 @@ class SwarmDriver:
         self._expected_count = 0
         self._is_closed = False
         self._is_draining = False
-        self._sent: dict[PeerId, _Sent] = {}
+        self._sent: dict[PeerId, _UploadCount] = {}
         self._incomparable: set[int] = set()  # sessions with nodes that count other pieces
         self._encoded_message: SwarmMessage | None = None
         self._encoded = b""
@@ -251,7 +251,7 @@ class SwarmDriver:
             for session in sessions:
                 session.send(Peers(self.manifest.id, tuple(addresses)))
 
-    def is_at(self, session: Session, relayed: Sequence[PeerAddress]) -> None:
+    def update_addresses(self, session: Session, relayed: Sequence[PeerAddress]) -> None:
         """A node said so of itself: the others hear of it."""
         found = [HostPort(peer.host, peer.port) for peer in relayed[:RELAYS_MAX]]
         addresses = list(dict.fromkeys([*session.addresses[:1], *found]))
@@ -323,7 +323,7 @@ class SwarmDriver:
         def of_swarm(call: Callable[..., None]) -> Callable[..., None]:
             return lambda _, *arguments: self._post(call, peer, *arguments)
 
-        progress = Progress(of_swarm(self._verified), of_swarm(self._corrupt), of_swarm(self._progressed))
+        progress = LaneReporter(of_swarm(self._verified), of_swarm(self._corrupt), of_swarm(self._progressed))
         reports = WebSeedReports(
             progress,
             arriving=partial(self._post, self._arriving, peer),
@@ -371,7 +371,7 @@ class SwarmDriver:
         """Where lanes put pieces; None for a swarm that only serves."""
         return self._sink
 
-    def bases_for(self, session: Session) -> Bases | None:
+    def bases_for(self, session: Session) -> BaseReader | None:
         """What a node may take differences to."""
         return self.bases.taken_from(session)
 
@@ -539,10 +539,10 @@ class SwarmDriver:
             if not self._is_closed:
                 self._hub.report(self._served, peer, Run(first, count), size, is_sent, saved)
 
-        self._sent.setdefault(peer, _Sent(session.key)).open_count += 1
+        self._sent.setdefault(peer, _UploadCount(session.key)).open_count += 1
         bases = self.bases.sent_to(session)
         session.upload(
-            Upload(self.manifest.id, first, count, offset, size, self._source, proof, served, bases)
+            LaneUpload(self.manifest.id, first, count, offset, size, self._source, proof, served, bases)
         )
 
     def _served(self, peer: PeerId, run: Run, size: int, is_sent: bool, saved: int) -> None:

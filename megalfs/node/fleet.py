@@ -25,11 +25,11 @@ from megalfs.core.fleet import (
     SILENT_S,
     STOPPED,
     TROUBLES_MAX,
-    Finding,
     Fleet,
+    FleetFinding,
+    MachineState,
     Name,
-    Seen,
-    State,
+    SeenMachine,
     Told,
     Trouble,
     brought_up,
@@ -40,7 +40,7 @@ from megalfs.core.fleet import (
 from megalfs.core.keep import Keeping, without_channel
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_loopback
-from megalfs.core.whom import place_of
+from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
 from megalfs.net.socks import host_name
 from megalfs.net.tasks import Tasks
@@ -50,7 +50,7 @@ from megalfs.node.http.requests import read_json
 from megalfs.store.files import map_os_errors, write_atomic
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class _Told(Struct):
     names_max: int = OLDER_NAMES_MAX
 
 
-class _Wanted(Struct):
+class _FleetQuery(Struct):
     """Asks for the machines, sorted by rack and name; with `after`, for the next page."""
 
     after: tuple[str, str, str] | None = None
@@ -99,7 +99,7 @@ class _Known(Struct):
     """Every machine that a tracker has heard of."""
 
     by: str
-    seen: list[Seen]
+    seen: list[SeenMachine]
     events: list[tuple[float, str, str]] = []
     has_more: bool = False
     is_full: bool = False
@@ -108,17 +108,17 @@ class _Known(Struct):
 class FleetService:
     """For every server. As `node.node.Service`."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: PeerNode) -> None:
         self._node = node
         self._fleet = Fleet()
         self._tasks = Tasks()
         self._path = node.store.root.host / "fleet.json"
         self._remembered: set[bytes] = set()
         self._remembered_at = self._look_s = 0.0
-        self._last: State | None = None  # what the trackers were told
+        self._last: MachineState | None = None  # what the trackers were told
         self._names_max: dict[str, int] = {}  # that each of them takes
-        node.calls.serve("fleet-state", State, self._told)
-        node.calls.serve("fleet", _Wanted, self._known)
+        node.calls.serve("fleet-state", MachineState, self._told)
+        node.calls.serve("fleet", _FleetQuery, self._known)
         node.calls.serve("fleet-forget", _Retired, self._forget)
         node.guard.logins.append(lambda request: request.path == FORGET_PATH and uid_of(request) is not None)
 
@@ -173,7 +173,7 @@ class FleetService:
                 traffic = swarms.bytes_received(), swarms.bytes_sent(), now
                 rates = [max(0, round((traffic[i] - before[i]) / max(now - before[2], 0.1))) for i in (0, 1)]
                 before = traffic
-                self._last = State(
+                self._last = MachineState(
                     name=host_name(), at=str(next(iter(self._node.own_addresses()), "")),
                     rack=self._node.settings.rack, rate_in=rates[0], rate_out=rates[1],
                     kept=keeping.kept, disk=keeping.disk,
@@ -183,7 +183,7 @@ class FleetService:
             await self._remember()
             await self._pause(interval_s, states)
 
-    async def _tell_all(self, state: State) -> float:
+    async def _tell_all(self, state: MachineState) -> float:
         """Returns when to tell again, in seconds."""
         await self._told(Asker(self._node.key.public, self._node.hub.instance, ""), state)
         answers = await asyncio.gather(
@@ -219,7 +219,7 @@ class FleetService:
         ]
         return kept, keeping.disk is None, set(self._node.troubles)
 
-    async def _tell_one(self, tracker: str, state: State) -> float:
+    async def _tell_one(self, tracker: str, state: MachineState) -> float:
         names_max = self._names_max.get(tracker, OLDER_NAMES_MAX)
         try:
             told = state.shortened(names_max)
@@ -234,7 +234,7 @@ class FleetService:
             self._names_max.pop(tracker, None)  # it may have gone back to an older version
             return RETRY_S
 
-    async def _told(self, asker: Asker, state: State) -> _Told:
+    async def _told(self, asker: Asker, state: MachineState) -> _Told:
         """A machine said what it keeps; it has proven its key, so none speaks for another."""
         if not self._node.cluster.is_alone:
             self._check(asker)
@@ -271,7 +271,7 @@ class FleetService:
                 f"{host_name()} shows the cluster only to itself and to machines with the same cluster_secret"
             )
 
-    async def _known(self, asker: Asker, wanted: _Wanted) -> _Known:
+    async def _known(self, asker: Asker, wanted: _FleetQuery) -> _Known:
         self._check(asker)
         now = self._node.now()
         seen = self._fleet.seen(now=now)
@@ -283,7 +283,7 @@ class FleetService:
         is_full = self._fleet.full_at is not None and now < self._fleet.full_at + SILENT_S
         return _Known(host_name(), seen[:count], events, has_more=count < len(seen), is_full=is_full)
 
-    def _signed(self, seen: list[Seen], only_key: str = "") -> dict[Name, int]:
+    def _signed(self, seen: list[SeenMachine], only_key: str = "") -> dict[Name, int]:
         """The newest versions that this node knows of what most machines follow, its own and those it was told."""
         followed = Counter(
             (kept.name, kept.key)
@@ -307,10 +307,10 @@ class FleetService:
 
     async def _ask_pages(self, tracker: str) -> _Known:
         ask = partial(self._node.calls.ask, place_of(tracker), "fleet", shape=_Known)
-        page = await ask(_Wanted(takes_pages=True))
+        page = await ask(_FleetQuery(takes_pages=True))
         seen = list(page.seen)
         while page.has_more and page.seen and len(seen) < NODES_MAX:
-            page = await ask(_Wanted(after=seen[-1].order, takes_pages=True))
+            page = await ask(_FleetQuery(after=seen[-1].order, takes_pages=True))
             seen += page.seen
         # A publisher knows of a new version a moment before its tracker does.
         own = await asyncio.to_thread(self._signed, seen, str(self._node.key.public))
@@ -329,7 +329,7 @@ class FleetService:
                 failed = error
         if failed is not None:  # this machine alone would look like a cluster that has everything
             raise failed
-        return await self._known(Asker(self._node.key.public, b"", ""), _Wanted())
+        return await self._known(Asker(self._node.key.public, b"", ""), _FleetQuery())
 
     async def _page(self, _: web.Request) -> web.Response:
         text = files("megalfs.node").joinpath("page", "status.html").read_text(encoding="utf-8")
@@ -345,7 +345,7 @@ def _as_document(known: _Known) -> dict[str, object]:
     found = findings(known.seen)
     if known.is_full:
         found.insert(
-            0, Finding("bad", known.by, "", "the tracker's table is full: some machines are not shown")
+            0, FleetFinding("bad", known.by, "", "the tracker's table is full: some machines are not shown")
         )
     needing = {each.node for each in found if each.level == "bad"}
     models: dict[str, dict[str, object]] = {}

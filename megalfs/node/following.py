@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from megalfs.core.keep import HUB_NAMES, without_channel
 from megalfs.errors import MegalfsError, SpaceError, StoreError
-from megalfs.net.lan import nobody
-from megalfs.node.pull.names import Names, WithdrawnError, newest
+from megalfs.net.lan import no_neighbours
+from megalfs.node.pull.name_lookup import Names, WithdrawnError, newest
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.core.names import SignedName
-    from megalfs.node.hf.names import HubNames
-    from megalfs.node.node import Node
+    from megalfs.node.hf.kept_models import HubNames
+    from megalfs.node.node import PeerNode
     from megalfs.node.troubles import Troubles
 
 BUCKETS_S = 60.0  # how often buckets are asked for newer versions: each question costs money there
@@ -31,7 +31,9 @@ AT_ONCE = 64
 class Follower:
     """The newest records of the names that one node keeps."""
 
-    def __init__(self, node: Node, hub: HubNames, troubles: Troubles, *, changed: Callable[[], None]) -> None:
+    def __init__(
+        self, node: PeerNode, hub: HubNames, troubles: Troubles, *, changed: Callable[[], None]
+    ) -> None:
         """
         Args:
             hub: what `hf/...` means.
@@ -55,12 +57,12 @@ class Follower:
         """Looks again and again."""
         while True:
             began, cpu_s = self._node.now(), time.thread_time()
-            wished = names()
-            for name in self.newest.keys() - wished:
+            subscribed = names()
+            for name in self.newest.keys() - subscribed:
                 del self.newest[name]
-            for name in self.unknown.keys() - wished:
+            for name in self.unknown.keys() - subscribed:
                 del self.unknown[name]
-            await self.look(wished, asks_buckets=began >= self._buckets_at + BUCKETS_S)
+            await self.look(subscribed, asks_buckets=began >= self._buckets_at + BUCKETS_S)
             await asyncio.sleep(min(REST_S_MAX, REST_SHARE * (time.thread_time() - cpu_s)))
             # All machines of a cluster look at once: who starts late gets from the publisher what others have.
             await asyncio.sleep(LOOK_S - time.time() % LOOK_S)  # noqa: TID251
@@ -68,18 +70,18 @@ class Follower:
     async def look(self, names: Collection[str], *, asks_buckets: bool) -> None:
         """Asks for the newest record of each name."""
         settings = self._node.settings
-        whom = settings.whom
-        uses_lan = settings.discover and not whom
+        sources = settings.sources
+        uses_lan = settings.discover and not sources
         asked = Names(
             self._node.calls,
             self._node.record_questions,
             # Nobody's word counts but that of keys in the configuration: not that of a peer who is named there.
-            replace(whom, strangers=frozenset(map(str, whom.peers))),
-            neighbours=self._node.neighbours.heard if uses_lan else nobody,
+            replace(sources, strangers=frozenset(map(str, sources.peers))),
+            neighbours=self._node.neighbours.heard if uses_lan else no_neighbours,
             doubts=self._troubles.say,
             asked=self._node.last_answers.told,
         )
-        nodes = replace(asked, whom=replace(asked.whom, origins=()))
+        nodes = replace(asked, sources=replace(asked.sources, origins=()))
         if asks_buckets:
             self._buckets_at = self._node.now()
         known = self.newest.keys() | self.withdrawn

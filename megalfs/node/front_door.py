@@ -27,7 +27,7 @@ from megalfs.core.places import is_loopback, network_of
 from megalfs.core.relaying import CALL_BYTES, CALL_MAGIC, RING_BYTES, RING_MAGIC, key_called
 from megalfs.errors import MegalfsError
 from megalfs.net.p2p.certificates import ALPN, ALPN_HTTP
-from megalfs.net.p2p.connection import Way
+from megalfs.net.p2p.connection import DialRoute
 from megalfs.net.p2p.relayed import Guest
 from megalfs.net.sealed import LANE_MAGIC, TICKET_BYTES
 from megalfs.net.tasks import Tasks
@@ -105,7 +105,9 @@ class FrontDoor:
             if self._has_place(connection, str(address[0])):
                 connection.setblocking(False)
                 self.take(
-                    Guest.of(connection, Way(is_relayed=True)) if sock in self.for_guests else connection
+                    Guest.of(connection, DialRoute(is_relayed=True))
+                    if sock in self.for_guests
+                    else connection
                 )
             else:
                 connection.close()

@@ -26,7 +26,7 @@ from megalfs.core.repos.announcements import (
     announce,
     announce_state,
 )
-from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, Send
+from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, SendFrame
 from megalfs.core.repos.repo_state import SignedState
 from megalfs.core.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError
@@ -171,7 +171,7 @@ class GossipDriver:
     def _perform(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             match effect:
-                case Send(peer, frame):
+                case SendFrame(peer, frame):
                     self._send(peer, frame)
                 case Learned():
                     if (work := self.listener(effect)) is not None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from megalfs.config import Settings
 from megalfs.core.keep import HookState, Spot
 from megalfs.net.tasks import Tasks
-from megalfs.store.versions import Hook, Notes
+from megalfs.store.versions import Hook, KeepRecords
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,9 @@ OUTPUT_BYTES_MAX = 64 << 10
 class HookRunner:
     """Runs `keep_hook` for each switch. A hook stays in the notes until it succeeds, so a restart runs it again."""
 
-    def __init__(self, settings: Settings, notes: Notes, *, save: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, settings: Settings, notes: KeepRecords, *, save: Callable[[], Awaitable[None]]
+    ) -> None:
         self._settings = settings
         self._notes = notes
         self._save = save

@@ -58,7 +58,7 @@ from megalfs.net.p2p.tls import connect
 from megalfs.net.plain import is_same_path, named_path
 from megalfs.net.sealed import SECRET_BYTES, Bulk, Mode, Ticket, lane_root, machine_proof
 from megalfs.net.session import Control, Session
-from megalfs.net.sinks import Bases, Progress, Sink
+from megalfs.net.sinks import BaseReader, LaneReporter, Sink
 from megalfs.net.sockets import SocketOptions, is_own_address, tune, watch_network
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.calls import Calls, OwnNodeError
@@ -77,8 +77,8 @@ LANES_FAILED_MAX = 5
 LANE_RETRY_S = 0.05
 # Of two nodes that hear of each other one dials. The other lets it for a second, or for some times what its own last
 # dials took: sixteen nodes that began together on two cores dialled every third pair twice, which made it worse.
-LET_DIAL_S = 1.0
-LET_DIALS = 4
+DIAL_GRACE_S = 1.0
+DIAL_GRACE_FACTOR = 4
 KEYS_MET_MAX = 10_000
 SILENT_MAX = 1000
 
@@ -90,7 +90,7 @@ class SwarmEnd(Protocol):
     def left(self, session: Session) -> None: ...
     def received(self, session: Session, message: SwarmMessage) -> None: ...
     def sink(self) -> Sink | None: ...
-    def bases_for(self, session: Session) -> Bases | None: ...
+    def bases_for(self, session: Session) -> BaseReader | None: ...
     def arriving(self, session: Session, first: int, count: int) -> None: ...
     def verified_many(self, parts: Sequence[Part]) -> None: ...
     def corrupt(self, session: Session, pieces: list[int]) -> None: ...
@@ -101,7 +101,7 @@ class SwarmEnd(Protocol):
     def offered_bases(self, session: Session, oids: tuple[Oid, ...]) -> None: ...
 
 
-class HubOptions(Struct, frozen=True):
+class PeerHubOptions(Struct, frozen=True):
     """Who we say we are, and our limits.
 
     Attributes:
@@ -123,7 +123,7 @@ class PeerHub:
     def __init__(
         self,
         key: SigningKey,
-        options: HubOptions,
+        options: PeerHubOptions,
         *,
         limits: TierLimits,
         find_swarm: Callable[[ManifestId], SwarmEnd | None],
@@ -178,14 +178,14 @@ class PeerHub:
         return PeerId(self._ids)
 
     @property
-    def let_dial_s(self) -> float:
+    def dial_grace_s(self) -> float:
         """How long a node that should dial us is let, before we dial it."""
-        return max(LET_DIAL_S, LET_DIALS * self._dial_s)
+        return max(DIAL_GRACE_S, DIAL_GRACE_FACTOR * self._dial_s)
 
     async def connect(self, host: str, port: int) -> Session:
         """The session with a node, dialled when there is none; concurrent calls share one dial.
 
-        Of who was silent last time nobody waits for more than `let_dial_s`. He may be back, so the dial goes on.
+        Of who was silent last time nobody waits for more than `dial_grace_s`. He may be back, so the dial goes on.
 
         Raises:
             TemporaryError: nobody answers.
@@ -203,7 +203,7 @@ class PeerHub:
             self._dialling[host, port] = task
             task.add_done_callback(partial(self._dialled, (host, port)))
         if (why := self._silent.get((host, port))) is not None:
-            await asyncio.wait({task}, timeout=self.let_dial_s)
+            await asyncio.wait({task}, timeout=self.dial_grace_s)
             if not task.done():
                 raise TemporaryError(str(why), hint=why.hint)
         return await asyncio.shield(task)
@@ -480,7 +480,7 @@ class PeerHub:
 
     # --- lanes ---------------------------------------------------------------------------------------
 
-    def end_strangers(self) -> None:
+    def close_unauthorised(self) -> None:
         """Who may not take part any more does not, from now on."""
         for session in list(self.sessions.values()):
             if not self._is_allowed(session.key):
@@ -608,7 +608,7 @@ class PeerHub:
 
             return report
 
-        def bases_of(manifest_id: ManifestId) -> Bases | None:
+        def bases_of(manifest_id: ManifestId) -> BaseReader | None:
             swarm = self._find_swarm(manifest_id)
             return None if swarm is None else swarm.bases_for(session)
 
@@ -619,7 +619,7 @@ class PeerHub:
             arriving=with_swarm(lambda swarm: swarm.arriving, may_wait=True),
             saved=with_swarm(lambda swarm: swarm.saved, may_wait=True),
             misled=with_swarm(lambda swarm: swarm.misled),
-            progress=Progress(
+            progress=LaneReporter(
                 verified=lambda manifest_id, *run: reports.verified(manifest_id, session, *run),
                 corrupt=with_swarm(lambda swarm: swarm.corrupt),
                 progressed=with_swarm(lambda swarm: swarm.progressed),

@@ -31,8 +31,8 @@ from megalfs.core.keep import (
     Kept,
     Plan,
     Spot,
+    Subscription,
     Version,
-    Wish,
     by_spot,
     channel_spots,
     decide,
@@ -47,18 +47,18 @@ from megalfs.formats.ids import Oid
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.events import tell
 from megalfs.node.following import Follower
-from megalfs.node.hf.names import HubNames
+from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.hook import HookRunner
 from megalfs.node.http.callers import may_steer, uid_of
 from megalfs.node.http.requests import read_json
 from megalfs.node.pull.command import PullSet
-from megalfs.node.pull.names import Names, WithdrawnError
+from megalfs.node.pull.name_lookup import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.troubles import Troubles
 from megalfs.store.files import map_os_errors
 from megalfs.store.versions import (
     Hook,
-    Notes,
+    KeepRecords,
     changed_links,
     disk_of,
     free_space,
@@ -71,7 +71,7 @@ from megalfs.store.versions import (
 )
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ class _Fetch(Struct):
 class Keeper:
     """The service that `node start` adds to a node. As `node.node.Service`."""
 
-    def __init__(self, node: Node, hub: HubNames) -> None:
+    def __init__(self, node: PeerNode, hub: HubNames) -> None:
         """
         Args:
             hub: what `hf/...` means.
@@ -123,7 +123,7 @@ class Keeper:
         self._own_key = str(node.key.public)
         self._settings = node.settings
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
-        self._notes = Notes.read(node.store.root)
+        self._notes = KeepRecords.read(node.store.root)
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
         # of versions, by path: and when to try again
@@ -154,10 +154,12 @@ class Keeper:
 
     async def start(self) -> None:
         """Begins to keep."""
-        whom = self._settings.whom
-        if self._settings.discover and not whom and self._all_wishes():
+        sources = self._settings.sources
+        if self._settings.discover and not sources and self._all_subscriptions():
             await self._node.neighbours.browse(self._node.host)
-        self._tasks.start(self._follower.run(lambda: {wish.name for wish in self._all_wishes()}))
+        self._tasks.start(
+            self._follower.run(lambda: {subscription.name for subscription in self._all_subscriptions()})
+        )
         self._tasks.start(self._run())
         self._tasks.start(self._check_files())
 
@@ -184,8 +186,8 @@ class Keeper:
                 "again": bool(again),
                 **more,
             }:
-                wishes = [
-                    Wish(
+                subscriptions = [
+                    Subscription(
                         name=parse_kept_name(str(name)),
                         directory=place or self._directory,
                         who=who,
@@ -195,14 +197,21 @@ class Keeper:
                 ]
             case _:
                 raise UsageError("not a wish")
-        self._check(request, is_wish=bool(wishes))
-        if wishes:
+        self._check(request, is_change=bool(subscriptions))
+        if subscriptions:
             # `keep llama` must not take a machine out of the channel that its settings name.
-            channels = {} if who else {main: spot for spot, main in channel_spots(self._own_wishes()).items()}
-            await self._take([wish for wish in wishes if wish.spot not in channels], again=again)
-            spots = [channels.get(wish.spot, wish.spot) for wish in wishes]
+            channels = (
+                {} if who else {main: spot for spot, main in channel_spots(self._own_subscriptions()).items()}
+            )
+            await self._take(
+                [subscription for subscription in subscriptions if subscription.spot not in channels],
+                again=again,
+            )
+            spots = [channels.get(subscription.spot, subscription.spot) for subscription in subscriptions]
         elif who:
-            spots = [wish.spot for wish in self._notes.wishes if wish.who == who]
+            spots = [
+                subscription.spot for subscription in self._notes.subscriptions if subscription.who == who
+            ]
         else:
             return web.json_response({"kept": to_builtins(self.kept())})
         wait_s = more.get("wait")
@@ -216,61 +225,71 @@ class Keeper:
 
     async def _drop(self, request: web.Request) -> web.Response:
         """Nobody called `who` wishes these names any more; without names, none."""
-        self._check(request, is_wish=True)
+        self._check(request, is_change=True)
         match await read_json(request):
             case {"names": list(names), "who": str(who)}:
                 gone = [
-                    wish
-                    for wish in self._notes.wishes
-                    if wish.who == who and (not names or wish.name in names)
+                    subscription
+                    for subscription in self._notes.subscriptions
+                    if subscription.who == who and (not names or subscription.name in names)
                 ]
             case _:
                 raise UsageError("not a wish")
-        self._notes.wishes = [wish for wish in self._notes.wishes if wish not in gone]
+        self._notes.subscriptions = [
+            subscription for subscription in self._notes.subscriptions if subscription not in gone
+        ]
         await self._write()
         self._wake.set()
-        dropped = {wish.name for wish in gone}
-        still = {wish.name for wish in self._all_wishes()} & {*names, *dropped}
+        dropped = {subscription.name for subscription in gone}
+        still = {subscription.name for subscription in self._all_subscriptions()} & {*names, *dropped}
         return web.json_response({"dropped": sorted(dropped), "still": sorted(still)})
 
-    def _check(self, request: web.Request, *, is_wish: bool) -> None:
+    def _check(self, request: web.Request, *, is_change: bool) -> None:
         """Every user of this machine may see what is kept; who wishes must be its owner, root, or in the group."""
-        is_user = may_steer(request) if is_wish else uid_of(request) is not None
+        is_user = may_steer(request) if is_change else uid_of(request) is not None
         if not (is_user or self._node.guard.is_local(request)):
             raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
 
-    async def _take(self, wishes: Sequence[Wish], *, again: bool) -> None:
+    async def _take(self, subscriptions: Sequence[Subscription], *, again: bool) -> None:
         """Notes wishes; with `again`, what failed before is tried now."""
-        known = {(wish.spot, wish.who): wish for wish in self._notes.wishes}
+        known = {
+            (subscription.spot, subscription.who): subscription for subscription in self._notes.subscriptions
+        }
         before = dict(known)
-        for wish in wishes:
-            earlier = known.get((wish.spot, wish.who))
-            known[wish.spot, wish.who] = replace(wish, oid=None if earlier is None else earlier.oid)
-        if again and wishes:
-            states = self._states([wish.spot for wish in wishes], wishes[0].who)
+        for subscription in subscriptions:
+            earlier = known.get((subscription.spot, subscription.who))
+            known[subscription.spot, subscription.who] = replace(
+                subscription, oid=None if earlier is None else earlier.oid
+            )
+        if again and subscriptions:
+            states = self._states([subscription.spot for subscription in subscriptions], subscriptions[0].who)
             versions = by_spot(self._notes.versions)
-            for wish, state in zip(wishes, states, strict=True):
+            for subscription, state in zip(subscriptions, states, strict=True):
                 if state.state != "ready":
-                    self._follower.unknown.pop(wish.name, None)
-                    for version in versions.get(wish.spot, ()):
+                    self._follower.unknown.pop(subscription.name, None)
+                    for version in versions.get(subscription.spot, ()):
                         self._failures.pop(version.path, None)
         if known != before:
-            self._notes.wishes = list(known.values())
+            self._notes.subscriptions = list(known.values())
             await self._write()
         if again:
-            self._tasks.start(self._follower.look({wish.name for wish in wishes}, asks_buckets=True))
+            self._tasks.start(
+                self._follower.look({subscription.name for subscription in subscriptions}, asks_buckets=True)
+            )
 
     # --- what is here --------------------------------------------------------------------------------------
 
     def kept(self) -> list[Kept]:
         """Every name that is wished, and how far it is."""
-        return self._states(by_spot(self._all_wishes()), "")
+        return self._states(by_spot(self._all_subscriptions()), "")
 
     def _states(self, spots: Iterable[Spot], who: str) -> list[Kept]:
         """Reports on names. For a job (`who`) it reports the version that the job is pinned to."""
-        versions, wishes = by_spot(self._notes.versions), self._all_wishes()
-        pinned = {wish.spot: wish.oid for wish in wishes if wish.who == who}
-        channels = channel_spots(wishes)
+        versions, subscriptions = by_spot(self._notes.versions), self._all_subscriptions()
+        pinned = {
+            subscription.spot: subscription.oid for subscription in subscriptions if subscription.who == who
+        }
+        channels = channel_spots(subscriptions)
         found = []
         for spot in spots:
             here = versions.get(spot, [])
@@ -331,11 +350,11 @@ class Keeper:
         failure = self._failures.get(wanted.path)
         return state if failure is None else _failed(state, failure[0])
 
-    def _own_wishes(self) -> list[Wish]:
-        return [Wish(name=name, directory=self._directory) for name in self._settings.keep]
+    def _own_subscriptions(self) -> list[Subscription]:
+        return [Subscription(name=name, directory=self._directory) for name in self._settings.keep]
 
-    def _all_wishes(self) -> list[Wish]:
-        return [*self._own_wishes(), *self._notes.wishes]
+    def _all_subscriptions(self) -> list[Subscription]:
+        return [*self._own_subscriptions(), *self._notes.subscriptions]
 
     @contextlib.contextmanager
     def _reporting(self, topic: str) -> Iterator[None]:
@@ -365,12 +384,12 @@ class Keeper:
     async def _arrange(self) -> None:
         """Does what follows from the wishes and from what is here."""
         now = time.time()  # noqa: TID251 - compared with dates of publishers and of wishes
-        before = self._notes.wishes, self._notes.versions
+        before = self._notes.subscriptions, self._notes.versions
         newest = self._follower.newest
-        self._notes.wishes = settle(self._notes.wishes, newest, now=now)
-        wishes = self._all_wishes()
-        self._notes.versions = with_newest(self._notes.versions, wishes, newest)
-        if before != (self._notes.wishes, self._notes.versions) or self._written < self._changes:
+        self._notes.subscriptions = settle(self._notes.subscriptions, newest, now=now)
+        subscriptions = self._all_subscriptions()
+        self._notes.versions = with_newest(self._notes.versions, subscriptions, newest)
+        if before != (self._notes.subscriptions, self._notes.versions) or self._written < self._changes:
             await self._try_write()
         await self._lead(self._plan(now).links)
         self._hooks.start()
@@ -387,7 +406,7 @@ class Keeper:
     def _plan(self, now: float) -> Plan:
         settings = self._settings
         return decide(
-            self._all_wishes(),
+            self._all_subscriptions(),
             self._notes.versions,
             now=now,
             grace_s=settings.keep_grace,
@@ -420,7 +439,7 @@ class Keeper:
             if self._written < mine:
                 self._notes.answered = self._node.last_answers.noted()
                 changes, content = self._changes, self._notes.encode()
-                await asyncio.to_thread(Notes.write, self._node.store.root, content)
+                await asyncio.to_thread(KeepRecords.write, self._node.store.root, content)
                 self._written = changes
 
     async def _try_write(self) -> None:
@@ -453,7 +472,7 @@ class Keeper:
     ) -> dict[Spot, MegalfsError]:
         """Changes links, and returns the failures. Hooks are saved first, so that they run after a crash too."""
         now = time.time()  # noqa: TID251 - outlives this process
-        channels = channel_spots(self._all_wishes())  # their hooks run for the main name
+        channels = channel_spots(self._all_subscriptions())  # their hooks run for the main name
         hooks = [
             Hook(*spot, version.path, old if old and Path(old).exists() else "", now)
             for spot, old in changed.items()
@@ -507,7 +526,7 @@ class Keeper:
             located=self._hub.located,
         )
         pulls = PullSet(
-            self._node, options, directory, uses_lan=self._settings.discover and not self._settings.whom
+            self._node, options, directory, uses_lan=self._settings.discover and not self._settings.sources
         )
         fetch = _Fetch(version, pulls, self._tasks.start(self._pull(version, pulls)), since=self._node.now())
         self._fetches[version.path] = fetch
@@ -520,7 +539,7 @@ class Keeper:
                 await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
             if version.kind == "blob":
                 await self._make_room(version, {link.oid: version.size})
-            names = Names(self._node.calls, self._node.record_questions, self._settings.whom)
+            names = Names(self._node.calls, self._node.record_questions, self._settings.sources)
             await pulls.run([str(link)], names)
             await asyncio.to_thread(make_read_only, version)
         except MegalfsError as error:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from msgspec import Struct
 
 from megalfs.config import Settings
-from megalfs.core.whom import place_of
+from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 
@@ -20,8 +20,8 @@ SILENT_S = 60.0  # some fifteen questions without an answer
 
 def places_of(settings: Settings) -> list[str]:
     """Who can tell of newer versions, by these settings."""
-    whom = settings.whom
-    return [*map(str, whom.peers), *(str(place_of(each)) for each in whom.trackers), *whom.origins]
+    sources = settings.sources
+    return [*map(str, sources.peers), *(str(place_of(each)) for each in sources.trackers), *sources.origins]
 
 
 class LastAnswer(Struct, frozen=True, kw_only=True):

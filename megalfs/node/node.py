@@ -31,8 +31,8 @@ from megalfs.core.names import SignedName
 from megalfs.core.node_key import NodeKey
 from megalfs.core.relaying import split_relayed
 from megalfs.core.signing import SigningKey
+from megalfs.core.sources import place_of
 from megalfs.core.topology import Labels
-from megalfs.core.whom import place_of
 from megalfs.errors import (
     BusyError,
     MegalfsError,
@@ -56,9 +56,9 @@ from megalfs.node.announcer import Announcer
 from megalfs.node.answers import Answers
 from megalfs.node.driver import SwarmDriver
 from megalfs.node.front_door import FrontDoor, HttpProtocol
-from megalfs.node.http.guard import Guard, read_word
+from megalfs.node.http.guard import Guard, read_token_file
 from megalfs.node.https import https_context
-from megalfs.node.hub import HubOptions, PeerHub
+from megalfs.node.hub import PeerHub, PeerHubOptions
 from megalfs.node.last_answers import LastAnswers, places_of
 from megalfs.node.questions import Meant
 from megalfs.node.reached import Reached
@@ -94,7 +94,7 @@ class HttpServer(Protocol):
         """Ends what is being answered."""
 
 
-class Node:
+class PeerNode:
     """A running node. Use `start` and `close`, or as an async context manager after `start`."""
 
     def __init__(
@@ -112,7 +112,7 @@ class Node:
         self.settings = settings
         self.key = key
         self.proxies: Mapping[str, str] = proxies or {}
-        reach.name(settings.whom.places)
+        reach.name(settings.sources.places)
         self.cluster = _cluster_of(key.public, settings)
         self.peer_http = HttpClient(private=key)
         self._repos: Repos | None = None  # opened when there is something in it
@@ -182,7 +182,7 @@ class Node:
         )
         answers.serve(self.calls)
 
-    def _make_hub(self, options: HubOptions) -> PeerHub:
+    def _make_hub(self, options: PeerHubOptions) -> PeerHub:
         return PeerHub(
             self.key,
             options,
@@ -202,7 +202,7 @@ class Node:
             settings.advertise.host if settings.advertise else "",
             settings.allow_keys,
             is_ours=self.cluster.has,
-            read_token=read_word(settings.read_token),
+            read_token=read_token_file(settings.read_token),
             host_names=settings.host_names,
         )
 
@@ -322,7 +322,7 @@ class Node:
         finally:
             self._hashing.discard(oid)
 
-    def coming_for(self, readers: Iterable[NodeKey], oid: Oid) -> None:
+    def inherit_readers(self, readers: Iterable[NodeKey], oid: Oid) -> None:
         """A blob comes from a node that gives it only to some: so will we, unless it was here before. Blocks."""
         if self.may_read(None, oid) and not self.store.holds(oid):
             self.repos.access.set_readers(oid, {self.key.public, *readers})
@@ -498,14 +498,14 @@ class Node:
     def _exchanged(self, session: Session, message: Peers) -> None:
         own = [peer for peer in message.peers if peer.instance == session.hello.instance]
         if own and (driver := self.swarms.driver(message.manifest)) is not None:
-            driver.is_at(session, own)
+            driver.update_addresses(session, own)
         listener = self.peer_listeners.get(message.manifest)
         if listener is not None and self.settings.discover:
             listener([peer for peer in message.peers if peer.instance != self.hub.instance])
 
 
-def _hub_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> HubOptions:
-    return HubOptions(
+def _hub_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> PeerHubOptions:
+    return PeerHubOptions(
         str(settings.advertise) if settings.advertise else "",
         labels,
         settings.connections_max,
@@ -575,5 +575,5 @@ class Service(Protocol):
         """The node is about to stop."""
 
 
-ServiceFactory = Callable[[Node], Service]
-HttpServerFactory = Callable[[Node], Awaitable[HttpServer]]
+ServiceFactory = Callable[[PeerNode], Service]
+HttpServerFactory = Callable[[PeerNode], Awaitable[HttpServer]]

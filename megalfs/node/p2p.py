@@ -36,7 +36,7 @@ from megalfs.store.known_nodes import KnownNode
 from megalfs.version import __version__
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.repos import Repos
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class P2pOptions(Struct, frozen=True, kw_only=True):
 class P2p:
     """Streams from and to other nodes."""
 
-    def __init__(self, node: Node, repos: Repos, options: P2pOptions) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, options: P2pOptions) -> None:
         self.options = options
         reach.name(each.address for each in options.bootstrap)
         self.address: HostPort | None = None

@@ -84,7 +84,7 @@ class WantedNews(Struct):
     is_any: bool = False
 
 
-class News(Struct):
+class NameUpdates(Struct):
     """Signed name records, each with the place of its name in the question; of the first `count` names."""
 
     records: list[tuple[int, bytes]]

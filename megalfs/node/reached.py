@@ -17,10 +17,10 @@ import msgspec
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_public
-from megalfs.core.relaying import Seen, at_relay
+from megalfs.core.relaying import ObservedAddress, at_relay
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
-from megalfs.net.p2p.connection import Way
+from megalfs.net.p2p.connection import DialRoute
 from megalfs.net.p2p.dial import PeerStream
 from megalfs.net.p2p.relayed import Guest, take_call
 from megalfs.net.p2p.tls import TlsCarrier
@@ -188,7 +188,7 @@ class Reached:
     async def _wait(self, place: HostPort, remote: PeerStream) -> None:
         """Hears how a node sees us, and then of calls for as long as it is our relay."""
         stream = remote.stream
-        if stream.connection.way != Way() and not stream.connection.way.is_proxied:
+        if stream.connection.way != DialRoute() and not stream.connection.way.is_proxied:
             return  # it is behind a relay itself
         async with asyncio.timeout(ANSWER_S_MAX):
             seen = _seen(await stream.receive())
@@ -232,8 +232,8 @@ async def _say_here(remote: PeerStream) -> None:
             await remote.stream.send(b"\0")
 
 
-def _seen(frame: bytes) -> Seen:
+def _seen(frame: bytes) -> ObservedAddress:
     try:
-        return msgspec.msgpack.decode(frame, type=Seen)
+        return msgspec.msgpack.decode(frame, type=ObservedAddress)
     except msgspec.MsgspecError as error:
         raise RemoteProtocolError("a relay that does not say how it sees us") from error

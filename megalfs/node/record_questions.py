@@ -23,7 +23,7 @@ from megalfs.node.questions import (
     MARK_BYTES,
     MARKS_MAX,
     NAMES_PER_QUESTION_MAX,
-    News,
+    NameUpdates,
     Records,
     WantedName,
     WantedNews,
@@ -38,7 +38,7 @@ def mark_of(record: bytes) -> bytes:
     return sha256(record).digest()[:MARK_BYTES]
 
 
-class _Wish(Struct, eq=False):
+class _PendingName(Struct, eq=False):
     name: str
     known: Collection[bytes]
     answer: asyncio.Future[list[bytes]]
@@ -47,7 +47,7 @@ class _Wish(Struct, eq=False):
 class _Place(Struct, eq=False):
     """Whom to ask, and what is to be asked next."""
 
-    wishes: list[_Wish] = field(default_factory=list)
+    pending: list[_PendingName] = field(default_factory=list)
     is_busy: bool = False
     older_until: float = 0.0
     alone: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ASKED_ALONE_MAX))
@@ -77,12 +77,12 @@ class RecordQuestions:
             MegalfsError: as `Calls.ask`.
         """
         asked = self._places.setdefault((place, is_any, keys), _Place())
-        wish = _Wish(name, known, self._loop.create_future())
-        asked.wishes.append(wish)
+        asked_name = _PendingName(name, known, self._loop.create_future())
+        asked.pending.append(asked_name)
         if not asked.is_busy:
             asked.is_busy = True
             self._tasks.start(self._ask_all(place, asked, keys, is_any=is_any))
-        return await wish.answer
+        return await asked_name.answer
 
     async def close(self) -> None:
         """Asks nobody any more."""
@@ -93,11 +93,11 @@ class RecordQuestions:
     ) -> None:
         told = [key.raw for key in sorted(keys)[:NAMES_PER_ANSWER_MAX]]
         try:
-            while asked.wishes:
+            while asked.pending:
                 await asyncio.sleep(0)  # whoever asks at the same time is in time
-                now, asked.wishes = (
-                    asked.wishes[:NAMES_PER_QUESTION_MAX],
-                    asked.wishes[NAMES_PER_QUESTION_MAX:],
+                now, asked.pending = (
+                    asked.pending[:NAMES_PER_QUESTION_MAX],
+                    asked.pending[NAMES_PER_QUESTION_MAX:],
                 )
                 if len(now) > 1 and self._loop.time() >= asked.older_until:
                     now = await self._ask_together(place, asked, now, told, is_any=is_any)
@@ -106,50 +106,52 @@ class RecordQuestions:
                 )
         finally:
             asked.is_busy = False
-            for wish in asked.wishes:
-                wish.answer.cancel()
-            asked.wishes = []
+            for asked_name in asked.pending:
+                asked_name.answer.cancel()
+            asked.pending = []
 
     async def _ask_together(
-        self, place: HostPort, asked: _Place, wishes: list[_Wish], keys: list[bytes], *, is_any: bool
-    ) -> list[_Wish]:
+        self, place: HostPort, asked: _Place, pending: list[_PendingName], keys: list[bytes], *, is_any: bool
+    ) -> list[_PendingName]:
         """Returns what has to be asked for alone."""
-        while wishes:
-            known = b"".join(mark_of(record) for wish in wishes for record in wish.known)
-            wanted = WantedNews([wish.name for wish in wishes], known[: MARKS_MAX * MARK_BYTES], keys, is_any)
+        while pending:
+            known = b"".join(mark_of(record) for asked_name in pending for record in asked_name.known)
+            wanted = WantedNews(
+                [asked_name.name for asked_name in pending], known[: MARKS_MAX * MARK_BYTES], keys, is_any
+            )
             try:
-                news = await self._calls.ask(place, "news", wanted, News)
+                news = await self._calls.ask(place, "news", wanted, NameUpdates)
             except NotFoundError:
                 asked.older_until = self._loop.time() + OLDER_S
-                return wishes
+                return pending
             except MegalfsError as error:
-                for wish in wishes:
-                    _settle(wish, error)
+                for asked_name in pending:
+                    _settle(asked_name, error)
                 return []
-            count = min(max(news.count, 1), len(wishes))
+            count = min(max(news.count, 1), len(pending))
             found: dict[int, list[bytes]] = {}
             for number, record in news.records:
                 found.setdefault(number, []).append(record)
-            for number, wish in enumerate(wishes[:count]):
-                _settle(wish, found.get(number, []))
-            wishes = wishes[count:]
+            for number, asked_name in enumerate(pending[:count]):
+                _settle(asked_name, found.get(number, []))
+            pending = pending[count:]
         return []
 
     async def _ask_alone(
-        self, place: HostPort, asked: _Place, wish: _Wish, keys: list[bytes], *, is_any: bool
+        self, place: HostPort, asked: _Place, asked_name: _PendingName, keys: list[bytes], *, is_any: bool
     ) -> None:
         async with asked.alone:
-            wanted = WantedName(wish.name, keys, is_any)
+            wanted = WantedName(asked_name.name, keys, is_any)
             try:
-                _settle(wish, (await self._calls.ask(place, "names", wanted, Records)).records)
+                _settle(asked_name, (await self._calls.ask(place, "names", wanted, Records)).records)
             except MegalfsError as error:
-                _settle(wish, error)
+                _settle(asked_name, error)
 
 
-def _settle(wish: _Wish, result: list[bytes] | MegalfsError) -> None:
-    if wish.answer.done():
+def _settle(asked_name: _PendingName, result: list[bytes] | MegalfsError) -> None:
+    if asked_name.answer.done():
         return  # who asked has gone
     if isinstance(result, MegalfsError):
-        wish.answer.set_exception(result)
+        asked_name.answer.set_exception(result)
     else:
-        wish.answer.set_result(result)
+        asked_name.answer.set_result(result)

@@ -25,7 +25,15 @@ from msgspec import Struct
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import crowd_of, network_of
-from megalfs.core.relaying import CALL_BYTES, CALL_MAGIC, RING_BYTES, RING_MAGIC, TOKEN_BYTES, Ends, Seen
+from megalfs.core.relaying import (
+    CALL_BYTES,
+    CALL_MAGIC,
+    RING_BYTES,
+    RING_MAGIC,
+    TOKEN_BYTES,
+    Ends,
+    ObservedAddress,
+)
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.hostport import HostPort
@@ -104,7 +112,7 @@ class Relay:
         is_reached = await self._reaches(address, stream.peer)
         is_stranger = not await asyncio.to_thread(self._knows, stream.peer)
         is_waiting = not is_reached and (self._is_open or not is_stranger) and self._has_place(stream.host)
-        await stream.send(msgspec.msgpack.encode(Seen(str(address), is_reached, is_waiting)))
+        await stream.send(msgspec.msgpack.encode(ObservedAddress(str(address), is_reached, is_waiting)))
         if is_waiting:
             await self._hold(_Waiting(stream, is_stranger=is_stranger))
         await stream.finish()

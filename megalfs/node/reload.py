@@ -16,11 +16,11 @@ from megalfs.config import KEYS, Settings
 from megalfs.errors import MegalfsError
 from megalfs.net import reach
 from megalfs.node.events import tell
-from megalfs.node.http.guard import read_word
+from megalfs.node.http.guard import read_token_file
 from megalfs.node.last_answers import places_of
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ CHANGEABLE = frozenset(
 )  # fmt: skip
 
 
-def reload(node: Node, read: Callable[[], Settings]) -> None:
+def reload(node: PeerNode, read: Callable[[], Settings]) -> None:
     """Applies what `read` says now; faulty settings change nothing."""
     try:
         new = read()
@@ -47,7 +47,7 @@ def reload(node: Node, read: Callable[[], Settings]) -> None:
         log.warning("settings that need a restart: %s", ", ".join(left))
 
 
-def apply(node: Node, new: Settings) -> tuple[list[str], list[str]]:
+def apply(node: PeerNode, new: Settings) -> tuple[list[str], list[str]]:
     """Returns which settings changed, and which would only by a restart.
 
     Raises:
@@ -56,17 +56,17 @@ def apply(node: Node, new: Settings) -> tuple[list[str], list[str]]:
     settings = node.settings
     differ = [name for name in KEYS if getattr(settings, name) != getattr(new, name)]
     changed = [name for name in differ if name in CHANGEABLE]
-    word = read_word(new.read_token)
+    word = read_token_file(new.read_token)
     for name in changed:
         force_setattr(settings, name, getattr(new, name))
     force_setattr(node.guard, "read_token", word)
     force_setattr(node.guard, "allow_keys", settings.allow_keys)
     force_setattr(node.guard, "host_names", settings.host_names)
-    reach.name(settings.whom.places)
+    reach.name(settings.sources.places)
     node.cluster.trusted = settings.trusted_keys
     node.limits.change(settings)
     node.last_answers.follow(places_of(settings))
     if "allow_keys" in changed:
-        node.hub.end_strangers()
+        node.hub.close_unauthorised()
     node.announcer.wake()
     return changed, [name for name in differ if name not in CHANGEABLE]

@@ -5,24 +5,24 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from megalfs.core.whom import place_of
+from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError
 from megalfs.node.calls import OwnNodeError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 CHECK_S_MAX = 15.0  # a relay first tries for some seconds to dial the node
 
 
-async def tracker_warnings(node: Node, trackers: Sequence[str]) -> list[str]:
+async def tracker_warnings(node: PeerNode, trackers: Sequence[str]) -> list[str]:
     """One line for each tracker that does not answer, or that neither reaches this node nor relays for it."""
     return [line for line in await asyncio.gather(*(_check(node, each) for each in trackers)) if line]
 
 
-async def _check(node: Node, tracker: str) -> str | None:
+async def _check(node: PeerNode, tracker: str) -> str | None:
     place = place_of(tracker)
     try:
         async with asyncio.timeout(CHECK_S_MAX):

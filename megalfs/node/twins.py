@@ -20,7 +20,7 @@ from megalfs.node.calls import OwnNodeError
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.formats.hostport import HostPort
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ def id_of(key: NodeKey) -> Oid:
     return Oid(hashlib.sha256(b"megalfs:key:v1\0" + key.raw).digest())
 
 
-async def find_twin(node: Node) -> HostPort | None:
+async def find_twin(node: PeerNode) -> HostPort | None:
     """Where another machine answers with the key of this node, as far as the trackers know."""
     key = node.key.public
     for tracker in node.settings.trackers:
@@ -47,7 +47,7 @@ async def find_twin(node: Node) -> HostPort | None:
     return None
 
 
-async def watch_twins(node: Node) -> None:
+async def watch_twins(node: PeerNode) -> None:
     """Says so as long as there is one. Both do: whoever looks after either of them hears of it."""
     node.announcer.also.add(id_of(node.key.public))
     await asyncio.sleep(FIRST_S)

@@ -29,13 +29,13 @@ from megalfs.store.naming import known_records
 if TYPE_CHECKING:
     from megalfs.core.names import SignedName
     from megalfs.formats.hostport import HostPort
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 VERSIONS_PATH = "/v1/local/versions"
 SHOWN_MAX = 20  # versions of a name; each costs a question to every machine that may have it
 
 
-class _Wanted(Struct):
+class _CompleteQuery(Struct):
     """Do you have all of this blob, and of a directory all files?"""
 
     oid: Digest32
@@ -72,9 +72,9 @@ class NameVersion(Struct, frozen=True, kw_only=True):
 class VersionsService:
     """As `node.node.Service`."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: PeerNode) -> None:
         self._node = node
-        node.calls.serve("whole", _Wanted, self._answer)
+        node.calls.serve("whole", _CompleteQuery, self._answer)
         node.guard.logins.append(
             lambda request: request.path == VERSIONS_PATH and uid_of(request) is not None
         )
@@ -89,10 +89,10 @@ class VersionsService:
     async def close(self) -> None:
         """Nothing is left."""
 
-    async def _answer(self, asker: Asker, wanted: _Wanted) -> _Has:
+    async def _answer(self, asker: Asker, wanted: _CompleteQuery) -> _Has:
         return _Has(host_name()[:255], await for_asker(self._has, wanted, asker))
 
-    def _has(self, wanted: _Wanted, asker: Asker) -> bool:
+    def _has(self, wanted: _CompleteQuery, asker: Asker) -> bool:
         """Whether all of it is here, for who may know that. Blocks."""
         oid, store = Oid(wanted.oid), self._node.store
         if not self._node.may_read(asker.key, oid) or not store.holds(oid):
@@ -131,7 +131,7 @@ class VersionsService:
 
     async def _version(self, signed: SignedName, last: SignedName | None) -> NameVersion:
         record, node = signed.record, self._node
-        wanted = _Wanted(record.oid.raw, record.kind)
+        wanted = _CompleteQuery(record.oid.raw, record.kind)
         places: dict[HostPort, None] = dict.fromkeys(node.settings.peers)
         is_partial_list = False
         for tracker in node.settings.trackers:
@@ -158,7 +158,7 @@ class VersionsService:
             machines=sorted({answer.name for answer in answers if answer is not None and answer.is_whole}),
         )
 
-    async def _ask(self, place: HostPort, wanted: _Wanted) -> _Has | None:
+    async def _ask(self, place: HostPort, wanted: _CompleteQuery) -> _Has | None:
         """None where nobody answers, or an older version."""
         with suppress(MegalfsError):
             return await self._node.calls.ask(place, "whole", wanted, _Has)

@@ -25,7 +25,7 @@ from megalfs.store.gc import temporaries
 from megalfs.store.index import Blob
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp
-from megalfs.store.state import State, state_of
+from megalfs.store.state import FileState, state_of
 
 log = logging.getLogger(__name__)
 
@@ -36,15 +36,15 @@ AWAY_S = 10.0
 TOLD_MAX = 8  # files that are named when several came into one state together
 
 _NEWS = {
-    State.WHOLE: "is whole, and is served again",
-    State.SUSPECT: "was written to, and is served again when it has been hashed",
-    State.UNREADABLE: "may not be read by this user, and is not served",
-    State.CHANGED: "holds other bytes, and is not served; megalfs publish takes them up",
-    State.MISSING: "is gone, and is not served until it is back",
+    FileState.WHOLE: "is whole, and is served again",
+    FileState.SUSPECT: "was written to, and is served again when it has been hashed",
+    FileState.UNREADABLE: "may not be read by this user, and is not served",
+    FileState.CHANGED: "holds other bytes, and is not served; megalfs publish takes them up",
+    FileState.MISSING: "is gone, and is not served until it is back",
 }
 
 
-class Hashing(Struct):
+class Rehashing(Struct):
     """The blob that is being hashed again; sizes in bytes."""
 
     oid: Oid
@@ -60,13 +60,13 @@ class Watch:
         Args:
             returned: told on the event loop of a blob that is served again.
         """
-        self.hashing: Hashing | None = None
+        self.hashing: Rehashing | None = None
         self._store = store
         self._returned = returned
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
         self._stop = StopSignal()
-        self._states: dict[Oid, State] = {}
+        self._states: dict[Oid, FileState] = {}
         self._away: dict[Oid, tuple[tuple[Stamp | None, ...], float]] = {}
         self._is_running = False
 
@@ -79,7 +79,7 @@ class Watch:
         if not self._is_running:
             return False
         state = state_of(blob)
-        if state in {State.WHOLE, State.SUSPECT}:
+        if state in {FileState.WHOLE, FileState.SUSPECT}:
             self._loop.call_soon_threadsafe(self.wake)
             return True
         seen, now = tuple(_stamp_at(place.path) for place in blob.places), self._loop.time()
@@ -92,12 +92,12 @@ class Watch:
     def counts(self) -> dict[str, int]:
         """How many blobs are in each state, as the last look found; what came since is whole. From any thread."""
         found = Counter(self._states.values())
-        found[State.WHOLE] = max(0, self._store.count() - found.total() + found[State.WHOLE])
-        return {state.value: found[state] for state in State}
+        found[FileState.WHOLE] = max(0, self._store.count() - found.total() + found[FileState.WHOLE])
+        return {state.value: found[state] for state in FileState}
 
-    def odd(self) -> dict[str, State]:
+    def odd(self) -> dict[str, FileState]:
         """The blobs that are not whole, as the last look found them. From any thread."""
-        return {str(oid): state for oid, state in self._states.items() if state is not State.WHOLE}
+        return {str(oid): state for oid, state in self._states.items() if state is not FileState.WHOLE}
 
     async def run(self) -> None:
         """Looks until cancelled."""
@@ -123,8 +123,10 @@ class Watch:
         states = await asyncio.to_thread(self._store.states)
         took_s = self._loop.time() - started
         before, self._states = self._states, states
-        self._tell({oid: state for oid, state in states.items() if state is not before.get(oid, State.WHOLE)})
-        suspects, hashed = [oid for oid, state in states.items() if state is State.SUSPECT], {}
+        self._tell(
+            {oid: state for oid, state in states.items() if state is not before.get(oid, FileState.WHOLE)}
+        )
+        suspects, hashed = [oid for oid, state in states.items() if state is FileState.SUSPECT], {}
         for oid in suspects:
             hashed[oid] = states[oid] = await self._hash(oid)
             if len(suspects) <= TOLD_MAX:
@@ -133,23 +135,23 @@ class Watch:
             self._tell(hashed)
         return took_s
 
-    async def _hash(self, oid: Oid) -> State:
+    async def _hash(self, oid: Oid) -> FileState:
         blob = self._store.find(oid)
         if blob is None:
-            return State.MISSING
-        self.hashing = Hashing(oid, blob.size)
+            return FileState.MISSING
+        self.hashing = Rehashing(oid, blob.size)
         try:
             is_held = await asyncio.to_thread(self._store.recheck, oid, progress=self._hashed)
         finally:
             self.hashing = None
-        return State.WHOLE if is_held else state_of(self._store.find(oid) or blob)
+        return FileState.WHOLE if is_held else state_of(self._store.find(oid) or blob)
 
     def _hashed(self, size: int) -> None:
         self._stop.go_on()
         if self.hashing is not None:
             self.hashing.done += size
 
-    def _tell(self, news: Mapping[Oid, State]) -> None:
+    def _tell(self, news: Mapping[Oid, FileState]) -> None:
         """Says what became of files, and offers again those that are back.
 
         What a newer version has replaced lies nowhere, and nobody misses it.
@@ -162,7 +164,7 @@ class Watch:
             if len(these) > TOLD_MAX:
                 log.warning("%d files: each %s; megalfs ls lists them", len(these), text)
         for oid in news:
-            if news[oid] is State.WHOLE:
+            if news[oid] is FileState.WHOLE:
                 self._away.pop(oid, None)
                 self._returned(oid)
 

@@ -29,7 +29,7 @@ from megalfs.store.index import Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.sidecars import Sidecars
 from megalfs.store.stamp import ChangedError, Stamp, open_regular
-from megalfs.store.state import State, best_states, place_state
+from megalfs.store.state import FileState, best_states, place_state
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
@@ -153,9 +153,9 @@ class Store:
         else:
             found = self.index.place_at(at)
             places = [found[1]] if found is not None and found[0] == oid else []
-        return any(place_state(place, place.stamp.size) is State.WHOLE for place in places)
+        return any(place_state(place, place.stamp.size) is FileState.WHOLE for place in places)
 
-    def states(self) -> dict[Oid, State]:
+    def states(self) -> dict[Oid, FileState]:
         """The state of every blob, by a look at each of its files: some 10 microseconds each."""
         return best_states(self.index.files())
 
@@ -414,7 +414,7 @@ class Store:
         blob = self.index.blob(oid)
         for place in blob.places if blob is not None else ():
             assert blob is not None
-            if place_state(place, blob.size) is State.SUSPECT:
+            if place_state(place, blob.size) is FileState.SUSPECT:
                 self._recheck_place(blob, place.path, progress)
         return self.holds(oid)
 

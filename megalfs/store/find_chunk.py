@@ -35,14 +35,14 @@ DigestKind = Literal["blake3", "sha256"]
 ENTRIES_MAX = 4 << 20  # 12 bytes each: 48 MiB, the chunks of 1 TB at the default profile
 
 
-class Column(Struct, frozen=True):
+class PrefixColumn(Struct, frozen=True):
     """Prefixes in order, and the chunk each belongs to."""
 
     prefixes: NDArray[np.uint64]
     chunks: NDArray[np.uint32]
 
     @classmethod
-    def of(cls, digests: NDArray[np.uint8]) -> Column:
+    def of(cls, digests: NDArray[np.uint8]) -> PrefixColumn:
         """Sorts the first eight bytes of (n, 32) digests."""
         prefixes = np.ascontiguousarray(digests[:, :8]).view("<u8").reshape(-1)
         order = np.argsort(prefixes, kind="stable")
@@ -58,12 +58,12 @@ class Column(Struct, frozen=True):
         return [int(chunk) for chunk in self.chunks[first:last]]
 
 
-class ChunkColumns:
+class PrefixCache:
     """The columns asked for lately."""
 
     def __init__(self, entries_max: int = ENTRIES_MAX) -> None:
         self._entries_max = entries_max
-        self._columns: OrderedDict[tuple[ManifestId, DigestKind], Column] = OrderedDict()
+        self._columns: OrderedDict[tuple[ManifestId, DigestKind], PrefixColumn] = OrderedDict()
 
     def find(
         self, manifest_id: ManifestId, kind: DigestKind, digest: bytes, load: Callable[[], Manifest]
@@ -72,7 +72,7 @@ class ChunkColumns:
         key = (manifest_id, kind)
         column = self._columns.pop(key, None)
         if column is None:
-            column = Column.of(_digests(load(), kind))
+            column = PrefixColumn.of(_digests(load(), kind))
         self._columns[key] = column
         self._shrink()
         chunks = column.candidates(digest)
@@ -102,7 +102,7 @@ class ChunkFinder:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._columns = ChunkColumns()
+        self._columns = PrefixCache()
         self._lock = threading.Lock()
         self._version: tuple[int, int, int] | None = None
         self._known: list[Blob] = []

@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
 from megalfs.store.partial_state import read_state
-from megalfs.store.state import State, place_state
+from megalfs.store.state import FileState, place_state
 from megalfs.store.write_group import remove_left_behind
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ PARTIAL_AGE_S = 7 * 86400.0  # an abandoned partial is worth resuming for a week
 TEMPORARY_AGE_S = 60.0  # `write_atomic` needs milliseconds
 FORGOTTEN_AT_ONCE = 1024  # in one transaction
 _TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}\.tmp\Z")
-_GONE = frozenset({State.CHANGED, State.MISSING})
+_GONE = frozenset({FileState.CHANGED, FileState.MISSING})
 
 
 class GcReport(Struct):

@@ -17,7 +17,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors
 from megalfs.store.gc import GcReport, half_done
 from megalfs.store.hf_found import check_ours, how_to_remove, repo_of
-from megalfs.store.state import State
+from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -37,7 +37,7 @@ class Holding(Struct, frozen=True):
     size: int  # of all its files, in bytes
     files: int
     files_held: int  # fewer than `files`: it is half there
-    state: State  # of the file that is worst off
+    state: FileState  # of the file that is worst off
     paths: tuple[Path, ...]
     added_s: int  # seconds since 1970
     is_pinned: bool
@@ -51,12 +51,12 @@ def holdings(store: Store) -> list[Holding]:
     trees, others = _listed(store)
     states, found = store.states(), []
     for blob, files in trees:
-        counts = Counter(states.get(Oid(unhexlify(oid)), State.MISSING) for oid, _, _ in files)
-        size, worst = sum(int(size) for _, size, _ in files), max(counts, key=list(State).index)
-        found.append(_holding(blob, blob.directories, size, len(files), counts[State.WHOLE], worst))
+        counts = Counter(states.get(Oid(unhexlify(oid)), FileState.MISSING) for oid, _, _ in files)
+        size, worst = sum(int(size) for _, size, _ in files), max(counts, key=list(FileState).index)
+        found.append(_holding(blob, blob.directories, size, len(files), counts[FileState.WHOLE], worst))
     for blob in filter(None, map(store.find, others)):
-        paths, state = tuple(place.path for place in blob.places), states.get(blob.oid, State.MISSING)
-        found.append(_holding(blob, paths, blob.size, 1, int(state is State.WHOLE), state))
+        paths, state = tuple(place.path for place in blob.places), states.get(blob.oid, FileState.MISSING)
+        found.append(_holding(blob, paths, blob.size, 1, int(state is FileState.WHOLE), state))
     return sorted(found, key=lambda holding: holding.added_s)
 
 
@@ -85,7 +85,9 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
     return trees, [Oid(oid) for oid in sorted(others - {blob.oid.raw for blob, _ in trees})]
 
 
-def _holding(blob: Blob, paths: tuple[Path, ...], size: int, files: int, held: int, state: State) -> Holding:
+def _holding(
+    blob: Blob, paths: tuple[Path, ...], size: int, files: int, held: int, state: FileState
+) -> Holding:
     name = paths[0].name if paths else ""
     is_directory = bool(paths) and paths is blob.directories  # there is only one empty tuple
     return Holding(

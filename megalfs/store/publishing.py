@@ -44,7 +44,7 @@ NAMES_SHOWN_MAX = 8
 _HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
 
 
-class Entry(Struct, frozen=True):
+class PublishedPath(Struct, frozen=True):
     """One PATH, published: a file, or a directory as the tree of its files."""
 
     path: Path
@@ -81,7 +81,7 @@ class PublishedLink(Struct, frozen=True):
     left_out: int = 0  # other files of the directory
 
     @classmethod
-    def of(cls, entry: Entry, link: Link) -> PublishedLink:
+    def of(cls, entry: PublishedPath, link: Link) -> PublishedLink:
         """What others get of an entry."""
         blob = entry.blob
         return cls(
@@ -131,7 +131,7 @@ def publish_path(
     readers: Sequence[NodeKey] | None = None,
     exclude: Sequence[str] = (),
     confirm: Callable[[], None] = lambda: None,
-) -> Entry:
+) -> PublishedPath:
     """Publishes and signs a file, or every file of a directory and its tree.
 
     Args:
@@ -158,7 +158,7 @@ def publish_path(
                 blob = publish(
                     store, path, is_signed=True, profile=profile, progress=progress, coming=audience.coming
                 )
-                entry = Entry(path, blob, "blob", 1, blob.size)
+                entry = PublishedPath(path, blob, "blob", 1, blob.size)
         except ChangedError as error:
             raise StillWrittenError(str(error), hint=error.hint) from error
         if not unpublished.isdisjoint(map(str, spellings(path))):
@@ -192,7 +192,7 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
     return found
 
 
-def _audience_notes(audience: Audience, entry: Entry, *, is_new: bool) -> Iterator[str]:
+def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
     """What somebody who publishes may not expect of who gets it."""
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all opens it to everybody"
@@ -231,7 +231,7 @@ def _publish_directory(
     at: Callable[[str], None] | None,
     coming: Callable[[Sequence[Oid]], None],
     confirm: Callable[[], None],
-) -> Entry:
+) -> PublishedPath:
     from megalfs.store.publish_tree import publish_tree, shard_notes
 
     directory = scanned.directory
@@ -252,7 +252,7 @@ def _publish_directory(
     notes = (*shard_notes(directory, names), *_hidden_notes(directory, names))
     if left_out:
         notes += (left_out_note(scanned, left_out), *_still_served_notes(store, scanned))
-    return Entry(directory, found.tree, "tree", len(names), size, notes, left_out=left_out)
+    return PublishedPath(directory, found.tree, "tree", len(names), size, notes, left_out=left_out)
 
 
 def left_out_note(found: Scan, count: int) -> str:
@@ -281,7 +281,7 @@ def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
         yield f"whoever gets {directory.absolute().name} gets its hidden files too: {_some(list(hidden))}"
 
 
-def link_of(store: Store, entry: Entry, *, name: str | None, peers: tuple[HostPort, ...]) -> Link:
+def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tuple[HostPort, ...]) -> Link:
     """The link of an entry; a name is signed and stored first."""
     from megalfs.core.pathrules import name_fault
 
@@ -299,7 +299,7 @@ def link_of(store: Store, entry: Entry, *, name: str | None, peers: tuple[HostPo
     )
 
 
-def _sign_name(store: Store, entry: Entry, name: str) -> NodeKey:
+def _sign_name(store: Store, entry: PublishedPath, name: str) -> NodeKey:
     """Signs and stores the next record of a name; returns the key that signed."""
     from megalfs.core.names import NameRecord
     from megalfs.store.naming import sign_name

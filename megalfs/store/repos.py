@@ -67,7 +67,7 @@ class Clone(Struct, frozen=True):
     seq: int
 
 
-class Relay(Struct, frozen=True):
+class RepoRelay(Struct, frozen=True):
     """A Nostr relay that has the notes of a repository; `with_broadcast`: also told of it by events of kind 111."""
 
     repo: RepoId
@@ -381,7 +381,7 @@ class Repos:
         found = self._select("WHERE is_external = 0 OR is_followed = 1 OR is_discussed = 1")
         return [(repo, counts.get(str(repo.id), 0)) for repo in found]
 
-    def put_relay(self, relay: Relay) -> None:
+    def put_relay(self, relay: RepoRelay) -> None:
         """Publishes the notes of a repository to a relay from now on, and reads them there.
 
         Raises:
@@ -402,21 +402,21 @@ class Repos:
                 db.execute("DELETE FROM relays WHERE repo_id = ? AND url = ?", (str(repo), url)).rowcount > 0
             )
 
-    def relays(self) -> list[Relay]:
+    def relays(self) -> list[RepoRelay]:
         """The Nostr relays of all public repositories."""
         return [relay for relay in self._public_relays() if not relay.url.startswith(BRIDGE_SCHEMES)]
 
-    def bridges(self) -> list[Relay]:
+    def bridges(self) -> list[RepoRelay]:
         """The Matrix rooms and Mastodon accounts of all public repositories."""
         return [relay for relay in self._public_relays() if relay.url.startswith(BRIDGE_SCHEMES)]
 
-    def _public_relays(self) -> list[Relay]:
+    def _public_relays(self) -> list[RepoRelay]:
         rows = self._db.rows(
             "SELECT repo_id, url, with_broadcast FROM relays"
             " WHERE url != ? AND repo_id NOT IN (SELECT subject FROM readers) ORDER BY repo_id, url",
             DHT,
         )
-        return [Relay(RepoId.parse(str(repo)), str(url), bool(more)) for repo, url, more in rows]
+        return [RepoRelay(RepoId.parse(str(repo)), str(url), bool(more)) for repo, url, more in rows]
 
     def in_dht(self) -> set[RepoId]:
         """The open repositories that the user publishes in the DHT. `relays` leaves these rows out."""

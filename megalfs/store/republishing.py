@@ -17,7 +17,7 @@ from msgspec import Struct
 from megalfs.errors import CancelledByUserError, MegalfsError, NotFoundError, PolicyError
 from megalfs.store.files import is_network_file_system, map_os_errors
 from megalfs.store.path_marks import unpublished_paths
-from megalfs.store.publishing import Entry, publish_path
+from megalfs.store.publishing import PublishedPath, publish_path
 from megalfs.store.scan import scan
 from megalfs.store.stamp import Stamp
 from megalfs.store.writers import StillWrittenError
@@ -51,7 +51,9 @@ class Republisher:
         self._warning = ""
         self._versions: list[Oid] = []  # the trees that this object published, oldest first
 
-    def poll(self, clock: Callable[[], float], progress: Callable[[int], None] | None = None) -> Entry | None:
+    def poll(
+        self, clock: Callable[[], float], progress: Callable[[int], None] | None = None
+    ) -> PublishedPath | None:
         """Publishes a new version if one is due, and returns it. Each reason against it is logged once."""
         started = clock()
         view = self._look()

@@ -99,7 +99,7 @@ def plan(
         extra_paths: files that may hold an older version; one that the store does not know is chunked first.
         wanted: the chunks to look for; all when None.
     """
-    found = _Found(manifest, wanted)
+    found = _PlanColumns(manifest, wanted)
     store.known_chunks.catch_up()  # before a target is cut, which is none of them
     for path in extra_paths:
         if store.at(path) is None and not found.is_done:
@@ -116,7 +116,7 @@ def plan(
     return ReusePlan(manifest, tuple(found.paths), found.source, found.offset)
 
 
-class _Found:
+class _PlanColumns:
     """The columns of a plan while it is made."""
 
     def __init__(self, manifest: Manifest, wanted: Bitfield | None) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from megalfs.store.index import Blob, Place
 
 
-class State(Enum):
+class FileState(Enum):
     """Best first. The values are for people."""
 
     WHOLE = "whole"  # served by every node of this root
@@ -29,33 +29,33 @@ class State(Enum):
     MISSING = "missing"  # looked for again now and then
 
 
-_RANK = {state: rank for rank, state in enumerate(State)}
+_RANK = {state: rank for rank, state in enumerate(FileState)}
 
 
-def state_of(blob: Blob) -> State:
+def state_of(blob: Blob) -> FileState:
     """The state of the best of a blob's files; one lstat each."""
     states = (place_state(place, blob.size) for place in blob.places)
-    return min(states, key=_RANK.__getitem__, default=State.MISSING)
+    return min(states, key=_RANK.__getitem__, default=FileState.MISSING)
 
 
-def best_states(files: Iterable[tuple[Any, ...]]) -> dict[Oid, State]:
+def best_states(files: Iterable[tuple[Any, ...]]) -> dict[Oid, FileState]:
     """As `state_of` for every blob, from the rows of `Index.files`."""
-    states: dict[Oid, State] = {}
+    states: dict[Oid, FileState] = {}
     for raw, size, path, *stamp, doubt in files:
         oid = Oid(raw)
         before = states.get(oid)
-        if before is not State.WHOLE:
-            state = State.MISSING if path is None else _file_state(path, Stamp(*stamp), doubt, size)
+        if before is not FileState.WHOLE:
+            state = FileState.MISSING if path is None else _file_state(path, Stamp(*stamp), doubt, size)
             states[oid] = state if before is None else min(before, state, key=_RANK.__getitem__)
     return states
 
 
-def place_state(place: Place, size: int) -> State:
+def place_state(place: Place, size: int) -> FileState:
     """The state of one file of a blob of `size` bytes."""
     return _file_state(place.path, place.stamp, place.is_suspect + place.is_refuted, size)
 
 
-def _file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> State:
+def _file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> FileState:
     """`doubt` is 1 for a suspect file and 2 for a refuted one."""
     try:
         found = os.lstat(path)
@@ -63,9 +63,9 @@ def _file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> S
         if is_link:  # moved, and a link left behind: served once it was hashed where it lies now
             found = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
     except OSError:
-        return State.MISSING
+        return FileState.MISSING
     stamp = Stamp.of(found)
     if not doubt and not is_link and recorded.is_untouched(stamp):
-        return State.WHOLE if os.access(path, os.R_OK) else State.UNREADABLE
+        return FileState.WHOLE if os.access(path, os.R_OK) else FileState.UNREADABLE
     is_known = doubt > 1 and recorded == stamp
-    return State.SUSPECT if stamp.size == size and not is_known else State.CHANGED
+    return FileState.SUSPECT if stamp.size == size and not is_known else FileState.CHANGED

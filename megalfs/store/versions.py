@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 from msgspec import Struct, field
 
-from megalfs.core.keep import VERSIONS, Disk, Spot, Version, Wish
+from megalfs.core.keep import VERSIONS, Disk, Spot, Subscription, Version
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, nonce, write_atomic
 from megalfs.store.holdings import remove
-from megalfs.store.state import State, place_state
+from megalfs.store.state import FileState, place_state
 from megalfs.store.tree_directory import forget_directory
 
 if TYPE_CHECKING:
@@ -51,19 +51,19 @@ class Hook(Struct, frozen=True):
     at: float
 
 
-class Notes(Struct):
+class KeepRecords(Struct):
     """What outlives the node: wishes of people and jobs, the versions that are here, and hooks that are to be run.
 
     `answered`: when those who tell of newer versions did so last, in seconds since 1970.
     """
 
-    wishes: list[Wish] = field(default_factory=list)
+    subscriptions: list[Subscription] = field(default_factory=list, name="wishes")  # its name on disk
     versions: list[Version] = field(default_factory=list)
     hooks: list[Hook] = field(default_factory=list)
     answered: dict[str, int] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, root: Root) -> Notes:
+    def read(cls, root: Root) -> KeepRecords:
         """Those of a root; none yet when nothing was kept.
 
         Raises:
@@ -313,7 +313,7 @@ def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> i
         blob = store.find(oid)
         places = blob.places if blob is not None else ()
         if not any(
-            place.path.is_relative_to(versions) and place_state(place, size) is State.WHOLE
+            place.path.is_relative_to(versions) and place_state(place, size) is FileState.WHOLE
             for place in places
         ):
             missing += size

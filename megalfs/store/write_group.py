@@ -56,7 +56,7 @@ class NewFile(Struct, frozen=True):
     below: Directory | None = None  # of the tree that it is in
 
 
-class _Part(Struct, frozen=True):
+class _TemporaryFile(Struct, frozen=True):
     """The temporary file of a new file, in a directory that is held open."""
 
     file: NewFile
@@ -130,7 +130,7 @@ def remove_left_behind(root: Root) -> None:
 
 
 @contextmanager
-def _journal(root: Root, parts: Sequence[_Part]) -> Iterator[None]:
+def _journal(root: Root, parts: Sequence[_TemporaryFile]) -> Iterator[None]:
     """Lists the temporary files while a group is being written."""
     path = root.groups / f"{nonce()}.json"
     with map_os_errors("cannot note which files are being written"):
@@ -145,7 +145,9 @@ def _journal(root: Root, parts: Sequence[_Part]) -> Iterator[None]:
         path.unlink(missing_ok=True)
 
 
-def _hold(files: Sequence[NewFile], held: ExitStack, errors: dict[Path, MegalfsError]) -> list[_Part]:
+def _hold(
+    files: Sequence[NewFile], held: ExitStack, errors: dict[Path, MegalfsError]
+) -> list[_TemporaryFile]:
     """Opens the one directory of these files, and names their temporary files."""
     target, below = files[0].target, files[0].below
     try:
@@ -159,11 +161,13 @@ def _hold(files: Sequence[NewFile], held: ExitStack, errors: dict[Path, MegalfsE
     with suppress(OSError):
         hide_from_git(target.parent if below is None else below.path)
     directory = str(target.parent.absolute()).rstrip("/")
-    return [_Part(file, directory, fd, part_names(file.target, file.oid)[0]) for file in files]
+    return [_TemporaryFile(file, directory, fd, part_names(file.target, file.oid)[0]) for file in files]
 
 
-def _make(parts: Sequence[_Part], errors: dict[Path, MegalfsError], *, durable: bool) -> list[HashedFile]:
-    written: list[tuple[_Part, EncodedManifest, Stamp]] = []
+def _make(
+    parts: Sequence[_TemporaryFile], errors: dict[Path, MegalfsError], *, durable: bool
+) -> list[HashedFile]:
+    written: list[tuple[_TemporaryFile, EncodedManifest, Stamp]] = []
     named: list[HashedFile] = []
     try:
         for part in parts:
@@ -189,7 +193,7 @@ def _make(parts: Sequence[_Part], errors: dict[Path, MegalfsError], *, durable: 
                     os.unlink(part.name, dir_fd=part.dir_fd)
 
 
-def _write(part: _Part) -> tuple[EncodedManifest, Stamp]:
+def _write(part: _TemporaryFile) -> tuple[EncodedManifest, Stamp]:
     from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 
     file, size = part.file, len(part.file.content)
@@ -228,7 +232,7 @@ def _sync(files: Iterable[tuple[int, str, int | None]]) -> None:
             os.close(fd)
 
 
-def _name(part: _Part, manifest: EncodedManifest, written: Stamp) -> HashedFile:
+def _name(part: _TemporaryFile, manifest: EncodedManifest, written: Stamp) -> HashedFile:
     """Renames a temporary file to its target."""
     target = part.file.target
     with map_os_errors(f"cannot finish {str(target)!r}"):

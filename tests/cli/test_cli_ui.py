@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pyte
 import pytest
 
-from megalfs.cli.progress import LINE_INTERVAL_S, Progress, make_view
+from megalfs.cli.progress import LINE_INTERVAL_S, ProgressBar, make_view
 from megalfs.cli.ui import Ui, plain, rate_text, share_text, size_text, time_text
 from megalfs.core.tally import Snapshot
 from megalfs.errors import IntegrityError
@@ -153,7 +153,7 @@ def test_json_view() -> None:
 def test_quiet_shows_no_progress() -> None:
     ui = Ui(is_quiet=True, out=io.StringIO(), err=io.StringIO())
     assert make_view(ui, "pull") is None
-    with Progress(ui, "pull") as progress:
+    with ProgressBar(ui, "pull") as progress:
         progress.update(Snapshot())
 
 

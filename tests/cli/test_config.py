@@ -61,8 +61,8 @@ def test_every_key_has_a_reader() -> None:
         and isinstance(node.value, ast.Name | ast.Attribute)
         and (node.value.id if isinstance(node.value, ast.Name) else node.value.attr).endswith("settings")
     }
-    whom = {"peers", "trackers", "origins", "trusted_keys"}  # by `Settings.whom`
-    assert not KEYS.keys() - read - whom, "settings that nothing reads"
+    sources = {"peers", "trackers", "origins", "trusted_keys"}  # by `Settings.whom`
+    assert not KEYS.keys() - read - sources, "settings that nothing reads"
 
 
 def test_config_show_says_what_holds_and_why(megalfs: Megalfs, tmp_path: Path) -> None:

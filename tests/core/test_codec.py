@@ -27,7 +27,7 @@ from megalfs.core.messages import (
     Leave,
     Message,
     OpenData,
-    Origin,
+    OriginReport,
     OriginState,
     PeerAddress,
     Peers,
@@ -69,7 +69,11 @@ not_data: st.SearchStrategy[Message] = st.one_of(
     st.builds(Granting, manifests),
     st.builds(Expecting, manifests, st.lists(runs, max_size=20).map(tuple)),
     st.builds(
-        Origin, manifests, st.sampled_from(OriginState), st.integers(0, 2**40 - 1), st.integers(0, 2**24 - 1)
+        OriginReport,
+        manifests,
+        st.sampled_from(OriginState),
+        st.integers(0, 2**40 - 1),
+        st.integers(0, 2**24 - 1),
     ),
     st.builds(lambda m, r: Request(m, *r), manifests, runs),
     st.builds(lambda m, r: CancelRequest(m, *r), manifests, runs),

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from megalfs.core.fleet import Fleet, Seen, State, brought_up, findings, sentence
+from megalfs.core.fleet import Fleet, MachineState, SeenMachine, brought_up, findings, sentence
 from megalfs.core.keep import Disk, Kept
 from megalfs.core.node_key import NodeKey
 
 
-def state(name: str, how: str = "ready", *, rate: int = 0, free: int = 50, why: str = "") -> State:
+def state(name: str, how: str = "ready", *, rate: int = 0, free: int = 50, why: str = "") -> MachineState:
     kept = Kept(
         name="m",
         path="/m",
@@ -21,7 +21,7 @@ def state(name: str, how: str = "ready", *, rate: int = 0, free: int = 50, why: 
         rate=rate,
         why=why,
     )
-    return State(name=name, at="", kept=(kept,), disk=Disk(path="/", total=100, free=free, ours=1))
+    return MachineState(name=name, at="", kept=(kept,), disk=Disk(path="/", total=100, free=free, ours=1))
 
 
 def test_who_needs_somebody() -> None:
@@ -69,11 +69,11 @@ def test_copies_of_one_disk_are_two_machines() -> None:
 
 
 def test_who_has_not_heard_of_a_new_version_lacks_it() -> None:
-    def seen(key: str, have: int) -> Seen:
+    def seen(key: str, have: int) -> SeenMachine:
         kept = Kept(name="m", path="", key=key, seq=have, have=have, state="ready")
-        return Seen(replace(state("a"), kept=(kept,)), 0)
+        return SeenMachine(replace(state("a"), kept=(kept,)), 0)
 
-    def states(*machines: Seen, told: int = 0) -> list[str]:
+    def states(*machines: SeenMachine, told: int = 0) -> list[str]:
         return [each.state.kept[0].state for each in brought_up(list(machines), {("m", "k"): told})]
 
     assert states(seen("k", 1), seen("k", 2)) == ["fetching", "ready"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from megalfs.core.keep import Version, Wish, decide, parse_kept_name, with_newest
+from megalfs.core.keep import Subscription, Version, decide, parse_kept_name, with_newest
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import UsageError
@@ -25,9 +25,11 @@ def plan(
     *versions: Version, jobs: tuple[int, ...] = (), is_followed: bool = True, now: float = 10 * HOUR
 ) -> str:
     """`fetch / link / drop / spare`, each by numbers."""
-    wishes = [Wish(name="m", directory="/models", who=f"job{seq}", oid=f"{seq:x}" * 64) for seq in jobs]
-    wishes += [Wish(name="m", directory="/models")] * is_followed
-    found = decide(wishes, versions, now=now, grace_s=HOUR)
+    subscriptions = [
+        Subscription(name="m", directory="/models", who=f"job{seq}", oid=f"{seq:x}" * 64) for seq in jobs
+    ]
+    subscriptions += [Subscription(name="m", directory="/models")] * is_followed
+    found = decide(subscriptions, versions, now=now, grace_s=HOUR)
     (link,) = found.links.values()
     groups = (found.fetch, [link] if link is not None else [], found.drop, found.spare)
     return " / ".join(",".join(str(each.seq) for each in group) for group in groups)
@@ -57,9 +59,9 @@ def test_a_new_version_is_nothing_to_a_job() -> None:
         name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
     )
     newest = {"m": SignedName(record, NodeKey(bytes(32)), b"")}
-    job = Wish(name="m", directory="/models", who="job", oid="1" * 64)
+    job = Subscription(name="m", directory="/models", who="job", oid="1" * 64)
     assert with_newest([version(1)], [job], newest) == [version(1)]
-    assert len(with_newest([version(1)], [job, Wish(name="m", directory="/models")], newest)) == 2
+    assert len(with_newest([version(1)], [job, Subscription(name="m", directory="/models")], newest)) == 2
 
 
 def test_another_key_is_followed_whatever_the_one_before_dated() -> None:
@@ -68,8 +70,8 @@ def test_another_key_is_followed_whatever_the_one_before_dated() -> None:
         name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
     )
     newest = {"m": SignedName(record, NodeKey(bytes(32)), b"")}
-    wish = Wish(name="m", directory="/models")
-    found = decide([wish], with_newest([version(5)], [wish], newest), now=0, grace_s=HOUR)
+    subscription = Subscription(name="m", directory="/models")
+    found = decide([subscription], with_newest([version(5)], [subscription], newest), now=0, grace_s=HOUR)
     assert [each.oid for each in found.fetch] == ["2" * 64]
 
 

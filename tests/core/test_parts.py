@@ -22,7 +22,7 @@ from megalfs.core.parts import DIGEST_BYTES, Parts, Stretch
 from megalfs.core.swarm.pieces import Pieces
 from megalfs.errors import StoreError, TemporaryError
 from megalfs.net.lanes import proof_of_run
-from megalfs.net.sinks import GranuleBuffer, Progress, Receiver
+from megalfs.net.sinks import GranuleBuffer, LaneReporter, Receiver
 from megalfs_ext import GROUP_BYTES
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -198,7 +198,7 @@ class MemorySink:
             view[:] = stream[: len(view)]
             stream = stream[len(view) :]
 
-        progress = Progress(
+        progress = LaneReporter(
             verified=lambda _, at, size: self.verified.fill(at, size),
             corrupt=lambda _, pieces: self.corrupt.extend(pieces),
             progressed=lambda _, size: None,

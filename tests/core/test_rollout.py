@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from megalfs.core.fleet import STOPPED, Seen, State, brought_up
-from megalfs.core.keep import Disk, Kept, Version, Wish, decide, without_channel
+from megalfs.core.fleet import STOPPED, MachineState, SeenMachine, brought_up
+from megalfs.core.keep import Disk, Kept, Subscription, Version, decide, without_channel
 from megalfs.core.rollout import PATIENCE_S, Rollout
 
 
@@ -18,8 +18,8 @@ def version(name: str, seq: int, *, is_whole: bool = True) -> Version:
 
 
 def links(names: list[str], *versions: Version, withdrawn: tuple[str, ...] = ()) -> dict[str, int | None]:
-    wishes = [Wish(name=name, directory="/m") for name in names]
-    plan = decide(wishes, versions, now=0, grace_s=0, withdrawn=withdrawn)
+    subscriptions = [Subscription(name=name, directory="/m") for name in names]
+    plan = decide(subscriptions, versions, now=0, grace_s=0, withdrawn=withdrawn)
     assert not {*plan.drop, *plan.spare} & set(plan.links.values())
     assert not any(each.name in withdrawn for each in plan.fetch)
     return {name: target and target.seq for (_, name), target in plan.links.items()}
@@ -48,9 +48,11 @@ def test_a_withdrawn_name_fetches_nothing_more() -> None:
 
 
 def test_the_fleet_expects_the_main_version_after_a_channel_is_withdrawn() -> None:
-    def seen(seq: int) -> Seen:
+    def seen(seq: int) -> SeenMachine:
         kept = Kept(name="m@a", path="", key="k", seq=seq, have=seq, state="ready")
-        return Seen(State(name="gpu", at="", kept=(kept,), disk=Disk(path="", total=0, free=0, ours=0)), 0.0)
+        return SeenMachine(
+            MachineState(name="gpu", at="", kept=(kept,), disk=Disk(path="", total=0, free=0, ours=0)), 0.0
+        )
 
     shown = brought_up([seen(1), seen(2)], {("m@a", "k"): 1})
     assert [each.state.kept[0].state for each in shown] == ["ready", "fetching"]

@@ -19,10 +19,10 @@ from megalfs.core.tracker import (
     EXPIRY_S,
     PEERS_PER_OID_MAX,
     PEERS_PER_SOURCE_MAX,
-    Announcement,
     Listing,
     NameTable,
     TrackedPeer,
+    TrackerAnnouncement,
     TrackerTable,
 )
 from megalfs.errors import UsageError
@@ -34,11 +34,11 @@ OTHER = Oid(bytes([1]) * 32)
 INSTANCE = bytes(16)
 
 
-def said(host: str = "", port: int = 7427, *, labels: Labels = Labels()) -> Announcement:  # noqa: B008 - a value
-    return Announcement(host=host, port=port, labels=labels, whole=OID.raw)
+def said(host: str = "", port: int = 7427, *, labels: Labels = Labels()) -> TrackerAnnouncement:  # noqa: B008 - a value
+    return TrackerAnnouncement(host=host, port=port, labels=labels, whole=OID.raw)
 
 
-def node(number: int, announcement: Announcement, *, remote: str) -> TrackedPeer:
+def node(number: int, announcement: TrackerAnnouncement, *, remote: str) -> TrackedPeer:
     """Who says so: each number is a key."""
     return announcement.peer(NodeKey(number.to_bytes(32, "big")), INSTANCE, source=remote)
 

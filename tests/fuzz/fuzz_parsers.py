@@ -39,7 +39,7 @@ from megalfs.core.repos.repoid import RepoId, RepoUrl
 from megalfs.core.repos.server_urls import ServerUrl
 from megalfs.core.signing import SigningKey
 from megalfs.core.topology import Labels
-from megalfs.core.tracker import Announcement
+from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import MegalfsError
 from megalfs.formats import bencode
@@ -125,7 +125,7 @@ def between_nodes() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
 def read_announcement(data: bytes) -> None:
     """As a tracker reads what a node says over its connection (`node/calls.py`)."""
     try:
-        said = msgspec.msgpack.decode(data, type=Announcement)
+        said = msgspec.msgpack.decode(data, type=TrackerAnnouncement)
     except msgspec.MsgspecError:
         return
     said.peer(PRIVATE.public, bytes(16), source="10.0.0.1")
@@ -139,7 +139,7 @@ def targets() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
     header = b'{"w":{"dtype":"BF16","shape":[2,8],"data_offsets":[0,32]}}'
     safetensors = len(header).to_bytes(8, "little") + header + bytes(32)
     announcement = msgspec.msgpack.encode(
-        Announcement(host="", port=7427, labels=Labels(), whole=OID.raw, partial=OID.raw)
+        TrackerAnnouncement(host="", port=7427, labels=Labels(), whole=OID.raw, partial=OID.raw)
     )
     return {
         "codec": (lambda data: Decoder().feed(data), [frames]),

@@ -14,7 +14,7 @@ from strangers import call
 
 from megalfs.core.places import is_loopback, place_fault
 from megalfs.core.topology import Labels
-from megalfs.core.tracker import Announcement
+from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.errors import PolicyError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
@@ -72,7 +72,7 @@ def test_a_stranger_does_not_lead_us_to_this_machine(new_node: Callable[[str], M
     tracker = new_node("tracker").serve("tracker")
     with plain_origin({}) as inner:
         host, _, port = inner.address.partition(":")
-        told = Announcement(host=host, port=int(port), labels=Labels(), whole=bytes.fromhex(OID))
+        told = TrackerAnnouncement(host=host, port=int(port), labels=Labels(), whole=bytes.fromhex(OID))
         call(tracker.address, "announce", told, Struct)
         for query in (
             f"peer={inner.address}",

@@ -17,7 +17,7 @@ from certificates import write_certificate
 
 from megalfs.errors import TemporaryError
 from megalfs.net import reach
-from megalfs.net.http import Connection, parse_url
+from megalfs.net.http import HttpConnection, parse_url
 from megalfs.net.webseed import fill_from
 
 BODY = np.random.default_rng(3).bytes((3 << 20) + 17)
@@ -30,16 +30,16 @@ def head(size: int, *more: bytes) -> bytes:
 
 
 @pytest.fixture
-def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Connection]]:
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., HttpConnection]]:
     """Starts a server that gives one answer to each request of one connection; returns a connection to it."""
     cert, key = write_certificate(tmp_path)
     monkeypatch.setenv("SSL_CERT_FILE", str(cert))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(cert, key)
     threads = []
-    opened: list[Connection] = []
+    opened: list[HttpConnection] = []
 
-    def start(answers: list[Answer], *, host: str = "127.0.0.1") -> Connection:
+    def start(answers: list[Answer], *, host: str = "127.0.0.1") -> HttpConnection:
         listener = socket.create_server(("127.0.0.1", 0))
 
         def serve() -> None:
@@ -59,7 +59,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable
         threads.append(thread)
         port = listener.getsockname()[1]
         reach.name([f"https://{host}:{port}/"])
-        opened.append(Connection(parse_url(f"https://{host}:{port}/"), proxies={}))
+        opened.append(HttpConnection(parse_url(f"https://{host}:{port}/"), proxies={}))
         return opened[-1]
 
     yield start
@@ -70,12 +70,12 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable
         assert not thread.is_alive()
 
 
-def get(connection: Connection) -> http.client.HTTPResponse:
+def get(connection: HttpConnection) -> http.client.HTTPResponse:
     return connection.request("GET", connection.parts.geturl(), headers={})
 
 
 @pytest.mark.parametrize("record", [1000, 16_384, 16_385, len(BODY)])
-def test_a_body_comes_whole_in_any_records(server: Callable[..., Connection], record: int) -> None:
+def test_a_body_comes_whole_in_any_records(server: Callable[..., HttpConnection], record: int) -> None:
     def answer(secure: ssl.SSLSocket) -> None:
         secure.sendall(head(len(BODY)))
         for at in range(0, len(BODY), record):
@@ -86,14 +86,14 @@ def test_a_body_comes_whole_in_any_records(server: Callable[..., Connection], re
     assert hashlib.sha256(view).digest() == hashlib.sha256(BODY).digest()
 
 
-def test_a_connection_is_kept_for_the_next_request(server: Callable[..., Connection]) -> None:
+def test_a_connection_is_kept_for_the_next_request(server: Callable[..., HttpConnection]) -> None:
     connection = server(
         [lambda secure, word=word: secure.sendall(head(3) + word) for word in (b"one", b"two")]
     )
     assert [get(connection).read() for _ in range(2)] == [b"one", b"two"]
 
 
-def test_an_answer_may_end_with_its_connection(server: Callable[..., Connection]) -> None:
+def test_an_answer_may_end_with_its_connection(server: Callable[..., HttpConnection]) -> None:
     """http.client closes its socket before such a body is read."""
     closing = head(len(BODY), b"Connection: close")
     response = get(server([lambda secure: secure.sendall(closing + BODY)]))
@@ -101,7 +101,7 @@ def test_an_answer_may_end_with_its_connection(server: Callable[..., Connection]
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
-def test_an_answer_that_ends_early_is_told(server: Callable[..., Connection], *, is_clean: bool) -> None:
+def test_an_answer_that_ends_early_is_told(server: Callable[..., HttpConnection], *, is_clean: bool) -> None:
     def answer(secure: ssl.SSLSocket) -> None:
         secure.sendall(head(len(BODY)) + BODY[: 1 << 20])
         if is_clean:
@@ -114,7 +114,7 @@ def test_an_answer_that_ends_early_is_told(server: Callable[..., Connection], *,
         fill_from(response, "it")(memoryview(bytearray(len(BODY))), lambda _count: None)
 
 
-def test_a_certificate_for_another_name_is_refused(server: Callable[..., Connection]) -> None:
+def test_a_certificate_for_another_name_is_refused(server: Callable[..., HttpConnection]) -> None:
     with pytest.raises(TemporaryError, match=r"(?i)certificate"):
         get(server([], host="localhost"))
 
@@ -149,7 +149,7 @@ def test_a_proxy_that_is_named_by_https_is_spoken_to_over_tls(
     thread.start()
     gate = f"https://ann:secret@127.0.0.1:{listener.getsockname()[1]}"
     reach.name([url := f"{scheme}://127.0.0.1:9/m"])
-    connection = Connection(parse_url(url), proxies={scheme: gate})
+    connection = HttpConnection(parse_url(url), proxies={scheme: gate})
     assert get(connection).read() == BODY
     connection.close()
     thread.join(10)

@@ -12,7 +12,7 @@ from megalfs.config import Settings
 from megalfs.core.signing import SigningKey
 from megalfs.formats.hostport import HostPort
 from megalfs.node.api import http_server
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
@@ -24,7 +24,7 @@ def test_a_node_closes_while_it_has_news(tmp_path: Path, ticks: int) -> None:
 
     async def run() -> None:
         with Store(Root.open(tmp_path, create=True)) as store:
-            node = Node(store, settings, SigningKey(bytes(32)))
+            node = PeerNode(store, settings, SigningKey(bytes(32)))
             await node.start(HostPort("127.0.0.1", 0), http=http_server, answers_at_once=False)
             while not node.swarms.has_news._waiters:  # noqa: ASYNC110 - nobody says when it has announced, and waits
                 await asyncio.sleep(0.01)

@@ -29,7 +29,7 @@ from megalfs.node.handoff.protocol import (
 )
 from megalfs.node.handoff.receiver import receive
 from megalfs.node.handoff.sender import SendingNode
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Held, WantedBlob
 from megalfs.store.publishing import publish_link
@@ -38,7 +38,7 @@ CONTENT = random_bytes(1_200_000)
 
 
 @asynccontextmanager
-async def sending(directory: Path) -> AsyncIterator[tuple[SendingNode, Node, list[Snapshot]]]:
+async def sending(directory: Path) -> AsyncIterator[tuple[SendingNode, PeerNode, list[Snapshot]]]:
     """A sender, its tracker, and the progress that the sender shows."""
     (directory / "plan").write_bytes(CONTENT)
     async with running(directory / "tracker", is_tracker=True) as tracker:
@@ -54,14 +54,14 @@ async def sending(directory: Path) -> AsyncIterator[tuple[SendingNode, Node, lis
                 await sender.close()
 
 
-async def fetch(code: SendCode, tracker: Node, dest: Path, *, force: bool = False) -> None:
+async def fetch(code: SendCode, tracker: PeerNode, dest: Path, *, force: bool = False) -> None:
     with make_store(Path(mkdtemp(dir=dest.parent))) as store:
         settings = Settings(discover=False, trackers=(url(tracker),))
         options = PullOptions(dest=dest, force=force, wait_peers_s=60)
         await receive(code, options, store=store, settings=settings, on_progress=lambda _: None)
 
 
-async def begin(node: Node, sender: SendingNode) -> SendOpen:
+async def begin(node: PeerNode, sender: SendingNode) -> SendOpen:
     """Exchanges keys with the right code, and returns the proof without sending it."""
     exchange = KeyExchange(sender.code, sender.key.public, node.key.public, is_sender=False)
     answer = await node.calls.ask(

@@ -17,12 +17,12 @@ from strangers import as_stranger, call
 import megalfs
 from megalfs.core.signing import SigningKey
 from megalfs.core.topology import Labels
-from megalfs.core.tracker import Announcement
+from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
 from megalfs.node import hub
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.questions import Held, WantedBlob
 
 __all__ = ["lan"]
@@ -91,8 +91,8 @@ def test_nobody_speaks_for_another_at_a_tracker(stage: Stage, model: Path) -> No
     wait_until(known, "the tracker knows the seeder")
     instance = bytes.fromhex(str(known()[0]["instance"]))
     for said in (
-        Announcement(host="", port=6666, labels=Labels(), whole=oid.raw),
-        Announcement(host="", port=6666, labels=Labels(), is_leaving=True),
+        TrackerAnnouncement(host="", port=6666, labels=Labels(), whole=oid.raw),
+        TrackerAnnouncement(host="", port=6666, labels=Labels(), is_leaving=True),
     ):
         call(tracker.address, "announce", said, Struct, instance=instance)
         assert seeder.ready["port"] in {each["port"] for each in known()}
@@ -103,10 +103,10 @@ def test_a_seeder_is_not_banned_for_what_another_does_in_its_name(stage: Stage, 
     places = [HostPort("127.0.0.1", each) for each in (int(str(seeder.ready["port"])), port)]
     reach.name(places)
 
-    async def instance_of(node: Node) -> bytes:
+    async def instance_of(node: PeerNode) -> bytes:
         return (await node.hub.connect(places[0].host, places[0].port)).hello.instance
 
-    async def break_the_protocol(node: Node) -> None:
+    async def break_the_protocol(node: PeerNode) -> None:
         session = await node.hub.connect(places[1].host, places[1].port)
         session.control.connection.write(b"\xff" * 9)
         await session.closed.wait()

@@ -27,7 +27,7 @@ from megalfs.net.p2p.connection import Connection
 from megalfs.net.p2p.tls import TlsCarrier
 from megalfs.net.sockets import SocketOptions, tune
 from megalfs.node.api import http_server
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
 from megalfs.store.ingest import publish
 from megalfs.store.root import Root
@@ -36,10 +36,10 @@ NEWCOMERS = 24
 CLOSE_S = 5  # a handshake with somebody who says nothing takes ten
 
 
-def node_in(directory: Path, key: SigningKey = SigningKey(bytes(32))) -> Node:  # noqa: B008 - a value
+def node_in(directory: Path, key: SigningKey = SigningKey(bytes(32))) -> PeerNode:  # noqa: B008 - a value
     """A node that listens on loopback once it is started."""
     store = Store(Root.open(directory, create=True))
-    return Node(store, load(flags={}, environ={}), key)
+    return PeerNode(store, load(flags={}, environ={}), key)
 
 
 def test_an_expected_peer_that_says_nothing_does_not_hold_up_the_end(tmp_path: Path) -> None:
@@ -195,8 +195,8 @@ def test_a_crowd_from_one_address_makes_room_for_others(
         await run()
 
     hosts: dict[object, str] = {}
-    honest: Node
-    crowd: list[Node]
+    honest: PeerNode
+    crowd: list[PeerNode]
     asyncio.run(make())
 
 
@@ -247,12 +247,12 @@ def test_a_node_whose_dials_are_slow_lets_others_dial_for_longer(
             late_s = 2.0
             accept(*arguments)
 
-        assert here.hub.let_dial_s == 1.0
+        assert here.hub.dial_grace_s == 1.0
         monkeypatch.setattr(there.door, "_node", accept_late)
         monkeypatch.setattr(loop, "time", lambda: clock() + late_s)
         await there.start(HostPort("127.0.0.1", 0), http=http_server)
         await here.hub.connect("127.0.0.1", there.port)
-        assert here.hub.let_dial_s >= 8.0
+        assert here.hub.dial_grace_s >= 8.0
         await here.close()
         await there.close()
 

@@ -13,7 +13,7 @@ from nodes import get, keeper, place, publish, running, states, until, url
 from stand_in_hub import StandInHub, example
 
 from megalfs.config import Settings
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.git.lfs.service import LfsService
 from megalfs.net.hf import Hub
 from megalfs.node import threads
@@ -33,11 +33,11 @@ async def keep(path: Path) -> None:
     async with running(path / "store") as store:
         for name in NAMES:
             publish(store, path / name / "weights", name.encode() * 1000, name=f"{name}/")
-        wishes = {
+        subscriptions = {
             "keep": NAMES, "keep_dir": str(path / "kept"), "peers": (place(store, "localhost"),),
             "trusted_keys": frozenset({store.key.public}),
         }  # fmt: skip
-        async with running(path / "gpu", services=[keeper(path / "cache")], **wishes) as gpu:
+        async with running(path / "gpu", services=[keeper(path / "cache")], **subscriptions) as gpu:
             await until(lambda: states(gpu.keeping()) == dict.fromkeys(NAMES, "ready"))
 
 
@@ -47,7 +47,7 @@ async def pull(path: Path) -> None:
         publish(store, path / "a" / "weights", b"a" * 1000, name="a/")
         with Store(Root.open(path / "gpu", create=True)) as here:
             await run_pull(
-                ["a"], PullOptions(whom=Whom(peers=(place(store, "localhost"),)), dest=path / "b"),
+                ["a"], PullOptions(sources=Sources(peers=(place(store, "localhost"),)), dest=path / "b"),
                 store=here, settings=Settings(discover=False), cwd=path, on_progress=lambda _: None,
                 stop=asyncio.Event(),
             )  # fmt: skip

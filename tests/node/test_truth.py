@@ -15,11 +15,11 @@ from nodes import get, keeper, place, publish, running, states, until, url
 
 from megalfs.config import Settings
 from megalfs.core import fleet as fleet_table
-from megalfs.core.fleet import OLDER_NAMES_MAX, Seen, State, findings
+from megalfs.core.fleet import OLDER_NAMES_MAX, MachineState, SeenMachine, findings
 from megalfs.core.keep import Disk, Kept
 from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
-from megalfs.core.tracker import Announcement
+from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.errors import SpaceError
 from megalfs.node import announcer, last_answers, twins
 from megalfs.node.api import _key_after_move
@@ -35,14 +35,14 @@ def test_what_else_has_the_place_of_a_name_is_said(tmp_path: Path) -> None:
     async def run() -> None:
         async with running(tmp_path / "store") as store:
             publish(store, tmp_path / "m", b"new", name="m")
-            wishes = {
+            subscriptions = {
                 "keep": ("m",), "keep_dir": str(tmp_path / "kept"), "peers": (place(store),),
                 "trusted_keys": frozenset({store.key.public}),
             }  # fmt: skip
             foreign = tmp_path / "kept" / "m"
             foreign.mkdir(parents=True)
             services = [keeper(tmp_path / "cache"), FleetService]
-            async with running(tmp_path / "gpu", services=services, **wishes) as gpu:
+            async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
                 await until(lambda: states(gpu.keeping()) == {"m": "failed"})
                 (kept,) = gpu.keeping().kept
                 assert "is not ours" in kept.why
@@ -66,14 +66,14 @@ def test_without_an_answer_nothing_is_the_newest(tmp_path: Path, monkeypatch: py
     async def run() -> None:
         services = [keeper(tmp_path / "cache"), FleetService]
         async with running(tmp_path / "t", is_tracker=True) as tracker:
-            wishes = {"keep": ("m",), "keep_dir": str(tmp_path / "kept"), "trackers": (url(tracker),)}
+            subscriptions = {"keep": ("m",), "keep_dir": str(tmp_path / "kept"), "trackers": (url(tracker),)}
             async with running(tmp_path / "store", trackers=(url(tracker),)) as store:
                 publish(store, tmp_path / "m", b"new", name="m")
-                wishes["trusted_keys"] = frozenset({store.key.public})
-                async with running(tmp_path / "gpu", services=services, **wishes) as gpu:
+                subscriptions["trusted_keys"] = frozenset({store.key.public})
+                async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
                     await until(lambda: states(gpu.keeping()) == {"m": "ready"})
                     assert (await get(gpu, "/readyz?name=m")).body.startswith(b"newest")
-        async with running(tmp_path / "gpu", services=services, **wishes) as gpu:
+        async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
             await until(lambda: bool(gpu.keeping().kept[0].why), within_s=30)
             assert (await get(gpu, "/readyz?name=m")).body.startswith(b"unsure 20")
             status = (await get(gpu, "/v1/status")).json()
@@ -117,11 +117,11 @@ def test_a_tracker_hears_of_everything_it_takes(
     async def run() -> None:
         async with running(tmp_path / "t", is_tracker=True) as tracker:
 
-            async def answer(asker: Asker, said: Announcement) -> _OlderAnswer:
+            async def answer(asker: Asker, said: TrackerAnnouncement) -> _OlderAnswer:
                 return _OlderAnswer((await tracker.announcer._announced(asker, said)).interval)
 
             if is_older:
-                tracker.calls.serve("announce", Announcement, answer)
+                tracker.calls.serve("announce", TrackerAnnouncement, answer)
             async with running(tmp_path / "store") as store:
                 links = [publish(store, tmp_path / f"{number}", b"%d" % number).link for number in range(9)]
                 links += [publish(store, tmp_path / f"n{n}", b"n%d" % n, name=f"n{n}").link for n in range(4)]
@@ -145,12 +145,12 @@ def test_a_tracker_hears_of_everything_it_takes(
 
 def test_a_machine_with_many_names_is_shown_by_an_older_tracker() -> None:
     kept = tuple(Kept(name=f"n{n}", path="", state="ready") for n in range(OLDER_NAMES_MAX))
-    state = State(name="a", at="", kept=kept, disk=Disk(path="/", total=1, free=1, ours=1))
+    state = MachineState(name="a", at="", kept=kept, disk=Disk(path="/", total=1, free=1, ours=1))
     assert state.shortened(OLDER_NAMES_MAX) is state
     failed = Kept(name="failed", path="", state="failed", why="no space")
     told = replace(state, kept=(*kept, failed)).shortened(OLDER_NAMES_MAX)
     assert (len(told.kept), told.left, told.kept[0]) == (OLDER_NAMES_MAX, 1, failed)
-    assert any("1 more" in each.text for each in findings([Seen(told, 0.0)]))
+    assert any("1 more" in each.text for each in findings([SeenMachine(told, 0.0)]))
 
 
 def test_two_machines_with_one_key_both_say_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,7 +217,7 @@ def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCap
 
 def test_a_large_fleet_comes_in_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fleet_table, "MESSAGE_BYTES_MAX", 1000)
-    state = State(
+    state = MachineState(
         name="", at="", kept=(Kept(name="m", path=""),), disk=Disk(path="/", total=1, free=1, ours=1)
     )
     assert replace(state, kept=state.kept * 30).shortened(OLDER_NAMES_MAX).left > 0
@@ -263,8 +263,8 @@ def test_a_name_whose_path_cannot_be_made_is_not_ready(
     async def run() -> None:
         async with running(tmp_path / "gpu") as gpu:
             publish(gpu, tmp_path / "m", b"new", name="m")
-        wishes = {"keep": ("m",), "keep_dir": str(tmp_path / "kept")}
-        async with running(tmp_path / "gpu", services=[keeper(tmp_path / "cache")], **wishes) as gpu:
+        subscriptions = {"keep": ("m",), "keep_dir": str(tmp_path / "kept")}
+        async with running(tmp_path / "gpu", services=[keeper(tmp_path / "cache")], **subscriptions) as gpu:
             await until(lambda: states(gpu.keeping()) == {"m": "failed"} and gpu.keeping().disk is not None)
             ready = await get(gpu, "/readyz?name=m")
             assert (ready.status, fault in ready.body.decode()) == (503, True)

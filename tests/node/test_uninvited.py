@@ -28,10 +28,10 @@ from megalfs.net.p2p.relayed import AtRelay
 from megalfs.net.p2p.stream import Stream
 from megalfs.net.plain import is_same_path
 from megalfs.net.sealed import Bulk, Mode, Ticket
-from megalfs.net.sinks import Progress
+from megalfs.net.sinks import LaneReporter
 from megalfs.net.sockets import dialler
 from megalfs.node.api import http_server
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.relay import Relay, _Waiting
 from megalfs.store.blobs import Store
 from megalfs.store.repos import Repos
@@ -50,8 +50,8 @@ def pair() -> tuple[socket.socket, socket.socket]:
     return ours, theirs
 
 
-def node_in(directory: Path, key: SigningKey) -> Node:
-    return Node(Store(Root.open(directory, create=True)), Settings(discover=False), key)
+def node_in(directory: Path, key: SigningKey) -> PeerNode:
+    return PeerNode(Store(Root.open(directory, create=True)), Settings(discover=False), key)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_nobody_is_blamed_for_what_came_in_the_clear(is_exposed: bool) -> None:
         arriving=blamed,
         saved=blamed,
         misled=blamed,
-        progress=Progress(blamed, blamed, blamed),
+        progress=LaneReporter(blamed, blamed, blamed),
         limiter=RateLimiter(None),
         closed=lambda _, error: ended.append(error),
     )

@@ -33,12 +33,12 @@ def test_back_to_an_earlier_version_and_withdrawn(tmp_path: Path) -> None:
             told = {"trackers": (url(tracker),)}
             async with running(tmp_path / "store", services=[VersionsService], **told) as store:
                 first = publish(store, tmp_path / "first" / "x", b"first", name="m/")
-                wishes = {
+                subscriptions = {
                     "keep": ("m",), "keep_dir": str(tmp_path / "kept"), "keep_versions": 1, "keep_grace": 0.0,
                     "trusted_keys": frozenset({store.key.public}), **told,
                 }  # fmt: skip
                 services = [keeper(tmp_path / "cache"), VersionsService]
-                async with running(tmp_path / "gpu", services=services, **wishes) as gpu:
+                async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
                     kept = tmp_path / "kept" / "m" / "x"
 
                     def holds(content: bytes) -> bool:

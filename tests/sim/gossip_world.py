@@ -11,7 +11,7 @@ from random import Random
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.announcements import NodeBody, RepoBody, announce, parse_announcement
-from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, Send
+from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, SendFrame
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
 
@@ -133,7 +133,7 @@ class GossipWorld:
         node = self.nodes[number]
         for effect in effects:
             match effect:
-                case Send(peer, frame):
+                case SendFrame(peer, frame):
                     if self.rng.random() >= self.loss:
                         when, other = self.now + self.rng.uniform(0.01, 0.2), self._number[peer]
                         self.at(when, other, functools.partial(self._receive, other, number, frame))

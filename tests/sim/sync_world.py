@@ -16,8 +16,8 @@ from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.sync import (
     Reaction,
-    Rounds,
     Step,
+    SyncSchedule,
     announced_seq,
     holders,
     is_joined,
@@ -51,7 +51,7 @@ class Sync:
     """The disk of a node, its rounds, and what it did."""
 
     follows: frozenset[NodeKey]
-    rounds: Rounds = field(default_factory=lambda: Rounds(SYNC_S))
+    rounds: SyncSchedule = field(default_factory=lambda: SyncSchedule(SYNC_S))
     repos: dict[RepoId, Copy] = field(default_factory=dict)
     held: set[Oid] = field(default_factory=set)
     looks: list[float] = field(default_factory=list)
@@ -90,7 +90,7 @@ class SyncWorld(GossipWorld):
         """A node comes back: it says again what is on its disk, and remembers nothing else."""
         node, sync = self.nodes[number], self.syncs[number]
         node.gossip, node.is_up = Gossip(node.key, GossipParams(), parse), True
-        sync.rounds = Rounds(SYNC_S)
+        sync.rounds = SyncSchedule(SYNC_S)
         for repo, copy in sync.repos.items():
             copy.is_busy = False
             for signed in copy.states:

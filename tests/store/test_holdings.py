@@ -16,7 +16,7 @@ from megalfs.store.ingest import publish
 from megalfs.store.partial import Partial
 from megalfs.store.publish_tree import publish_tree
 from megalfs.store.publishing import link_of, publish_path
-from megalfs.store.state import State
+from megalfs.store.state import FileState
 
 
 def make_model(directory: Path, *, seed: int = 1) -> Path:
@@ -36,14 +36,14 @@ def test_a_directory_is_one_thing(tmp_path: Path) -> None:
         assert found.keys() == {"single.bin", "llama"}
         llama = found["llama"]
         assert (llama.oid, llama.size, llama.files, llama.paths) == (tree.oid, 300_003, 3, (model,))
-        assert (llama.state, llama.files_held) == (State.WHOLE, 3)
+        assert (llama.state, llama.files_held) == (FileState.WHOLE, 3)
         bundle = store.root.host / "repos" / "bundles" / "tiny.bundle"
         bundle.parent.mkdir(parents=True)
         published(store, bundle, b"commits")
         assert len(holdings(store)) == 2, "a repository is no file"
         (model / "parts" / "one.bin").unlink()
         llama = next(each for each in holdings(store) if each.is_directory)
-        assert (llama.state, llama.files_held) == (State.MISSING, 2)
+        assert (llama.state, llama.files_held) == (FileState.MISSING, 2)
         store.repair()
         assert llama in holdings(store), "where a tree lies outlives the index"
 

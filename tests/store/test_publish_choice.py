@@ -17,7 +17,7 @@ from megalfs.errors import BusyError, NotFoundError, UsageError
 from megalfs.store import republishing
 from megalfs.store.blobs import Store
 from megalfs.store.path_marks import mark_pulled
-from megalfs.store.publishing import Entry, publish_path
+from megalfs.store.publishing import PublishedPath, publish_path
 from megalfs.store.republishing import Republisher
 from megalfs.store.scan import scan
 from megalfs.store.stamp import Stamp
@@ -151,7 +151,7 @@ def test_a_file_that_is_being_written_is_refused(
     assert raised.value.exit_code == 8
 
 
-def poll(watched: Republisher, *times: float) -> list[Entry]:
+def poll(watched: Republisher, *times: float) -> list[PublishedPath]:
     return [entry for at in times if (entry := watched.poll(lambda at=at: at))]
 
 

@@ -25,7 +25,7 @@ from megalfs.store.index import Blob, Place
 from megalfs.store.ingest import publish, publish_bytes
 from megalfs.store.root import Root
 from megalfs.store.stamp import ChangedError, Stamp
-from megalfs.store.state import State, state_of
+from megalfs.store.state import FileState, state_of
 
 CONTENT = random_bytes(2 * MIB)
 KEY = SigningKey(bytes(range(32)))
@@ -96,16 +96,16 @@ def test_what_changes_no_byte_stops_nothing(tmp_path: Path, touch: str) -> None:
 
 
 CHANGES = {
-    "touched": State.SUSPECT,
-    "same bytes": State.SUSPECT,
-    "replaced": State.SUSPECT,
-    "moved, with a link": State.SUSPECT,
-    "forged": State.SUSPECT,
-    "edited": State.SUSPECT,
-    "truncated": State.CHANGED,
-    "grown": State.CHANGED,
-    "deleted": State.MISSING,
-    "a FIFO": State.CHANGED,
+    "touched": FileState.SUSPECT,
+    "same bytes": FileState.SUSPECT,
+    "replaced": FileState.SUSPECT,
+    "moved, with a link": FileState.SUSPECT,
+    "forged": FileState.SUSPECT,
+    "edited": FileState.SUSPECT,
+    "truncated": FileState.CHANGED,
+    "grown": FileState.CHANGED,
+    "deleted": FileState.MISSING,
+    "a FIFO": FileState.CHANGED,
 }
 
 
@@ -152,7 +152,7 @@ def test_a_changed_file_is_served_again_once_it_was_hashed(tmp_path: Path, chang
         if is_whole:
             store.open(oid).close()
             return
-        assert state_of(_blob(store, oid)) in {State.CHANGED, State.MISSING}
+        assert state_of(_blob(store, oid)) in {FileState.CHANGED, FileState.MISSING}
         hashed.clear()
         assert not store.recheck(oid, progress=hashed.append)
         assert hashed == [], "other bytes are hashed once"

@@ -30,7 +30,7 @@ from megalfs.core.repos.notes import (
     Note,
 )
 from megalfs.core.repos.versions import (
-    Version,
+    PatchVersion,
     is_revision,
     next_mails,
     series_of,
@@ -77,7 +77,7 @@ class Item(Struct, frozen=True, kw_only=True):
     labels: tuple[str, ...]
     comments: tuple[Comment, ...]
     is_hidden: bool
-    versions: tuple[Version, ...] = ()
+    versions: tuple[PatchVersion, ...] = ()
     revision: str = ""  # the pull request as which other programs have continued a patch of mails
     branch: str = ""
     merge_commit: str = ""
@@ -148,7 +148,7 @@ def fold(notes: Iterable[Note], maintainers: Container[NodeKey]) -> Board:
             hide and label.
     """
     notes = list(notes)
-    talk = _Talk(sorted(notes, key=_age), maintainers, originals(notes))
+    talk = _Threads(sorted(notes, key=_age), maintainers, originals(notes))
     writers = {note.first("did"): talk.author(note) for note in talk.notes if note.node}
     before = Counter((note.first("did"), note.first("prev")) for note in talk.notes if note.node)
     here = {note.id for note in talk.notes}
@@ -159,7 +159,7 @@ def fold(notes: Iterable[Note], maintainers: Container[NodeKey]) -> Board:
     )
 
 
-class _Talk:
+class _Threads:
     """Notes, the oldest first, by what they are about and by what their authors may say."""
 
     def __init__(
@@ -232,7 +232,7 @@ class _Talk:
             if versions or not _is_patch(root)
         ]
 
-    def _item(self, root: Note, short: str, versions: tuple[Version, ...]) -> Item:
+    def _item(self, root: Note, short: str, versions: tuple[PatchVersion, ...]) -> Item:
         revision = self._revisions.get(root.id)
         said = self._about[root.id]
         if revision is not None:
@@ -287,7 +287,7 @@ class _Talk:
         }
         return tuple(sorted(word for word, holds in labels.items() if holds))
 
-    def _versions(self, root: Note) -> tuple[Version, ...]:
+    def _versions(self, root: Note) -> tuple[PatchVersion, ...]:
         """The commits of a patch that its author signed, the oldest version first."""
         if not _is_patch(root):
             return ()

@@ -27,7 +27,7 @@ _REQUEST, _START, _CHUNK, _DONE = range(1, 5)
 _U32, _U64 = struct.Struct(">I"), struct.Struct(">Q")
 
 
-class Request(Struct, frozen=True, gc=False):
+class BundleRequest(Struct, frozen=True, gc=False):
     """Asks for one bundle, or for what follows the chunks that are here."""
 
     oid: Oid
@@ -54,13 +54,13 @@ class Done(Struct, frozen=True, gc=False):
     sha256: Oid
 
 
-Message = Request | Start | Chunk | Done
+Message = BundleRequest | Start | Chunk | Done
 
 
 def encode(message: Message) -> bytes:
     """One frame."""
     match message:
-        case Request(oid, first):
+        case BundleRequest(oid, first):
             return bytes((_REQUEST,)) + oid.raw + (_U32.pack(first) if first else b"")
         case Start(size, name):
             return bytes((_START,)) + _U64.pack(size) + name.encode()[:NAME_BYTES_MAX]
@@ -81,7 +81,7 @@ def decode(frame: bytes) -> Message:
     kind, body = frame[0] if frame else 0, frame[1:]
     if kind == _REQUEST and len(body) in {DIGEST_BYTES, DIGEST_BYTES + _U32.size}:
         first = body[DIGEST_BYTES:]
-        return Request(Oid(body[:DIGEST_BYTES]), _U32.unpack(first)[0] if first else 0)
+        return BundleRequest(Oid(body[:DIGEST_BYTES]), _U32.unpack(first)[0] if first else 0)
     if kind == _START and _U64.size <= len(body) <= _U64.size + NAME_BYTES_MAX:
         return Start(_U64.unpack_from(body)[0], body[_U64.size :].decode(errors="replace"))
     if kind == _CHUNK and _U32.size < len(body) <= _U32.size + CHUNK_BYTES:
@@ -109,9 +109,9 @@ class BundleReceiver:
         self._take(kept)
 
     @property
-    def request(self) -> Request:
+    def request(self) -> BundleRequest:
         """What to ask for."""
-        return Request(self._oid, self.received // CHUNK_BYTES)
+        return BundleRequest(self._oid, self.received // CHUNK_BYTES)
 
     def feed(self, message: Message) -> bytes:
         """The bytes to append; none with `Start` and `Done`.

@@ -28,7 +28,7 @@ from megalfs.errors import UsageError
 if TYPE_CHECKING:
     from megalfs.core.repos.board import Item
     from megalfs.core.repos.repoid import RepoId
-    from megalfs.core.repos.versions import Version
+    from megalfs.core.repos.versions import PatchVersion
 
 SUBJECT_CHARS_MAX = 500
 LABEL_CHARS_MAX = 50
@@ -50,14 +50,14 @@ def issue(message: str, labels: Iterable[str]) -> Draft:
     return Draft(ISSUE, text, (("subject", subject), *tags, ("alt", f"issue: {subject}")))
 
 
-def patch(message: str, version: Version, *, branch: str, clone: str) -> Draft:
+def patch(message: str, version: PatchVersion, *, branch: str, clone: str) -> Draft:
     """A patch, with where its commits are to be had."""
     subject, text = _parts(message)
     tags = (("subject", subject), ("branch-name", branch), ("clone", clone), ("alt", f"patch: {subject}"))
     return Draft(PATCH, text, (*tags, *_version(version)))
 
 
-def update(of: Item, version: Version, message: str, *, clone: str) -> Draft:
+def update(of: Item, version: PatchVersion, message: str, *, clone: str) -> Draft:
     """Other commits for a patch, with where they are to be had."""
     tags = (("E", of.id), ("P", of.author.pubkey), ("clone", clone), *_version(version))
     return Draft(UPDATE, message, tags, of.id)
@@ -139,7 +139,7 @@ def _labels(words: Iterable[str]) -> list[str]:
     return found
 
 
-def _version(version: Version) -> tuple[Tag, ...]:
+def _version(version: PatchVersion) -> tuple[Tag, ...]:
     assert version.bundle is not None
     return (
         ("c", version.tip),

@@ -24,7 +24,7 @@ from megalfs.core.repos.announcements import Announcement, Kind, parse_announcem
 from megalfs.core.repos.gossip_frames import (
     KEYS_MAX,
     Announce,
-    Digest,
+    DigestFrame,
     Have,
     Want,
     decode,
@@ -34,7 +34,7 @@ from megalfs.core.repos.repo_state import SignedState, Verdict, judge
 from megalfs.errors import PolicyError, RemoteProtocolError, UsageError
 
 
-class Bucket(Struct):
+class TokenBucket(Struct):
     """Lets `rate` a second through, and `burst` at once."""
 
     rate: float
@@ -43,7 +43,7 @@ class Bucket(Struct):
     at: float
 
     @classmethod
-    def full(cls, rate: float, burst: float, now: float) -> Bucket:
+    def full(cls, rate: float, burst: float, now: float) -> TokenBucket:
         """One that was not used for long."""
         return cls(rate, burst, burst, now)
 
@@ -80,7 +80,7 @@ class GossipParams(Struct, frozen=True, kw_only=True):
     interval_s: float = 10.0
 
 
-class Send(Struct, frozen=True):
+class SendFrame(Struct, frozen=True):
     """A frame for a neighbour."""
 
     peer: NodeKey
@@ -101,15 +101,15 @@ class Drop(Struct, frozen=True):
     reason: str
 
 
-Effect = Send | Learned | Drop
+Effect = SendFrame | Learned | Drop
 Parse = Callable[[bytes, bytes], Announcement]
 _REFUSALS = {Verdict.SAME: "duplicate", Verdict.OLDER: "rollback"}
 
 
-class _Peer(Struct):
-    messages: Bucket
-    octets: Bucket
-    gifts: Bucket  # bytes: no more than it would take of us
+class _GossipPeer(Struct):
+    messages: TokenBucket
+    octets: TokenBucket
+    gifts: TokenBucket  # bytes: no more than it would take of us
     interval_s: float = 10.0
     faults: int = 0
     asked: dict[tuple[NodeKey, bytes], float] = field(default_factory=dict)
@@ -118,7 +118,7 @@ class _Peer(Struct):
 class _Origin(Struct):
     """What is known of one key. States that contradict each other stand side by side."""
 
-    bucket: Bucket
+    bucket: TokenBucket
     teller: NodeKey  # who told of it first
     known: dict[tuple[Kind, str], list[Announcement]] = field(default_factory=dict)
     counts: Counter[Kind] = field(default_factory=Counter)
@@ -134,7 +134,7 @@ class Gossip:
         self._own = own
         self._params = params
         self._parse = parse
-        self._peers: dict[NodeKey, _Peer] = {}
+        self._peers: dict[NodeKey, _GossipPeer] = {}
         self._origins: dict[NodeKey, _Origin] = {}
         self._size = 0  # of what is known of others
         self._seen: dict[bytes, float] = {}
@@ -182,13 +182,13 @@ class Gossip:
 
     def connected(self, now: float, peer: NodeKey) -> list[Effect]:
         """A new neighbour; it hears our digest, and who we know to be there."""
-        self._peers[peer] = _Peer(
-            Bucket.full(PEER_MESSAGES_S, PEER_MESSAGES_BURST, now),
-            Bucket.full(PEER_BYTES_S, PEER_BYTES_BURST, now),
-            Bucket.full(PEER_BYTES_S, PEER_BYTES_BURST, now),
+        self._peers[peer] = _GossipPeer(
+            TokenBucket.full(PEER_MESSAGES_S, PEER_MESSAGES_BURST, now),
+            TokenBucket.full(PEER_BYTES_S, PEER_BYTES_BURST, now),
+            TokenBucket.full(PEER_BYTES_S, PEER_BYTES_BURST, now),
         )
-        effects: list[Effect] = [Send(peer, self._digest_frame())]
-        effects += [Send(peer, _frame(each, ttl=0)) for each in self.known("node")]
+        effects: list[Effect] = [SendFrame(peer, self._digest_frame())]
+        effects += [SendFrame(peer, _frame(each, ttl=0)) for each in self.known("node")]
         return effects
 
     def disconnected(self, peer: NodeKey) -> None:
@@ -201,7 +201,7 @@ class Gossip:
             self.counters[refusal] += 1
             return []
         self._seen[announcement.id] = now
-        return [Send(peer, _frame(announcement, ttl=self._params.ttl)) for peer in self._peers]
+        return [SendFrame(peer, _frame(announcement, ttl=self._params.ttl)) for peer in self._peers]
 
     def tick(self, now: float) -> list[Effect]:
         """An interval passed: what is too old is forgotten, neighbours hear our digest."""
@@ -209,7 +209,7 @@ class Gossip:
         self._forget(now)
         frame = self._digest_frame()
         self.counters["sent"] += len(self._peers)
-        return [Send(peer, frame) for peer in self._peers]
+        return [SendFrame(peer, frame) for peer in self._peers]
 
     def receive(self, now: float, peer: NodeKey, frame: bytes) -> list[Effect]:  # noqa: PLR0911 - a table
         """A neighbour's frame. Too much, malformed, forged, old or known: counted and dropped."""
@@ -225,7 +225,7 @@ class Gossip:
             match message:
                 case Announce():
                     return self._announced(now, peer, message)
-                case Digest(digest, interval_ms):
+                case DigestFrame(digest, interval_ms):
                     state.interval_s = min(interval_ms / 1000, INTERVAL_S_MAX)
                     return self._compare(now, peer, state, digest)
                 case Have(digests):
@@ -244,7 +244,7 @@ class Gossip:
             self.counters["malformed"] += 1
             return self._blame(peer, state, str(error))
 
-    def _blame(self, peer: NodeKey, state: _Peer, reason: str) -> list[Effect]:
+    def _blame(self, peer: NodeKey, state: _GossipPeer, reason: str) -> list[Effect]:
         state.faults += 1
         return [Drop(peer, reason)] if state.faults >= FAULTS_MAX else []
 
@@ -270,7 +270,7 @@ class Gossip:
         if message.ttl:
             others = [each for each in self._peers if each != peer]
             self.counters["sent"] += len(others)
-            effects += [Send(each, _frame(announcement, ttl=message.ttl - 1)) for each in others]
+            effects += [SendFrame(each, _frame(announcement, ttl=message.ttl - 1)) for each in others]
         return effects
 
     def _keep(self, now: float, new: Announcement, teller: NodeKey) -> str | None:
@@ -310,7 +310,9 @@ class Gossip:
         if key not in self._origins:
             if len(self._origins) >= ORIGINS_MAX:
                 self._make_room(lambda _: 1)
-            self._origins[key] = _Origin(Bucket.full(ORIGIN_MESSAGES_S, ORIGIN_MESSAGES_BURST, now), teller)
+            self._origins[key] = _Origin(
+                TokenBucket.full(ORIGIN_MESSAGES_S, ORIGIN_MESSAGES_BURST, now), teller
+            )
         return self._origins[key]
 
     def _make_room(self, weigh: Callable[[_Origin], int]) -> None:
@@ -352,11 +354,11 @@ class Gossip:
                 self._drop(key)
 
     def _digest_frame(self) -> bytes:
-        return encode(Digest(self.digest, int(self._params.interval_s * 1000)))
+        return encode(DigestFrame(self.digest, int(self._params.interval_s * 1000)))
 
     # --- comparing with a neighbour ----------------------------------------------------------------------------
 
-    def _compare(self, now: float, peer: NodeKey, state: _Peer, digest: bytes) -> list[Effect]:
+    def _compare(self, now: float, peer: NodeKey, state: _GossipPeer, digest: bytes) -> list[Effect]:
         if digest == self.digest:
             return []
         digests = [(key, self.inventory(key)) for key in self._origins]
@@ -366,7 +368,7 @@ class Gossip:
         return self._given(now, peer, state, (encode(Have(part)) for part in _pages(found)))
 
     def _ask(
-        self, now: float, peer: NodeKey, state: _Peer, digests: Iterable[tuple[NodeKey, bytes]]
+        self, now: float, peer: NodeKey, state: _GossipPeer, digests: Iterable[tuple[NodeKey, bytes]]
     ) -> list[Effect]:
         state.asked = {each: at for each, at in state.asked.items() if now - at < ASK_AGAIN_S}
         missing = [
@@ -375,9 +377,9 @@ class Gossip:
             if digest != self.inventory(key) and (key, digest) not in state.asked
         ][: ASKED_MAX - len(state.asked)]
         state.asked |= dict.fromkeys(missing, now)
-        return [Send(peer, encode(Want(tuple(key for key, _ in part)))) for part in _pages(missing)]
+        return [SendFrame(peer, encode(Want(tuple(key for key, _ in part)))) for part in _pages(missing)]
 
-    def _give(self, now: float, peer: NodeKey, state: _Peer, keys: Iterable[NodeKey]) -> list[Effect]:
+    def _give(self, now: float, peer: NodeKey, state: _GossipPeer, keys: Iterable[NodeKey]) -> list[Effect]:
         """Everything of some keys, not to be relayed: who else lacks it asks for itself."""
         given = [
             each
@@ -389,14 +391,14 @@ class Gossip:
         ]
         return self._given(now, peer, state, (_frame(each, ttl=0) for each in given))
 
-    def _given(self, now: float, peer: NodeKey, state: _Peer, frames: Iterable[bytes]) -> list[Effect]:
+    def _given(self, now: float, peer: NodeKey, state: _GossipPeer, frames: Iterable[bytes]) -> list[Effect]:
         """What a neighbour asked for, as far as it has not had too much of late; it asks again for the rest."""
         effects: list[Effect] = []
         for frame in frames:
             if not state.gifts.take(now, len(frame)):
                 self.counters["too_many"] += 1
                 break
-            effects.append(Send(peer, frame))
+            effects.append(SendFrame(peer, frame))
         self.counters["sent"] += len(effects)
         return effects
 

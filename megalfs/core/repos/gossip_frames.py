@@ -34,7 +34,7 @@ class Announce(Struct, frozen=True, gc=False):
     payload: bytes
 
 
-class Digest(Struct, frozen=True, gc=False):
+class DigestFrame(Struct, frozen=True, gc=False):
     """All that a node knows, in one number; a neighbour that misses several in a row is gone."""
 
     digest: bytes
@@ -53,7 +53,7 @@ class Want(Struct, frozen=True, gc=False):
     keys: tuple[NodeKey, ...]
 
 
-Frame = Announce | Digest | Have | Want
+Frame = Announce | DigestFrame | Have | Want
 
 
 def encode(frame: Frame) -> bytes:
@@ -61,7 +61,7 @@ def encode(frame: Frame) -> bytes:
     match frame:
         case Announce(ttl, signature, payload):
             return bytes((_ANNOUNCE, ttl)) + signature + payload
-        case Digest(digest, interval_ms):
+        case DigestFrame(digest, interval_ms):
             return bytes((_DIGEST,)) + digest + interval_ms.to_bytes(4, "big")
         case Have(digests):
             return bytes((_HAVE,)) + b"".join(key.raw + digest for key, digest in digests)
@@ -85,7 +85,7 @@ def decode(frame: bytes) -> Frame | None:
     if kind == bytes((_DIGEST,)):
         if len(body) != DIGEST_BYTES + 4:
             raise RemoteProtocolError(f"a digest of {len(body)} bytes")
-        return Digest(body[:DIGEST_BYTES], int.from_bytes(body[DIGEST_BYTES:], "big"))
+        return DigestFrame(body[:DIGEST_BYTES], int.from_bytes(body[DIGEST_BYTES:], "big"))
     if kind == bytes((_HAVE,)):
         return Have(tuple((NodeKey(each[:KEY_BYTES]), each[KEY_BYTES:]) for each in _parts(body, 64)))
     if kind == bytes((_WANT,)):

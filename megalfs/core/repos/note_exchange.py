@@ -49,7 +49,7 @@ class Holder(Protocol):
 _Bytes = Annotated[bytes, Meta(max_length=MESSAGE_BYTES_MAX)]
 
 
-class Compare(Struct, frozen=True, array_like=True, tag="compare"):
+class GroupDigests(Struct, frozen=True, array_like=True, tag="compare"):
     """The digests of all groups; those before `first` were compared already."""
 
     digests: Annotated[bytes, Meta(min_length=GROUPS * DIGEST_BYTES, max_length=GROUPS * DIGEST_BYTES)]
@@ -70,15 +70,15 @@ class Trade(Struct, frozen=True, array_like=True, tag="trade"):
     wanted: _Bytes
 
 
-class Notes(Struct, frozen=True, array_like=True, tag="notes"):
+class NoteBatch(Struct, frozen=True, array_like=True, tag="notes"):
     """The first of those that were asked for."""
 
     notes: tuple[Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)], ...]
 
 
-_read_request = msgspec.msgpack.Decoder(Compare | Trade).decode
+_read_request = msgspec.msgpack.Decoder(GroupDigests | Trade).decode
 _read_differing = msgspec.msgpack.Decoder(Differing).decode
-_read_notes = msgspec.msgpack.Decoder(Notes).decode
+_read_notes = msgspec.msgpack.Decoder(NoteBatch).decode
 T = TypeVar("T")
 
 
@@ -90,10 +90,10 @@ def answer(holder: Holder, request: bytes) -> tuple[bytes, int]:
         PolicyError: it brings a note that is forged.
     """
     asked = _parsed(_read_request, request)
-    if isinstance(asked, Compare):
+    if isinstance(asked, GroupDigests):
         return msgspec.msgpack.encode(_differing(holder.ids(), asked)), 0
     count = holder.take(asked.notes) if asked.notes else 0
-    return msgspec.msgpack.encode(Notes(tuple(_batch(holder.read(_split(asked.wanted)))))), count
+    return msgspec.msgpack.encode(NoteBatch(tuple(_batch(holder.read(_split(asked.wanted)))))), count
 
 
 def exchange(holder: Holder) -> Generator[bytes, bytes, int]:
@@ -106,7 +106,7 @@ def exchange(holder: Holder) -> Generator[bytes, bytes, int]:
     first, came = 0, 0
     while first < GROUPS:
         ids = holder.ids()
-        reply = _parsed(_read_differing, (yield msgspec.msgpack.encode(Compare(_digests(ids), first))))
+        reply = _parsed(_read_differing, (yield msgspec.msgpack.encode(GroupDigests(_digests(ids), first))))
         if max(reply.groups, default=-1) < first:
             break
         theirs, groups = set(_split(reply.ids)), set(reply.groups)
@@ -128,7 +128,7 @@ def _trade(holder: Holder, lacking: set[bytes], wanted: set[bytes]) -> Generator
     return came
 
 
-def _differing(ids: Sequence[bytes], asked: Compare) -> Differing:
+def _differing(ids: Sequence[bytes], asked: GroupDigests) -> Differing:
     ours = _digests(ids)
     members = {
         group: list(found)[:GROUP_IDS_MAX] for group, found in groupby(ids, key=lambda identity: identity[0])

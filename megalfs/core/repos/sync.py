@@ -1,7 +1,7 @@
 """What a node decides to keep repositories in step; git/repos/sync.py asks, fetches and writes down.
 
     a state came            -> `react`: kept, refused, held as proof, or what lies before it is asked for first
-    every interval          -> `Rounds`: which of the followed repositories are due, after failures ever later
+    every interval          -> `SyncSchedule`: which of the followed repositories are due, after failures ever later
     a repository is due     -> `next_step`: its state is asked for, its bundles are fetched, or nothing is to do
     several peers were asked-> `who_is_behind`: those that served an older state than another one
 
@@ -136,7 +136,7 @@ def holders(gossip: Gossip, repo: RepoId, creator: NodeKey | None, own: NodeKey)
 # --- all of them ---------------------------------------------------------------------------------------------
 
 
-class Rounds:
+class SyncSchedule:
     """When which repository is looked at: every interval, unless it is settled or was put off."""
 
     def __init__(self, interval_s: float) -> None:

@@ -25,7 +25,7 @@ _SUBJECT = re.compile(
 )
 
 
-class Version(Struct, frozen=True):
+class PatchVersion(Struct, frozen=True):
     """The commits of a patch at one time: those between `base` and `tip`, which may be empty unless it has a bundle."""
 
     tip: str
@@ -35,7 +35,7 @@ class Version(Struct, frozen=True):
     mails: tuple[Note, ...] = ()
 
 
-def version_of(note: Note) -> Version | None:
+def version_of(note: Note) -> PatchVersion | None:
     """The commits that a note brings; None when it names none that can be fetched."""
     bundle = note.tag("bundle")
     try:
@@ -43,13 +43,13 @@ def version_of(note: Note) -> Version | None:
         base = note.first("merge-base") and parse_commit(note.first("merge-base"))
         if bundle:
             found = BundleRef(Oid.parse(bundle[0]), int(bundle[1]))
-            return Version(tip, parse_commit(base), found) if found.size > 0 else None
+            return PatchVersion(tip, parse_commit(base), found) if found.size > 0 else None
     except (UsageError, IndexError, ValueError):
         return None
     urls = [
         url for url in (*note.tag("clone"), *note.tag("u")) if url.startswith(SCHEMES) and url.isprintable()
     ]
-    return Version(tip, base, urls=tuple(urls[:URLS_MAX])) if urls else None
+    return PatchVersion(tip, base, urls=tuple(urls[:URLS_MAX])) if urls else None
 
 
 # --- mails ----------------------------------------------------------------------------------------------------
@@ -68,7 +68,7 @@ def next_mails(notes: Iterable[Note]) -> dict[tuple[str, str], Note]:
     return {(mail.pubkey, mail.marked("reply") or mail.root): mail for mail in mails}
 
 
-def series_of(first: Note, following: Mapping[tuple[str, str], Note]) -> Version:
+def series_of(first: Note, following: Mapping[tuple[str, str], Note]) -> PatchVersion:
     """The commits of mails that follow each other."""
     mails = [first]
     while len(mails) < SERIES_MAX and (mail := following.get((first.pubkey, mails[-1].id))) is not None:
@@ -79,7 +79,7 @@ def series_of(first: Note, following: Mapping[tuple[str, str], Note]) -> Version
         tip, base = (end and parse_commit(end) for end in ends)
     except UsageError:
         tip, base = "", ""
-    return Version(tip, base, mails=tuple(mails))
+    return PatchVersion(tip, base, mails=tuple(mails))
 
 
 def subject_of(note: Note) -> tuple[str, str]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import hashlib
 import math
 
-from megalfs.core.messages import Origin, OriginState
+from megalfs.core.messages import OriginReport, OriginState
 from megalfs.core.swarm.meter import Meter
 from megalfs.core.swarm.peer import ALL, GRANTS, NOTHING, Peer
 from megalfs.core.swarm.state import SwarmState
@@ -62,8 +62,8 @@ class Importing:
         """This node may read the origin."""
         self.origin, self._opened_at = origin, now
 
-    def heard(self, peer: Peer, word: Origin, now: float) -> None:
-        """Records a peer's `Origin` message."""
+    def heard(self, peer: Peer, word: OriginReport, now: float) -> None:
+        """Records a peer's `OriginReport` message."""
         if (peer.origin, peer.origin_turn) != (word.state, word.turn):
             self._changed_at = now
         peer.origin, peer.origin_rate, peer.origin_turn = word.state, word.rate, word.turn
@@ -115,8 +115,8 @@ class Importing:
         self._rate.add(max(0, size - self._early_bytes), now)
         self._early_bytes = max(0, self._early_bytes - size)
 
-    def word(self, now: float) -> Origin | None:
-        """The `Origin` message to broadcast, or None if peers are up to date."""
+    def word(self, now: float) -> OriginReport | None:
+        """The `OriginReport` message to broadcast, or None if peers are up to date."""
         state, origin = OriginState.CLOSED, self.origin
         if self.is_on:
             state = OriginState.READS
@@ -128,10 +128,10 @@ class Importing:
         self._told, self._told_at = (state, self._turn), now
         return self.latest(now)
 
-    def latest(self, now: float) -> Origin:
+    def latest(self, now: float) -> OriginReport:
         """The last broadcast state, for a new peer."""
         rate = int(self._rate.rate(now)) if self.is_on else 0
-        return Origin(self._state.manifest, self._told[0], rate, self._told[1])
+        return OriginReport(self._state.manifest, self._told[0], rate, self._told[1])
 
     def _ours(self) -> list[Peer]:
         """The trusted nodes."""

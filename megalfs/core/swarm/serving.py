@@ -66,7 +66,7 @@ class Serving:
 
     # -- what happened
 
-    def introduced(self, now: float, *, stranger: Peer | None = None) -> None:
+    def introduced(self, now: float, *, newcomer: Peer | None = None) -> None:
         """Starts or stops granting after a peer joined, left or announced its state. Answers a new peer."""
         grants = self._grants
         if grants is not None and self._state.pieces.is_complete:
@@ -75,8 +75,8 @@ class Serving:
                 grants.refill()
             if (wanted and grants.has_pool) != self.is_granting:
                 self._turn_granting()
-            elif stranger is not None:
-                self.reveal(stranger)
+            elif newcomer is not None:
+                self.reveal(newcomer)
         elif grants is not None and self.is_granting:
             grants.refill()  # a departed peer may have held the only copy of a piece
         self.go_on(now)

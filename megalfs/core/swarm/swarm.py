@@ -24,7 +24,7 @@ from megalfs.core.messages import (
     Granting,
     HaveAll,
     HaveRuns,
-    Origin,
+    OriginReport,
     Reject,
     RejectReason,
     Request,
@@ -355,7 +355,7 @@ class Swarm:
                 self._heard_state(peer, ALL, now)
             case Granting():
                 self._heard_state(peer, GRANTS, now)
-            case Origin():
+            case OriginReport():
                 if self._importing is not None:
                     self._importing.heard(peer, message, now)
                 self._reconsider(now)
@@ -380,7 +380,7 @@ class Swarm:
                 is_wanted = is_wanted or pieces.wants(run)
                 self._serving.announced(peer, run, now)
         if peer.shows is not was:
-            self._serving.introduced(now, stranger=peer if was is NOTHING else None)
+            self._serving.introduced(now, newcomer=peer if was is NOTHING else None)
         elif not is_news:
             self._state.strike(peer, STALE_WEIGHT, "says nothing new")
         elif self._serving.is_granting:
@@ -397,7 +397,7 @@ class Swarm:
         self._news.flush(now=now, everything=True)
         peer.end_credit()
         self._state.show(peer, shows)
-        self._serving.introduced(now, stranger=peer if was is NOTHING else None)
+        self._serving.introduced(now, newcomer=peer if was is NOTHING else None)
         self._fetching.give_credit(peer)
         self._fetching.feed(peer, now)
 

@@ -17,7 +17,7 @@ from megalfs.net.http import shown_url
 Shape = TypeVar("Shape")
 
 
-class Link(Struct):
+class ActionLink(Struct):
     """Where to send one request, and for how long that is good."""
 
     href: str
@@ -49,14 +49,14 @@ class ObjectError(Struct):
     message: str = ""
 
 
-class Entry(Struct):
+class BatchEntry(Struct):
     """What a server says of one object. `_links` is what `actions` was called long ago."""
 
     oid: str
     size: int = 0
     authenticated: bool = False
-    actions: dict[str, Link] | None = None
-    links: dict[str, Link] | None = field(default=None, name="_links")
+    actions: dict[str, ActionLink] | None = None
+    links: dict[str, ActionLink] | None = field(default=None, name="_links")
     error: ObjectError | None = None
 
     def action(self, name: str, base: str) -> Action | None:
@@ -65,10 +65,10 @@ class Entry(Struct):
         return found.action(base, authenticated=self.authenticated) if found is not None else None
 
 
-class Answer(Struct):
+class BatchAnswer(Struct):
     """To a question about several objects."""
 
-    objects: list[Entry]
+    objects: list[BatchEntry]
     transfer: str | None = None
     hash_algo: str | None = None
     url: str = ""  # that answered

@@ -24,7 +24,7 @@ HTTPS_PORT = 443
 _PROTO = re.compile(r"proto=\"?(https?)\b", re.IGNORECASE)
 
 
-class Way(Struct, frozen=True):
+class ClientRoute(Struct, frozen=True):
     """How a client reached the node, and so how the links in its answer must lead there."""
 
     origin: str  # scheme, host and port

@@ -27,7 +27,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.addresses import MovedServers
-from megalfs.git.lfs.answers import Answer, Entry, ObjectError, read
+from megalfs.git.lfs.answers import BatchAnswer, BatchEntry, ObjectError, read
 from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.logins import LogIn, Logins, log_in_here
 from megalfs.git.lfs.lookup import SSH_SCHEME
@@ -51,7 +51,7 @@ EMPTY = Oid(hashlib.sha256().digest())
 LINKS_MAX = 2  # for one upload: the first may expire while others are sent
 
 
-class Upload(Struct, frozen=True):
+class UploadTarget(Struct, frozen=True):
     """Where an object goes; `is_node` when the server is one of us and can pull it.
 
     Attributes:
@@ -68,7 +68,7 @@ class _Questions(Struct):
     """Objects that one request asks for."""
 
     wanted: dict[Oid, int] = field(default_factory=dict)
-    task: asyncio.Task[Answer] | None = None
+    task: asyncio.Task[BatchAnswer] | None = None
 
 
 class LfsClient:
@@ -128,7 +128,7 @@ class LfsClient:
     async def ping(self, endpoint: str) -> None:
         """Raises MegalfsError unless an LFS server answers without a login."""
         body = {"operation": "download", "objects": [{"oid": str(EMPTY), "size": 0}]}
-        read(await self._requests.json("POST", _batch_url(endpoint), body, {}), endpoint, Answer)
+        read(await self._requests.json("POST", _batch_url(endpoint), body, {}), endpoint, BatchAnswer)
 
     async def behind_ssh(self, endpoint: str) -> str:
         """The URL of the LFS server that an ssh remote names; raises MegalfsError."""
@@ -138,13 +138,13 @@ class LfsClient:
         """Downloads an object in one request. Returns the result of `read`; raises MegalfsError."""
         return await self._send("download", "GET", action, lambda: None, ANSWER_S_MAX, read)
 
-    async def upload_to(self, endpoint: str, oid: Oid, size: int) -> Upload | None:
+    async def upload_to(self, endpoint: str, oid: Oid, size: int) -> UploadTarget | None:
         """How an LFS server takes an object; None when it has it."""
         answer, entry = await self._ask(endpoint, "upload", oid, size)
         put, verify = (entry.action(name, answer.url) for name in ("upload", "verify"))
         if put is None:
             return None
-        return Upload(
+        return UploadTarget(
             self._with_own_login(endpoint, put),
             self._with_own_login(endpoint, verify) if verify is not None else None,
             is_node=answer.transfer == "megalfs",
@@ -159,7 +159,7 @@ class LfsClient:
         return replace(action, headers={"Authorization": login, **action.headers})
 
     async def put(
-        self, upload: Upload, oid: Oid, size: int, path: Path, *, reached: Callable[[int], None]
+        self, upload: UploadTarget, oid: Oid, size: int, path: Path, *, reached: Callable[[int], None]
     ) -> None:
         """Sends a whole object, and asks the server to verify where it wants that; raises MegalfsError."""
         for number in range(LINKS_MAX):
@@ -246,7 +246,9 @@ class LfsClient:
 
     # --- the batch -----------------------------------------------------------------------------------------------
 
-    async def _ask(self, endpoint: str, operation: str, oid: Oid, size: int) -> tuple[Answer, Entry]:
+    async def _ask(
+        self, endpoint: str, operation: str, oid: Oid, size: int
+    ) -> tuple[BatchAnswer, BatchEntry]:
         """What a server says of one object, and all of its answer; raises MegalfsError when that is no."""
         answer = await self._answer(endpoint, operation, oid, size)
         name = str(oid)
@@ -257,7 +259,7 @@ class LfsClient:
             raise _error_of(entry.error, endpoint)
         return answer, entry
 
-    async def _answer(self, endpoint: str, operation: str, oid: Oid, size: int) -> Answer:
+    async def _answer(self, endpoint: str, operation: str, oid: Oid, size: int) -> BatchAnswer:
         """The answer to a request that includes this object. Questions that come together share a request."""
         key = (endpoint, operation, git_user().ref)
         if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
@@ -270,7 +272,7 @@ class LfsClient:
         assert group.task is not None
         return await asyncio.shield(group.task)
 
-    async def _send_group(self, key: tuple[str, str, str], group: _Questions) -> Answer:
+    async def _send_group(self, key: tuple[str, str, str], group: _Questions) -> BatchAnswer:
         await asyncio.sleep(GATHER_S)
         if self._questions.get(key) is group:
             del self._questions[key]
@@ -286,7 +288,7 @@ class LfsClient:
                 raise
         return await self._batch(self.moved.newest(endpoint), operation, group)
 
-    async def _batch(self, endpoint: str, operation: str, group: _Questions) -> Answer:
+    async def _batch(self, endpoint: str, operation: str, group: _Questions) -> BatchAnswer:
         body: dict[str, object] = {
             "operation": operation,
             "transfers": ["megalfs", "basic"] if operation == "upload" else ["basic"],
@@ -311,7 +313,7 @@ class LfsClient:
             content = await send_to(server)(headers)
         else:
             content = await self._logins.use(endpoint, operation, send_to(endpoint))
-        answer = replace(read(content, server, Answer), url=_batch_url(server))
+        answer = replace(read(content, server, BatchAnswer), url=_batch_url(server))
         if reach.is_named(server):  # where his server sends its user, git-lfs would go as well
             links = (each.actions or each.links or {} for each in answer.objects)
             reach.name(link.href for found in links for link in found.values())

@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from megalfs.formats.pointer import Pointer
     from megalfs.git.lfs.downloads import Downloads
     from megalfs.git.lfs.objects import Objects
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.repos import Repo, Repos
 
 log = logging.getLogger(__name__)
 
 
-class Kept(Struct, frozen=True):
+class LocalObjects(Struct, frozen=True):
     """The large files of one copy that are here."""
 
     count: int
@@ -44,7 +44,7 @@ class Kept(Struct, frozen=True):
 class CopyLfs:
     """The large files of the copies of one node."""
 
-    def __init__(self, node: Node, repos: Repos, downloads: Downloads, objects: Objects) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, downloads: Downloads, objects: Objects) -> None:
         self._node = node
         self._repos = repos
         self._downloads = downloads
@@ -67,7 +67,7 @@ class CopyLfs:
         except SpaceError as error:
             log.info("%s", error)  # so it stays until its next state, or until somebody asks
 
-    async def keep(self, repo: RepoId, *, is_asked: bool) -> Kept:
+    async def keep(self, repo: RepoId, *, is_asked: bool) -> LocalObjects:
         """Returns when everything that the branches of a copy name is here.
 
         Raises:
@@ -91,7 +91,7 @@ class CopyLfs:
         size = sum(each.size for each in wanted)
         if missing:
             log.info("%s: %d large files are here, %d bytes", row.name, len(wanted), size)
-        return Kept(len(wanted), size)
+        return LocalObjects(len(wanted), size)
 
     def _check_room(
         self, row: Repo, wanted: list[Pointer], missing: list[Pointer], *, is_asked: bool

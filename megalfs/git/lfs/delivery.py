@@ -20,14 +20,14 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import LfsClient, Upload
+from megalfs.git.lfs.client import LfsClient, UploadTarget
 from megalfs.git.lfs.incoming import CALLER_HEADER, SIGNATURES_HEADER
 from megalfs.node.pull.blob import SMALL_BYTES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ RETRY_S = (0.5, 1.0, 2.0, 4.0, 8.0)
 class Delivery:
     """One object on its way to one server."""
 
-    def __init__(self, node: Node, client: LfsClient, *, reached: Callable[[int], None]) -> None:
+    def __init__(self, node: PeerNode, client: LfsClient, *, reached: Callable[[int], None]) -> None:
         """
         Args:
             reached: told how many bytes the server has.
@@ -49,7 +49,7 @@ class Delivery:
         self._reached = reached
         self._bytes = 0
 
-    async def run(self, upload: Upload, oid: Oid, size: int, path: Path) -> None:
+    async def run(self, upload: UploadTarget, oid: Oid, size: int, path: Path) -> None:
         """Returns when the server has the object, verified.
 
         Raises:
@@ -59,7 +59,7 @@ class Delivery:
             return
         await self._client.put(upload, oid, size, path, reached=self._reached)
 
-    async def _is_pulled(self, upload: Upload, oid: Oid) -> bool:
+    async def _is_pulled(self, upload: UploadTarget, oid: Oid) -> bool:
         """Whether the node pulled it; a node that got some and then went away is waited for."""
         tries = 0
         while True:
@@ -77,7 +77,7 @@ class Delivery:
             else:
                 return True
 
-    async def _offer(self, upload: Upload, oid: Oid) -> None:
+    async def _offer(self, upload: UploadTarget, oid: Oid) -> None:
         parts = urlsplit(upload.put.href)
         if parts.scheme != "http" or parts.hostname is None:
             raise RemoteProtocolError("the peer protocol runs on plain TCP")

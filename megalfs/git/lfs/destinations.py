@@ -19,7 +19,7 @@ from msgspec import Struct
 from megalfs.core.link import S3_SCHEME
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
-from megalfs.git.lfs.client import OBJECTS_PER_REQUEST, LfsClient, Upload
+from megalfs.git.lfs.client import OBJECTS_PER_REQUEST, LfsClient, UploadTarget
 from megalfs.git.lfs.delivery import Delivery
 from megalfs.git.lfs.objects import Objects, storage_of
 from megalfs.git.lfs.pointers import pointers_of
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 _SWARM_HINT = "to do without that server: megalfs lfs init-repo --tracker URL --force"
 
@@ -61,7 +61,7 @@ class Destinations:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         objects: Objects,
         client: LfsClient,
         remotes: Remotes,
@@ -115,13 +115,13 @@ class Destinations:
 
     def _needs_no_server(self, refusals: Sequence[MegalfsError]) -> bool:
         """Whether the git host has no LFS at all, and clones have another way to find objects."""
-        is_findable = bool(self.has_home or self._directory or self._named.whom)
+        is_findable = bool(self.has_home or self._directory or self._named.sources)
         return is_findable and all(isinstance(each, NoServerError) for each in refusals)
 
     async def _to_homes(self, parcel: Parcel) -> None:
         # git-lfs got this link from a node, and asks that node to verify.
         if (action := parcel.transfer.action) is not None:
-            await self._deliver(Upload(action, None, is_node=True), parcel)
+            await self._deliver(UploadTarget(action, None, is_node=True), parcel)
         for home in self._named.homes:
             send = self._to_bucket if home.startswith(S3_SCHEME) else self._to_server
             await send(home, parcel)
@@ -130,7 +130,7 @@ class Destinations:
         if (upload := await self._links.take(server, parcel.transfer)) is not None:
             await self._deliver(upload, parcel)
 
-    async def _deliver(self, upload: Upload, parcel: Parcel) -> None:
+    async def _deliver(self, upload: UploadTarget, parcel: Parcel) -> None:
         if upload.is_node:
             await parcel.stored
         delivery = Delivery(self._node, self._client, reached=parcel.reached)
@@ -168,13 +168,13 @@ class UploadLinks:
         self._tasks = Tasks()
         self._listing: asyncio.Task[dict[Oid, int]] | None = None
         self._unasked: dict[str, dict[Oid, int]] = {}
-        self._asked: dict[tuple[str, Oid], asyncio.Task[Upload | MegalfsError | None]] = {}
+        self._asked: dict[tuple[str, Oid], asyncio.Task[UploadTarget | MegalfsError | None]] = {}
 
     async def close(self) -> None:
         """Stops asking."""
         await self._tasks.close()
 
-    async def take(self, server: str, transfer: Transfer) -> Upload | None:
+    async def take(self, server: str, transfer: Transfer) -> UploadTarget | None:
         """As `LfsClient.upload_to`."""
         self._listing = self._listing or self._tasks.start(asyncio.to_thread(_pushed_sizes, transfer))
         sizes = await asyncio.shield(self._listing)
@@ -191,7 +191,7 @@ class UploadLinks:
             raise answer
         return answer
 
-    async def _ask(self, server: str, oid: Oid, size: int) -> Upload | MegalfsError | None:
+    async def _ask(self, server: str, oid: Oid, size: int) -> UploadTarget | MegalfsError | None:
         try:
             return await self._client.upload_to(server, oid, size)
         except MegalfsError as error:

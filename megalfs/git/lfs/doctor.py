@@ -83,16 +83,16 @@ def _repository(tree: WorkTree, root: Path, settings: Settings) -> Iterator[Find
         yield from _hook(tree)
     if is_asking:
         try:
-            sources = tree.sources(settings)
+            remotes = tree.remotes(settings)
         except MegalfsError as error:
             yield Finding("lfs-sources", "bad", str(error), "correct it, and commit")
         else:
-            if sources.is_empty:
+            if remotes.is_empty:
                 fix = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
                 yield Finding("lfs-sources", "bad", "no peer and no tracker of this repository is known", fix)
             else:
-                yield Finding("lfs-sources", "ok", sources.description)
-                yield from _reach(sources)
+                yield Finding("lfs-sources", "ok", remotes.description)
+                yield from _reach(remotes)
     with suppress(OSError):
         storage = next(path for path in (tree.storage, *tree.storage.parents) if path.exists())
         if root.exists() and storage.stat().st_dev != root.stat().st_dev:
@@ -120,14 +120,14 @@ def _text(path: Path) -> str:
     return ""
 
 
-def _reach(sources: LfsServers) -> Iterator[Finding]:
+def _reach(remotes: LfsServers) -> Iterator[Finding]:
     """Whether they can be asked: which answer a connection, and what a bucket needs."""
-    if any(url.startswith(S3_SCHEME) for url in sources.servers) and find_spec("boto3") is None:
+    if any(url.startswith(S3_SCHEME) for url in remotes.servers) and find_spec("boto3") is None:
         yield Finding("lfs-s3", "bad", "a bucket needs the extra s3", add_packages("boto3"))
-    urls = [url for url in (*sources.whom.trackers, *sources.servers) if not url.startswith(S3_SCHEME)]
+    urls = [url for url in (*remotes.sources.trackers, *remotes.servers) if not url.startswith(S3_SCHEME)]
     parts = [urlsplit(url) for url in urls]
     named = [(each.hostname or "", each.port or (443 if each.scheme == "https" else 80)) for each in parts]
-    addresses = list(dict.fromkeys([*((peer.host, peer.port) for peer in sources.whom.peers), *named]))
+    addresses = list(dict.fromkeys([*((peer.host, peer.port) for peer in remotes.sources.peers), *named]))
     with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
         answers = list(pool.map(_why_not_reached, addresses))
     silent = [f"{host}:{port} ({why})" for (host, port), why in zip(addresses, answers, strict=True) if why]

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.core.bulk import BULK_BYTES_MAX
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.holders import is_at_peer
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ PROGRESS_S = 0.15
 PULLS_AT_ONCE = 8
 WAIT_PEERS_S = 5.0  # for peers of a tracker that have just come up
 WAIT_ANSWERED_S = 0.5  # all have said no; a node that has just pushed may still be telling the tracker
-WAIT_NOBODY_S = 0.5  # nobody is named, so nobody will come
+WAIT_NO_SOURCE_S = 0.5  # nobody is named, so nobody will come
 WAIT_AGAIN_S = 2.0  # the run has waited for peers already: this is for a tracker far away, and who it names
 # git-lfs hashes and copies a few GiB in that time, and wants the disk for it.
 SYNC_AFTER_S = 20.0
@@ -69,7 +69,7 @@ class Downloads:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         objects: Objects,
         intake: Intake,
         client: LfsClient,
@@ -103,17 +103,17 @@ class Downloads:
             yield self._handed(transfer, path)
             return
         for attempt in range(COPIED_MAX):
-            sources, out = await asyncio.to_thread(self._look, transfer)
+            remotes, out = await asyncio.to_thread(self._look, transfer)
             if out is not None:
-                self._trackers.holds(transfer, sources)
+                self._trackers.holds(transfer, remotes)
                 if attempt == 0 and transfer.size <= BULK_BYTES_MAX:
-                    self.small.taken(transfer, sources)
+                    self.small.taken(transfer, remotes)
                 yield self._handed(transfer, out)
                 return
             if await self._take_from_directory(transfer, is_near=True):
                 continue
             if attempt == 0 and transfer.size <= WHOLE_BYTES_MAX:
-                if (path := await self._fetch_short(transfer, sources)) is not None:
+                if (path := await self._fetch_short(transfer, remotes)) is not None:
                     yield self._handed(transfer, path)
                     return
                 if self._node.store.holds(transfer.oid):
@@ -128,20 +128,20 @@ class Downloads:
                     raise
         raise StoreError(f"{transfer.oid} does not stay in the store")
 
-    async def _fetch_short(self, transfer: Transfer, sources: LfsServers) -> Path | None:
+    async def _fetch_short(self, transfer: Transfer, remotes: LfsServers) -> Path | None:
         """Tries the ways that need no swarm. Returns a file for git-lfs."""
         oid, storage = transfer.oid, transfer.storage
         told = await self._remotes.holders(transfer.remote_url(is_push=False), oid)
         if transfer.size <= BULK_BYTES_MAX:
-            return await self.small.fetch(transfer, sources, told)
+            return await self.small.fetch(transfer, remotes, told)
         has_others = told or transfer.action or self._node.settings.origins or oid in self._running
-        if has_others or not sources.servers or await is_at_peer(self._node, sources.whom, oid):
+        if has_others or not remotes.servers or await is_at_peer(self._node, remotes.sources, oid):
             return None
         await self._remotes.expect(transfer, [oid])
         target = self._objects.target(oid, storage)
-        if not await self._whole.fetch(sources.servers, oid, transfer.size, target):
+        if not await self._whole.fetch(remotes.servers, oid, transfer.size, target):
             return None
-        self._trackers.holds(transfer, sources)
+        self._trackers.holds(transfer, remotes)
         return await asyncio.to_thread(self._objects.link_out, target, oid, storage, is_ours=True)
 
     def _handed(self, transfer: Transfer, path: Path) -> dict[str, object]:
@@ -150,8 +150,8 @@ class Downloads:
 
     def _look(self, transfer: Transfer) -> tuple[LfsServers, Path | None]:
         """Whom to ask for an object, and a name of it for git-lfs if it is here. Blocks."""
-        sources = transfer.sources(self._node.settings)
-        return sources, self._objects.hand_over(transfer.oid, transfer.storage)
+        remotes = transfer.remotes(self._node.settings)
+        return remotes, self._objects.hand_over(transfer.oid, transfer.storage)
 
     async def _take_from_directory(self, transfer: Transfer, *, is_near: bool) -> bool:
         """Whether a remote that is a directory had the object: people without megalfs push there.
@@ -248,11 +248,11 @@ class Downloads:
 
     async def _begin(self, transfer: Transfer) -> _Running:
         told = await self._remotes.holders(transfer.remote_url(is_push=False), transfer.oid)
-        sources = await asyncio.to_thread(transfer.sources, self._node.settings, told)
+        remotes = await asyncio.to_thread(transfer.remotes, self._node.settings, told)
         located, troubles = await ask_servers(
-            self._client, sources.servers, transfer.oid, transfer.size, action=transfer.action
+            self._client, remotes.servers, transfer.oid, transfer.size, action=transfer.action
         )
-        uses_lan = sources.is_empty and self._node.settings.discover and not transfer.action
+        uses_lan = remotes.is_empty and self._node.settings.discover and not transfer.action
         if uses_lan and not self._is_browsing:
             self._is_browsing = True
             await self._node.neighbours.browse(self._node.host)
@@ -262,23 +262,23 @@ class Downloads:
         request = replace(
             self._request(transfer.oid, transfer.size),
             target=self._objects.target(transfer.oid, transfer.storage),
-            whom=sources.whom | Whom(origins=self._node.settings.origins),
+            sources=remotes.sources | Sources(origins=self._node.settings.origins),
             located=located,
             uses_lan=uses_lan,
             wait_answered_s=WAIT_ANSWERED_S,
             syncs=transfer.size < LATE_BYTES_MIN,
-            wait_peers_s=self._patience_s(transfer, is_alone=sources.is_empty and not uses_lan),
+            wait_peers_s=self._patience_s(transfer, is_alone=remotes.is_empty and not uses_lan),
         )
-        return self._start(request, sources, troubles, repo)
+        return self._start(request, remotes, troubles, repo)
 
     def _patience_s(self, transfer: Transfer, *, is_alone: bool) -> float:
         """How long to wait for peers: git-lfs asks for a few objects at a time, and one wait is enough for all."""
         if is_alone:
-            return WAIT_NOBODY_S
+            return WAIT_NO_SOURCE_S
         if transfer.session not in self._in_vain:
             return WAIT_PEERS_S
         # Whoever is known was asked for the small ones of the commit together, and has answered.
-        return WAIT_NOBODY_S if transfer.size <= BULK_BYTES_MAX else WAIT_AGAIN_S
+        return WAIT_NO_SOURCE_S if transfer.size <= BULK_BYTES_MAX else WAIT_AGAIN_S
 
     def _request(self, oid: Oid, size: int) -> PullRequest:
         """What every pull for git-lfs has in common."""
@@ -294,19 +294,19 @@ class Downloads:
     def _start(
         self,
         request: PullRequest,
-        sources: LfsServers | None = None,
+        remotes: LfsServers | None = None,
         troubles: Sequence[str] = (),
         repo: RepoId | None = None,
     ) -> _Running:
         pull = Pull(self._node, request)
-        task = asyncio.create_task(self._run(pull, sources, troubles, repo))
+        task = asyncio.create_task(self._run(pull, remotes, troubles, repo))
         running = self._running[request.oid] = _Running(task, pull)
         # A task that is cancelled before its first step runs no `finally`.
         task.add_done_callback(lambda _: self._running.pop(request.oid))
         return running
 
     async def _run(
-        self, pull: Pull, sources: LfsServers | None, troubles: Sequence[str], repo: RepoId | None
+        self, pull: Pull, remotes: LfsServers | None, troubles: Sequence[str], repo: RepoId | None
     ) -> None:
         oid = pull.request.oid
         try:
@@ -316,7 +316,7 @@ class Downloads:
         except MegalfsError as error:
             if repo is not None:
                 await self._remotes.expect_no_more(repo, oid)
-            raise (_explained(error, sources, troubles) if sources else error) from error
+            raise (_explained(error, remotes, troubles) if remotes else error) from error
 
     async def _pull_and_sync(self, pull: Pull) -> None:
         """Returns when the object is here; it is synced while git-lfs hashes it."""
@@ -342,10 +342,10 @@ class Downloads:
             await asyncio.to_thread(self._unsynced.recheck, oids)
 
 
-def _explained(error: MegalfsError, sources: LfsServers, troubles: Sequence[str]) -> MegalfsError:
+def _explained(error: MegalfsError, remotes: LfsServers, troubles: Sequence[str]) -> MegalfsError:
     """The error, who was asked by whose word, and what to do."""
-    asked = sources.description or "at most this LAN, as no peer and no tracker is known"
+    asked = remotes.description or "at most this LAN, as no peer and no tracker is known"
     hint = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
-    if not sources.is_empty:
+    if not remotes.is_empty:
         hint = "push it from a clone that has it, whose node runs: git lfs push --all REMOTE"
     return type(error)("; ".join([str(error), *troubles, f"asked: {asked}"]), hint=hint)

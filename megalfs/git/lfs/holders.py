@@ -10,16 +10,16 @@ from megalfs.errors import MegalfsError
 from megalfs.node.pull.offers import ask_offers
 
 if TYPE_CHECKING:
-    from megalfs.core.whom import Whom
+    from megalfs.core.sources import Sources
     from megalfs.formats.hostport import HostPort
     from megalfs.formats.ids import Oid
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 ASK_S_MAX = 2.0
 PEERS_ASKED_MAX = 8
 
 
-async def is_at_peer(node: Node, named: Whom, oid: Oid) -> bool:
+async def is_at_peer(node: PeerNode, named: Sources, oid: Oid) -> bool:
     """Whether a peer says within `ASK_S_MAX` that it has the whole object."""
 
     async def has_all(peer: HostPort) -> bool:

@@ -14,7 +14,7 @@ from megalfs.net.tasks import Tasks
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from megalfs.node.node import Node, ServiceFactory
+    from megalfs.node.node import PeerNode, ServiceFactory
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ def ends_alone(stop: asyncio.Event, idle_s: float) -> ServiceFactory:
 
 
 class _Idle:
-    def __init__(self, node: Node, stop: asyncio.Event, idle_s: float) -> None:
+    def __init__(self, node: PeerNode, stop: asyncio.Event, idle_s: float) -> None:
         self._node = node
         self._stop = stop
         self._idle_s = idle_s

@@ -18,7 +18,7 @@ from msgspec import Struct
 from megalfs.core.link import S3_SCHEME, parse_http_url, parse_s3_url
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_loopback, place_fault
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import ConfigError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside
@@ -126,7 +126,7 @@ def _check_host(host: str) -> None:
 class LfsServers(Struct, frozen=True):
     """The servers, peers and trackers of one repository, and where each was configured."""
 
-    whom: Whom
+    sources: Sources
     homes: tuple[str, ...]  # LFS servers and buckets that a push must reach, and
     servers: tuple[str, ...]  # those that a download may ask, homes included
     description: str
@@ -134,11 +134,11 @@ class LfsServers(Struct, frozen=True):
     @property
     def is_empty(self) -> bool:
         """Whether there is nobody to ask."""
-        return not self.whom and not self.servers
+        return not self.sources and not self.servers
 
     def is_server(self, url: str) -> bool:
         """Whether an LFS server keeps objects: a tracker or peer may only stand in for one."""
-        nodes = {urlsplit(each).netloc for each in self.whom.trackers} | set(map(str, self.whom.peers))
+        nodes = {urlsplit(each).netloc for each in self.sources.trackers} | set(map(str, self.sources.peers))
         parts = urlsplit(url)
         return parts.scheme != "file" and parts.netloc not in nodes | {NOBODY}
 
@@ -148,7 +148,7 @@ class LfsServers(Struct, frozen=True):
         if parts.scheme != "file":
             return url
         servers = [each for each in self.servers if each.startswith("http")]
-        nodes = [*self.whom.trackers, *(f"http://{peer}" for peer in self.whom.peers)]
+        nodes = [*self.sources.trackers, *(f"http://{peer}" for peer in self.sources.peers)]
         path = parts.path.rstrip("/").removesuffix(".git") + ".git/info/lfs"
         return next(iter([*servers, *(node.rstrip("/") + path for node in nodes)]), url)
 
@@ -187,7 +187,7 @@ def find_sources(
     own_servers = (*map(parse_home, git.get("megalfs.server", ())), *homes)
     chosen = LfsSettings(git)
     configured = plain_url(chosen.rewritten(plain_url(configured), is_push=False))
-    nodes = Whom(peers=(*own_peers, *theirs.peers), trackers=(*own_trackers, *theirs.trackers))
+    nodes = Sources(peers=(*own_peers, *theirs.peers), trackers=(*own_trackers, *theirs.trackers))
     named = list(theirs.servers)
     if configured.startswith(("http", SSH_SCHEME)) and LfsServers(nodes, (), (), "").is_server(configured):
         if chosen.users("lfs.url"):
@@ -214,9 +214,9 @@ def find_sources(
     chosen_servers = filter(None, (chosen.users("lfs.url"), chosen.users("lfs.pushurl")))
     # git and git-lfs go there as well
     reach.name((*own_peers, *own_trackers, *own_servers, *filter(None, (remote, *remotes)), *chosen_servers))
-    own = Whom(peers=(*own_peers, *told), trackers=tuple(own_trackers), keys=keys)
+    own = Sources(peers=(*own_peers, *told), trackers=tuple(own_trackers), keys=keys)
     return LfsServers(
-        whom=own | Whom.of_strangers(peers=(*theirs.peers, *hints), trackers=theirs.trackers),
+        sources=own | Sources.of_strangers(peers=(*theirs.peers, *hints), trackers=theirs.trackers),
         homes=homes,
         servers=servers,
         description="; ".join(filter(None, parts)),

@@ -22,7 +22,7 @@ from msgspec import Meta, Struct
 
 import megalfs_ext
 from megalfs.core.places import is_loopback
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.objects import Objects
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 # Chunks that a node must show of an object: one that lacks a quarter of them is found out 99 times in 100.
 CHUNKS_SHOWN = 16
@@ -65,7 +65,7 @@ class PruneRequest(Struct, frozen=True):
 
     oids: tuple[Oid, ...]
     storage: Path
-    whom: Whom
+    sources: Sources
     min_copies: int
     is_dry: bool
 
@@ -76,18 +76,20 @@ class PruneRequest(Struct, frozen=True):
             found = msgspec.convert(body, _PruneBody)
         except msgspec.ValidationError as error:
             raise UsageError(f"not a prune: {error}") from error
-        whom = Whom(
+        sources = Sources(
             peers=tuple(map(HostPort.parse, found.peers)),
             trackers=found.trackers,
             strangers=found.strangers,
         )
-        return cls(tuple(map(Oid.parse, found.oids)), Path(found.storage), whom, found.min_copies, found.dry)
+        return cls(
+            tuple(map(Oid.parse, found.oids)), Path(found.storage), sources, found.min_copies, found.dry
+        )
 
 
 class Prune:
     """One prune, on the node."""
 
-    def __init__(self, node: Node, objects: Objects, request: PruneRequest) -> None:
+    def __init__(self, node: PeerNode, objects: Objects, request: PruneRequest) -> None:
         self._node = node
         self._objects = objects
         self._request = request
@@ -124,8 +126,8 @@ class Prune:
         return None
 
     async def _copies(self, manifest: Manifest) -> int:
-        peers = list(self._request.whom.peers)
-        for tracker in self._request.whom.trackers:
+        peers = list(self._request.sources.peers)
+        for tracker in self._request.sources.trackers:
             with suppress(MegalfsError):
                 peers += await self._node.announcer.ask(tracker, manifest.oid)
         asked = list(dict.fromkeys(peers))[:PEERS_ASKED_MAX]
@@ -166,7 +168,7 @@ class Elsewhere:
     """Whether objects of one repository are anywhere but on this machine's node."""
 
     def __init__(
-        self, node: Node, objects: Objects, client: LfsClient, remotes: Remotes, transfer: Transfer
+        self, node: PeerNode, objects: Objects, client: LfsClient, remotes: Remotes, transfer: Transfer
     ) -> None:
         """
         Args:
@@ -185,12 +187,12 @@ class Elsewhere:
             NotFoundError: some were not.
         """
         transfer = self._transfer
-        sources = await asyncio.to_thread(transfer.sources, self._node.settings)
+        remotes = await asyncio.to_thread(transfer.remotes, self._node.settings)
         told = await self._remotes.holders(transfer.remote_url(is_push=False), oids[0]) if oids else ()
-        whom = sources.whom | Whom(peers=told)
-        nodes = Prune(self._node, self._objects, PruneRequest((), transfer.storage, whom, 1, is_dry=True))
-        servers = [*sources.servers, *transfer.push_servers()]
-        servers = [each for each in dict.fromkeys(servers) if sources.is_server(each)]
+        sources = remotes.sources | Sources(peers=told)
+        nodes = Prune(self._node, self._objects, PruneRequest((), transfer.storage, sources, 1, is_dry=True))
+        servers = [*remotes.servers, *transfer.push_servers()]
+        servers = [each for each in dict.fromkeys(servers) if remotes.is_server(each)]
         questions, slots = asyncio.Semaphore(QUESTIONS_AT_ONCE), asyncio.Semaphore(OBJECTS_AT_ONCE)
         troubles: set[str] = set()
 
@@ -210,7 +212,7 @@ class Elsewhere:
         lost = (await asyncio.gather(*map(is_found, oids))).count(False)
         if lost:
             asked = "; ".join(
-                [*sorted(troubles), f"asked: {sources.description or 'nobody, as none is known'}"]
+                [*sorted(troubles), f"asked: {remotes.description or 'nobody, as none is known'}"]
             )
             raise NotFoundError(f"nothing is pruned: {lost} of {len(oids)} objects are only here; {asked}")
 

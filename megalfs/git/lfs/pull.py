@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
@@ -52,9 +52,9 @@ async def pull_targets(
 
     Whom `options` name, the user named.
     """
-    nodes = [node for origin in options.whom.origins if (node := _node_at(origin)) is not None]
-    options = replace(options, whom=options.whom | Whom(peers=tuple(nodes)))
-    reach.name(options.whom.places)
+    nodes = [node for origin in options.sources.origins if (node := _node_at(origin)) is not None]
+    options = replace(options, sources=options.sources | Sources(peers=tuple(nodes)))
+    reach.name(options.sources.places)
     if options.hf is not None:
         reach.guide(options.hf.hub.url)
     plan: WorkTreePull | None = None
@@ -75,10 +75,10 @@ async def pull_targets(
         plan.pull_extended(named)
         on_done(summary)
 
-    named = options.whom
-    told = Whom(peers=await _told(store, plan))  # also restricts private files before they arrive
+    named = options.sources
+    told = Sources(peers=await _told(store, plan))  # also restricts private files before they arrive
     await asyncio.to_thread(plan.prepare, store, settings)
-    options = replace(options, whom=named | told | plan.sources.whom)
+    options = replace(options, sources=named | told | plan.remotes.sources)
     async with AsyncExitStack() as stack:
         if servers := plan.servers(named):
             from megalfs.git.lfs.origins import locate

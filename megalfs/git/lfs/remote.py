@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
     from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.blobs import Store
 
 log = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class Links(Protocol):
 class DirectLinks:
     """Of a node without links of its own: dials addresses that a URL names, or that were written down."""
 
-    def __init__(self, node: Node, repos: Repos) -> None:
+    def __init__(self, node: PeerNode, repos: Repos) -> None:
         self._node = node
         self._repos = repos
 
@@ -136,7 +136,7 @@ class _Asking(Struct):
 class Remotes:
     """All p2p:// remotes that agents of this user name."""
 
-    def __init__(self, node: Node, repos: Repos, links: Links, shared: SharedLfs) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, links: Links, shared: SharedLfs) -> None:
         self._node = node
         self._repos = repos
         self._links = links

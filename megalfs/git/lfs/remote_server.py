@@ -110,7 +110,7 @@ class LfsLinks:
                 )
                 if not has_pulled:
                     await stream.send(encode({"send": True}))
-                    await receive(_Body(stream), oid, self._intake, size=size)
+                    await receive(_StreamBody(stream), oid, self._intake, size=size)
             await asyncio.to_thread(self._shared.came, repo.id, oid)
         except (IntegrityError, SpaceError) as error:
             await stream.send(encode({"error": str(error)}))
@@ -138,7 +138,7 @@ async def _say_busy(stream: Stream) -> None:
     await stream.send(encode({"busy": True}))
 
 
-class _Body:
+class _StreamBody:
     """The bytes of a stream, as `receive` reads them."""
 
     def __init__(self, stream: Stream) -> None:

@@ -35,7 +35,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.git.lfs.callers import Way, is_own_user
+from megalfs.git.lfs.callers import ClientRoute, is_own_user
 from megalfs.git.lfs.incoming import read_offer, receive
 from megalfs.git.lfs.locks import LockedError, Locks
 from megalfs.git.lfs.setup import MEDIA_TYPE
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.objects import Intake, Objects
     from megalfs.git.lfs.shared_objects import SharedLfs
     from megalfs.git.lfs.trackers import RepositoryTrackers
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class _Looked(Struct):
     fault: str = ""
 
 
-class _Batch(Struct):
+class _BatchBody(Struct):
     operation: Literal["download", "upload"]
     objects: list[_Object]
     transfers: list[str] | None = None
@@ -96,7 +96,7 @@ class _Batch(Struct):
         raise UsageError(f"this server speaks basic and megalfs, not {', '.join(offered)[:200]}")
 
 
-class _Lock(Struct):
+class _LockBody(Struct):
     path: str
 
 
@@ -147,7 +147,7 @@ class LfsServer:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         downloads: Downloads,
         objects: Objects,
         intake: Intake,
@@ -214,7 +214,7 @@ class LfsServer:
     # --- objects -----------------------------------------------------------------------------------------------
 
     async def _batch(self, request: web.Request) -> web.Response:
-        batch = await read_body(request, _Batch)
+        batch = await read_body(request, _BatchBody)
         if len(batch.objects) > OBJECTS_MAX:
             return _json({"message": f"at most {OBJECTS_MAX} objects in a request"}, 413)
         if batch.hash_algo not in {None, "sha256"}:
@@ -222,7 +222,7 @@ class LfsServer:
         self._check_reader(request)
         if batch.operation == "upload":
             self._writer(request)
-        transfer, way = batch.transfer, Way.of(request, self._node.settings.advertise)
+        transfer, way = batch.transfer, ClientRoute.of(request, self._node.settings.advertise)
         repo, silent = request.match_info["repo"], set[str]()
         may_read, operation = self._may_read(request), batch.operation
         found = await for_asker(
@@ -255,7 +255,7 @@ class LfsServer:
         return _Looked(wanted, is_here, self._others(oid) if operation == "download" else [])
 
     async def _object(
-        self, way: Way, repo: str, found: _Looked, operation: str, silent: set[str], *, is_ours: bool
+        self, way: ClientRoute, repo: str, found: _Looked, operation: str, silent: set[str], *, is_ours: bool
     ) -> dict[str, object]:
         """What to do with one object, or what is wrong with it."""
         answer: dict[str, object] = {"oid": found.wanted.oid, "size": max(0, found.wanted.size)}
@@ -364,7 +364,7 @@ class LfsServer:
         owner, repo, wanted = (
             self._writer(request),
             request.match_info["repo"],
-            await read_body(request, _Lock),
+            await read_body(request, _LockBody),
         )
         try:
             lock = await for_asker(self._locks.create, repo, wanted.path, owner)

@@ -41,14 +41,14 @@ from megalfs.git.lfs.setup import clone_settings, settle_clone
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.git.lfs.uploads import Uploads
+from megalfs.git.lfs.uploads import LfsUploads
 from megalfs.store.repos import Repos
 
 if TYPE_CHECKING:
     from aiohttp import StreamReader
 
     from megalfs.git.lfs.remote import Links
-    from megalfs.node.node import Node, ServiceFactory
+    from megalfs.node.node import PeerNode, ServiceFactory
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ _AGENT: ContextVar[web.StreamResponse] = ContextVar("agent")  # for which someth
 class LfsService:
     """Routes below `/v1/local/lfs/`, for who holds the root's token; those of `LfsServer` for everybody."""
 
-    def __init__(self, node: Node, repos: Repos | None = None, links: Links | None = None) -> None:
+    def __init__(self, node: PeerNode, repos: Repos | None = None, links: Links | None = None) -> None:
         self._node = node
         self._own_repos = Repos(node.store.root, is_ours=node.cluster.has) if repos is None else None
         repos = repos or self._own_repos
@@ -76,7 +76,7 @@ class LfsService:
         self.intake = Intake(self.objects)
         others = (self._client, self._remotes, self._trackers)
         self.downloads = Downloads(node, self.objects, self.intake, *others)
-        self._uploads = Uploads(node, self.objects, self.intake, self.downloads.small, *others)
+        self._uploads = LfsUploads(node, self.objects, self.intake, self.downloads.small, *others)
         self._server = LfsServer(node, self.downloads, self.objects, self.intake, self.shared, self._trackers)
         self.asked = 0  # questions of agents
         self._contexts: dict[str, asyncio.Future[dict[str, object]]] = {}  # of each run, by its first agent
@@ -230,7 +230,7 @@ class LfsService:
         root = self._node.store.root.path
         try:
             server = self._client.moved.newest(transfer.server)
-            url = transfer.sources(self._node.settings).lock_server(server)
+            url = transfer.remotes(self._node.settings).lock_server(server)
             if str(clone_settings(url, root)) not in transfer.git.get("include.path", ()):
                 settle_clone(config, url, root)
         except MegalfsError as error:

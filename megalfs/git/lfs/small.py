@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
     from megalfs.git.lfs.whole import WholeDownloads
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class SmallObjects:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         objects: Objects,
         intake: Intake,
         whole: WholeDownloads,
@@ -156,13 +156,13 @@ class SmallObjects:
         path = run.ready / str(transfer.oid)
         return path if path.is_file() else None
 
-    def taken(self, transfer: Transfer, sources: LfsServers) -> None:
+    def taken(self, transfer: Transfer, remotes: LfsServers) -> None:
         """git-lfs got an object that was here."""
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
-        self._go_on(run, self._fetch_ahead(run, transfer, sources))
+        self._go_on(run, self._fetch_ahead(run, transfer, remotes))
 
-    async def fetch(self, transfer: Transfer, sources: LfsServers, told: Iterable[HostPort]) -> Path | None:
+    async def fetch(self, transfer: Transfer, remotes: LfsServers, told: Iterable[HostPort]) -> Path | None:
         """Where an object lies that one of the peers had; None: look into the store, and then for others."""
         run = self._asked(transfer)
         if (path := run.ready / str(transfer.oid)).is_file():  # it came since the caller looked
@@ -171,10 +171,10 @@ class SmallObjects:
         if transfer.oid not in run.coming:
             run.coming[transfer.oid] = asyncio.Event()
             run.wanted[transfer.oid] = transfer.size
-        self._go_on(run, self._fetch_ahead(run, transfer, sources))
+        self._go_on(run, self._fetch_ahead(run, transfer, remotes))
         return await self.find(transfer)
 
-    def pushed(self, transfer: Transfer, sources: LfsServers, bring: Callable[[Oid], None]) -> None:
+    def pushed(self, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]) -> None:
         """git-lfs pushed an object to no server.
 
         Args:
@@ -182,7 +182,7 @@ class SmallObjects:
         """
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
-        self._go_on(run, self._take_ahead(run, transfer, sources, bring))
+        self._go_on(run, self._take_ahead(run, transfer, remotes, bring))
 
     def unasked(self, session: str) -> tuple[int, int]:
         """How many objects the agents found ready, and their bytes."""
@@ -209,7 +209,7 @@ class SmallObjects:
             return
         run.next = run.tasks.start(work)
 
-    async def _fetch_ahead(self, run: _Run, transfer: Transfer, sources: LfsServers) -> None:
+    async def _fetch_ahead(self, run: _Run, transfer: Transfer, remotes: LfsServers) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(GATHER_S)
         group, run.wanted, run.next = run.wanted, {}, None
@@ -217,7 +217,7 @@ class SmallObjects:
         with _Claims(run, group) as claims:
             async with run.lock:
                 ahead = claims.add(await asyncio.to_thread(self._next, run, transfer))
-            self._trackers.holds(transfer, sources, [*group, *ahead])
+            self._trackers.holds(transfer, remotes, [*group, *ahead])
             is_near = self._objects.is_near(transfer.storage)
             left = group | ahead
 
@@ -236,9 +236,9 @@ class SmallObjects:
                         arrived(oid)
 
             await asyncio.to_thread(take_local)
-            await self._pull(run, transfer, sources, dict(left), arrived)
-            if transfer.action is None and left and sources.servers:
-                await self._ask_servers(transfer, sources, dict(left), arrived)
+            await self._pull(run, transfer, remotes, dict(left), arrived)
+            if transfer.action is None and left and remotes.servers:
+                await self._ask_servers(transfer, remotes, dict(left), arrived)
                 if not is_near:
                     await self._whole.record()
 
@@ -246,14 +246,14 @@ class SmallObjects:
         self,
         run: _Run,
         transfer: Transfer,
-        sources: LfsServers,
+        remotes: LfsServers,
         group: dict[Oid, int],
         arrived: Callable[[Oid, str | MegalfsError], None],
     ) -> None:
         """Gets what the peers have of these; the rest is for the ordinary way, which can wait and explain."""
         now = asyncio.get_running_loop().time()
         if group and now > run.peers_until:
-            found = await find_peers(self._node, sources.whom, group, uses_lan=False)
+            found = await find_peers(self._node, remotes.sources, group, uses_lan=False)
             run.peers, run.peers_until = list(dict.fromkeys((*run.peers, *found))), now + PEERS_S
         if not group or not run.peers:
             return
@@ -273,20 +273,20 @@ class SmallObjects:
             log.info("small objects: %s", error)
 
     async def _ask_servers(
-        self, transfer: Transfer, sources: LfsServers, group: dict[Oid, int], arrived: Callable[[Oid], None]
+        self, transfer: Transfer, remotes: LfsServers, group: dict[Oid, int], arrived: Callable[[Oid], None]
     ) -> None:
         """Gets the objects that no peer had from the repository's LFS servers."""
         await self._remotes.expect(transfer, list(group))
         directory = self._objects.target(transfer.oid, transfer.storage).parent
 
         async def bring(oid: Oid, size: int) -> None:
-            if await self._whole.fetch(sources.servers, oid, size, directory / str(oid)):
+            if await self._whole.fetch(remotes.servers, oid, size, directory / str(oid)):
                 arrived(oid)
 
         await asyncio.gather(*(bring(oid, size) for oid, size in group.items()))
 
     async def _take_ahead(
-        self, run: _Run, transfer: Transfer, sources: LfsServers, bring: Callable[[Oid], None]
+        self, run: _Run, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]
     ) -> None:
         run.next = None
         with _Claims(run, ()) as claims:
@@ -300,7 +300,7 @@ class SmallObjects:
                     {oid: path for oid, path in paths.items() if path.is_file()}
                 )
                 await asyncio.to_thread(list, map(bring, group))
-                self._trackers.holds(transfer, sources, group)
+                self._trackers.holds(transfer, remotes, group)
                 for oid in group:
                     if oid not in errors:
                         self._lay_ready(run, oid, ahead[oid])

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from megalfs.git.lfs.lookup import LfsServers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 OBJECTS_MAX = 100_000  # that one tracker is told of
 REPOSITORIES_MAX = 10_000
@@ -29,15 +29,15 @@ FILE = "trackers.json"
 class RepositoryTrackers:
     """What the node's announcer is to tell them."""
 
-    def __init__(self, node: Node, directory: Path) -> None:
+    def __init__(self, node: PeerNode, directory: Path) -> None:
         self._node = node
         self._path = directory / FILE
         # By the last part of a repository's name, which is all that its URLs have in common.
         self._repositories: dict[str, list[str]] = {}
 
-    def holds(self, transfer: Transfer, sources: LfsServers, oids: Iterable[Oid] | None = None) -> None:
+    def holds(self, transfer: Transfer, remotes: LfsServers, oids: Iterable[Oid] | None = None) -> None:
         """The repository's trackers may hear of the transfer's object, or of these, once the node has them."""
-        trackers = [url for url in sources.whom.trackers if url not in self._node.settings.trackers]
+        trackers = [url for url in remotes.sources.trackers if url not in self._node.settings.trackers]
         self.named((transfer.server, transfer.remote_url(is_push=False)), trackers)
         self._tell([transfer.oid] if oids is None else list(oids), trackers)
 

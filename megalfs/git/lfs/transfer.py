@@ -197,7 +197,7 @@ class Transfer(Struct, frozen=True):
         url = server_of(self.remote_url(is_push=is_push), self.top)
         return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
 
-    def sources(self, settings: Settings, told: Sequence[HostPort] = ()) -> LfsServers:
+    def remotes(self, settings: Settings, told: Sequence[HostPort] = ()) -> LfsServers:
         """Whom to ask for it; `told` are those of a p2p:// remote. Blocks; raises UsageError."""
         hints = self.action.hints if self.action is not None else []
         remote = self.remote_url(is_push=False)

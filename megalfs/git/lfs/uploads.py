@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.small import SmallObjects
     from megalfs.git.lfs.trackers import RepositoryTrackers
     from megalfs.git.lfs.transfer import Transfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ LOCKS = 64
 class _Push(Struct):
     """One push, and how much of it only this machine has."""
 
-    sources: LfsServers
+    remotes: LfsServers
     destinations: Destinations
     files: int = 0
     alone_files: int = 0
@@ -71,12 +71,12 @@ class _Reached(Struct):
         self.delivered = max(self.delivered, count)
 
 
-class Uploads:
+class LfsUploads:
     """What agents of this user push."""
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         objects: Objects,
         intake: Intake,
         small: SmallObjects,
@@ -149,9 +149,9 @@ class Uploads:
     async def _push_of(self, transfer: Transfer) -> _Push:
         if (push := self._sessions.get(transfer.session)) is not None:
             return push
-        sources = await asyncio.to_thread(transfer.sources, self._node.settings)
-        destinations = Destinations(self._node, self._objects, self._client, self._remotes, transfer, sources)
-        return self._sessions.setdefault(transfer.session, _Push(sources, destinations))
+        remotes = await asyncio.to_thread(transfer.remotes, self._node.settings)
+        destinations = Destinations(self._node, self._objects, self._client, self._remotes, transfer, remotes)
+        return self._sessions.setdefault(transfer.session, _Push(remotes, destinations))
 
     async def _upload(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
         await self._remotes.expect(transfer, [transfer.oid])
@@ -165,7 +165,7 @@ class Uploads:
         finally:
             stored.cancel()
         if not (is_sent or push.destinations.servers or transfer.locked) and transfer.size <= BULK_BYTES_MAX:
-            self._small.pushed(transfer, push.sources, push.destinations.to_directory)
+            self._small.pushed(transfer, push.remotes, push.destinations.to_directory)
         if not is_sent and not await self._is_elsewhere(push, transfer.oid):
             push.alone_files += 1
             push.alone_bytes += transfer.size
@@ -174,12 +174,12 @@ class Uploads:
     async def _store(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
         async with self._locks[transfer.oid.raw[0] % LOCKS]:
             await self._intake.take_in(path, transfer.oid, size=transfer.size, progress=reached.hash)
-        self._trackers.holds(transfer, push.sources)
+        self._trackers.holds(transfer, push.remotes)
 
     async def _is_elsewhere(self, push: _Push, oid: Oid) -> bool:
         """Whether a peer has the whole object. If the first answers of a push agree, they count for the rest."""
         if push.asked >= ORACLES and push.found in {0, push.asked}:
             return push.found > 0
-        is_found = await is_at_peer(self._node, push.sources.whom, oid)
+        is_found = await is_at_peer(self._node, push.remotes.sources, oid)
         push.asked, push.found = push.asked + 1, push.found + is_found
         return is_found

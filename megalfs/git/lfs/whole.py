@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from megalfs.formats.ids import Oid
     from megalfs.git.lfs.client import LfsClient
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ RECORD_AFTER_S = 2.0  # or when git-lfs has all its objects
 class WholeDownloads:
     """The downloads of all agents. Use `record` before the node ends."""
 
-    def __init__(self, node: Node, client: LfsClient) -> None:
+    def __init__(self, node: PeerNode, client: LfsClient) -> None:
         self._node = node
         self._client = client
         self._requests = asyncio.Semaphore(REQUESTS_AT_ONCE)

@@ -45,7 +45,7 @@ from megalfs.store.stamp import ChangedError, Stamp
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
-    from megalfs.core.whom import Whom
+    from megalfs.core.sources import Sources
     from megalfs.formats.ids import Oid
     from megalfs.git.lfs.client import LfsClient
     from megalfs.store.blobs import Store
@@ -85,7 +85,7 @@ class WorkTree(Struct, frozen=True):
             )
         return LfsSettings(parse_listed(listed), parse_listed(committed), own_environ())
 
-    def sources(self, settings: Settings) -> LfsServers:
+    def remotes(self, settings: Settings) -> LfsServers:
         """Whom to ask, as the agent finds it. Raises UsageError."""
         found = self.settings
         configured = found.server(is_push=False) or found.remote_server(remote_name(self.top), is_push=False)
@@ -139,7 +139,7 @@ class WorkTree(Struct, frozen=True):
         server = as_reached(spelled_in(self._committed(LFSCONFIG)[0]), self.remote())
         if server and installed():
             common = git("rev-parse", "--git-common-dir", cwd=self.top).rstrip("\n")
-            settle_clone(self.top / common / "config", self.sources(settings).lock_server(server), root)
+            settle_clone(self.top / common / "config", self.remotes(settings).lock_server(server), root)
 
     def offer_agent(self, settings: Settings, root: Path) -> None:
         """As `keep_to_agent`, unless the user has said whom git-lfs asks here; a clone does without it."""
@@ -203,7 +203,7 @@ class WorkTreePull(Struct, frozen=True):
     tree: WorkTree
     files: tuple[PointerFile, ...]
     extended: tuple[PointerFile, ...]  # only git-lfs can run their extensions
-    sources: LfsServers
+    remotes: LfsServers
     durable: bool
 
     @classmethod
@@ -232,7 +232,7 @@ class WorkTreePull(Struct, frozen=True):
         )
         plain = tuple(each for each in files if not each.pointer.extensions)
         extended = tuple(each for each in files if each.pointer.extensions)
-        return cls(tree, plain, extended, tree.sources(settings), settings.durable)
+        return cls(tree, plain, extended, tree.remotes(settings), settings.durable)
 
     @property
     def targets(self) -> list[str]:
@@ -242,13 +242,13 @@ class WorkTreePull(Struct, frozen=True):
             first.setdefault(file.pointer.oid, file.path)
         return [str(path) for path in first.values()]
 
-    def servers(self, named: Whom) -> Sequence[str]:
+    def servers(self, named: Sources) -> Sequence[str]:
         """The LFS servers to ask. If no source is named anywhere, that is the remote's own server."""
-        if named or not self.sources.is_empty:
-            return self.sources.servers
+        if named or not self.remotes.is_empty:
+            return self.remotes.servers
         tree = self.tree
         server = usual_server(tree.settings, remote_name(tree.top), tree.top, is_push=False)
-        is_remote = server.startswith("http") and self.sources.is_server(server)
+        is_remote = server.startswith("http") and self.remotes.is_server(server)
         return [ssh_url(tree.remote()) or server] if is_remote else []
 
     def prepare(self, store: Store, settings: Settings) -> None:
@@ -278,7 +278,7 @@ class WorkTreePull(Struct, frozen=True):
             arrived.append(file)
         mark_unchanged(self.tree.top, arrived)
 
-    def pull_extended(self, named: Whom) -> None:
+    def pull_extended(self, named: Sources) -> None:
         """Lets git-lfs pull the files with extensions. Raises StoreError if one stays a pointer."""
         for file in self.extended:
             for name in file.pointer.extensions:

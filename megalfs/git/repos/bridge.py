@@ -22,7 +22,7 @@ from megalfs.store.files import nonce
 from megalfs.store.records import read_record, write_record
 
 if TYPE_CHECKING:
-    from megalfs.store.repos import Relay, Repos
+    from megalfs.store.repos import RepoRelay, Repos
 
 ADD_AGAIN = "`megalfs repo relay add` starts it again"
 
@@ -39,7 +39,7 @@ class BridgeLogin(Struct, frozen=True):
 class Bridge:
     """Commands write its login, and the node writes its log. All methods block."""
 
-    def __init__(self, repos: Repos, relay: Relay, proxies: Mapping[str, str]) -> None:
+    def __init__(self, repos: Repos, relay: RepoRelay, proxies: Mapping[str, str]) -> None:
         self._repos, self._relay, self._proxies = repos, relay, proxies
         self._url = SocialUrl.parse(relay.url)
         name = hashlib.sha256(f"{relay.repo} {relay.url}".encode()).hexdigest()[:32]

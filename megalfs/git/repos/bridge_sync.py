@@ -13,8 +13,8 @@ from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
-    from megalfs.store.repos import Relay, Repos
+    from megalfs.node.node import PeerNode
+    from megalfs.store.repos import RepoRelay, Repos
 
 log = logging.getLogger(__name__)
 
@@ -22,9 +22,9 @@ log = logging.getLogger(__name__)
 class BridgeSync:
     """Imports the bridge's code only if a repository has one."""
 
-    def __init__(self, node: Node, repos: Repos, proxies: Mapping[str, str]) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, proxies: Mapping[str, str]) -> None:
         self._node, self._repos, self._proxies = node, repos, proxies
-        self._news: dict[Relay, asyncio.Event] = {}
+        self._news: dict[RepoRelay, asyncio.Event] = {}
         self._wake = asyncio.Event()
         self._tasks = Tasks()
 
@@ -51,7 +51,7 @@ class BridgeSync:
                 news.set()
             await self._wake.wait()
 
-    async def _run(self, relay: Relay, news: asyncio.Event) -> None:
+    async def _run(self, relay: RepoRelay, news: asyncio.Event) -> None:
         from megalfs.git.repos.bridge import Bridge
 
         bridge = Bridge(self._repos, relay, self._proxies)

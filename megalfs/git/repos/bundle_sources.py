@@ -12,7 +12,7 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.repo_state import BundleRef
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.sync import holders
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.node.pull.blob import Pull
@@ -20,7 +20,7 @@ from megalfs.node.pull.request import PullRequest
 
 if TYPE_CHECKING:
     from megalfs.git.repos.transfer import BundleTransfer
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.store.repos import Repos
 
@@ -34,7 +34,9 @@ Blame = Callable[[NodeKey, RepoId, str], Awaitable[None]]
 class BundleSources:
     """The bundles that this node holds, and who holds others."""
 
-    def __init__(self, node: Node, repos: Repos, p2p: P2p, transfer: BundleTransfer, blame: Blame) -> None:
+    def __init__(
+        self, node: PeerNode, repos: Repos, p2p: P2p, transfer: BundleTransfer, blame: Blame
+    ) -> None:
         self._node = node
         self._repos = repos
         self._p2p = p2p
@@ -93,12 +95,12 @@ class BundleSources:
             target=path,
             name=path.name,
             size=bundle.size,
-            whom=Whom(peers=self.addresses(peers), trackers=self._node.settings.trackers),
+            sources=Sources(peers=self.addresses(peers), trackers=self._node.settings.trackers),
             may_replace=lambda: True,
             wait_peers_s=SWARM_WAIT_S,
         )
         failure: MegalfsError = TemporaryError(f"nobody who has {path.name} is known")
-        if request.whom:
+        if request.sources:
             try:
                 await Pull(self._node, request).run()
                 return

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.core.repos.refs import ObjectFormat
 from megalfs.core.repos.repo_state import BundleRef, RepoState
-from megalfs.core.repos.versions import Version
+from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import IntegrityError, StoreError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.git.gitcmd import OLD_HISTORY, Setting, check_git, only_writer, run_git
@@ -72,7 +72,7 @@ def forget_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
                 store.forget(oid)
 
 
-def make_version(repos: Repos, work_tree: Path, upstreams: Sequence[str]) -> Version:
+def make_version(repos: Repos, work_tree: Path, upstreams: Sequence[str]) -> PatchVersion:
     """Makes a bundle of the commits of HEAD that a repository lacks, where this root's node finds it.
 
     Args:
@@ -97,7 +97,7 @@ def make_version(repos: Repos, work_tree: Path, upstreams: Sequence[str]) -> Ver
             )
         oid = Oid(hashlib.sha256(path.read_bytes()).digest())
         path.rename(repos.bundle_path(str(oid)))
-    return Version(tip, base, BundleRef(oid, size))
+    return PatchVersion(tip, base, BundleRef(oid, size))
 
 
 def commit_of(git_dir: Path, ref: str) -> str:

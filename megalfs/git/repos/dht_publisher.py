@@ -25,7 +25,7 @@ from megalfs.node.threads import for_asker
 if TYPE_CHECKING:
     from megalfs.git.repos.finder import Finder
     from megalfs.node.calls import Asker
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.store.repos import Repos
 
@@ -39,7 +39,7 @@ STATES_BYTES_MAX = 768 << 10  # of one answer
 class DhtPublisher:
     """Publishes this node's card, the cards of keys whose repositories it keeps, and its announcements."""
 
-    def __init__(self, node: Node, repos: Repos, p2p: P2p, finder: Finder) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, finder: Finder) -> None:
         self._node = node
         self._repos = repos
         self._p2p = p2p

@@ -29,7 +29,7 @@ from megalfs.store.dht_cache import DhtCache
 
 if TYPE_CHECKING:
     from megalfs.git.repos.sync import RepoSync
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.node.registry.resolver import NameResolver
     from megalfs.store.repos import Repos
@@ -58,7 +58,7 @@ Judge = Callable[[Visit], Awaitable[float | None]]
 class Finder:
     """The lookups of one node."""
 
-    def __init__(self, node: Node, p2p: P2p, sync: RepoSync, repos: Repos) -> None:
+    def __init__(self, node: PeerNode, p2p: P2p, sync: RepoSync, repos: Repos) -> None:
         """
         Args:
             repos: of the root that remembers what was found.

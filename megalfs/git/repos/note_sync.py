@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.git.repos.bundle_sources import BundleSources
     from megalfs.net.p2p.stream import Stream
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.store.notes import RepoNotes
     from megalfs.store.repos import Repo, Repos
@@ -43,7 +43,7 @@ EACH_S_MIN = 0.25  # for each repository, on average: what did not change is ask
 RETRY_S_MIN = 1.0
 
 
-class _Talk:
+class _ExchangeState:
     """What is known of one repository's exchanges."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class _Talk:
 class NoteSync:
     """The notes of one node."""
 
-    def __init__(self, node: Node, repos: Repos, p2p: P2p, sources: BundleSources) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, sources: BundleSources) -> None:
         self.listener: Callable[[RepoId], None] = lambda _: None  # told of each repository that has new notes
         self.exchanged: Callable[[NodeKey, RepoId], None] = lambda *_: None  # of each peer that answered
         self._node = node
@@ -66,7 +66,7 @@ class NoteSync:
         self._p2p = p2p
         self._sources = sources
         self._rng = node.swarms.make_rng()
-        self._talks: dict[RepoId, _Talk] = {}
+        self._talks: dict[RepoId, _ExchangeState] = {}
         self._room = asyncio.Semaphore(EXCHANGES_MAX)
         self._wake = asyncio.Event()
         self._tasks = Tasks()
@@ -118,7 +118,7 @@ class NoteSync:
         interval_s = max(self._node.settings.sync_interval_s, EACH_S_MIN * len(discussed))
         next_s = now + interval_s
         for repo, count in discussed:
-            talk = self._talks.setdefault(repo.id, _Talk())
+            talk = self._talks.setdefault(repo.id, _ExchangeState())
             if talk.count != count:
                 talk.count, talk.due_s = count, 0.0
                 self.listener(repo.id)
@@ -133,9 +133,9 @@ class NoteSync:
 
     async def sync(self, repo: Repo) -> int:
         """Exchanges notes with those who should have them; returns how many came."""
-        talk = self._talks.setdefault(repo.id, _Talk())
+        talk = self._talks.setdefault(repo.id, _ExchangeState())
         async with talk.lock:
-            peers = await asyncio.to_thread(self._whom, repo, talk)
+            peers = await asyncio.to_thread(self._sync_peers, repo, talk)
             answers = await asyncio.gather(*(self._try(peer, repo) for peer in peers))
             talk.silent = {peer for peer, came in zip(peers, answers, strict=True) if came is None}
             talk.failures = talk.failures + 1 if peers and len(talk.silent) == len(peers) else 0
@@ -148,7 +148,7 @@ class NoteSync:
             self.wake()  # what came goes on to others, and what was written meanwhile
         return sum(came or 0 for came in answers)
 
-    def _whom(self, repo: Repo, talk: _Talk) -> list[NodeKey]:
+    def _sync_peers(self, repo: Repo, talk: _ExchangeState) -> list[NodeKey]:
         others = [key for key in (*self._sources.holders(repo.id), *talk.askers) if key != repo.creator]
         others = [key for key in dict.fromkeys(others) if self._repos.access.may_read(key, repo.id)]
         self._rng.shuffle(others)
@@ -200,7 +200,7 @@ class NoteSync:
             await stream.refuse(error)
             return
         await stream.accept()
-        askers = self._talks.setdefault(repo, _Talk()).askers
+        askers = self._talks.setdefault(repo, _ExchangeState()).askers
         askers.pop(stream.peer, None)
         askers[stream.peer] = None
         if len(askers) > ASKERS_MAX:

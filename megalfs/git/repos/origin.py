@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from megalfs.store.repos import Repos
 
 
-class WorkTree(Struct, frozen=True):
+class CurrentRepo(Struct, frozen=True):
     """What git says of the directory that a command was typed in; empty texts for what is not set."""
 
     git_dir: Path
@@ -27,7 +27,7 @@ class WorkTree(Struct, frozen=True):
     user: str
 
     @classmethod
-    def find(cls, directory: Path) -> WorkTree | None:
+    def find(cls, directory: Path) -> CurrentRepo | None:
         """The repository around a directory; None outside of any.
 
         Raises:
@@ -52,7 +52,7 @@ class WorkTree(Struct, frozen=True):
         return cls(git_dir, settings.get("remote.origin.url", ""), settings.get("user.name", ""))
 
 
-def origin_of(repos: Repos, tree: WorkTree) -> Repo:
+def origin_of(repos: Repos, tree: CurrentRepo) -> Repo:
     """The shared repository of a work tree. One that no node told us of is known from now on.
 
     Raises:
@@ -75,7 +75,7 @@ def origin_of(repos: Repos, tree: WorkTree) -> Repo:
     return _learn(repos, tree, url)
 
 
-def _learn(repos: Repos, tree: WorkTree, url: RepoUrl) -> Repo:
+def _learn(repos: Repos, tree: CurrentRepo, url: RepoUrl) -> Repo:
     """Notes a repository that was cloned from its owner, and where he is: so the node finds him after a restart."""
     try:
         root = root_commit(tree.git_dir)

@@ -22,7 +22,7 @@ from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.repos.bundles import forget_past_bundles, make_bundle
 from megalfs.git.repos.shared import (
-    Snapshot,
+    SharedRefs,
     head_of,
     keep_head,
     not_copied,
@@ -104,7 +104,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
 def _is_current(
     last: RepoState,
     repo: Repo,
-    found: Snapshot,
+    found: SharedRefs,
     writers: tuple[NodeKey, ...],
     readers: tuple[NodeKey, ...],
     now: int,
@@ -115,8 +115,8 @@ def _is_current(
 
 
 def _bundle(
-    store: Store, repos: Repos, repo: Repo, last: RepoState | None, found: Snapshot, seq: int
-) -> tuple[Snapshot, tuple[BundleRef, ...]]:
+    store: Store, repos: Repos, repo: Repo, last: RepoState | None, found: SharedRefs, seq: int
+) -> tuple[SharedRefs, tuple[BundleRef, ...]]:
     """The bundles that bring a newcomer to the snapshot, with a new one when the last ones do not."""
     git_dir = Path(repo.path)
     for _ in range(SNAPSHOTS_MAX):
@@ -137,7 +137,7 @@ def _bundle(
 
 
 def _still_shown(
-    store: Store, git_dir: Path, bundles: tuple[BundleRef, ...], found: Snapshot
+    store: Store, git_dir: Path, bundles: tuple[BundleRef, ...], found: SharedRefs
 ) -> tuple[tuple[BundleRef, ...], list[str]]:
     """The bundles before the first one with commits that were taken back since, and the tips that they bring."""
     tips: set[str] = set()

@@ -11,7 +11,7 @@ from megalfs.git.gitcmd import only_writer, run_git
 from megalfs.git.repos.bundles import STRICT, commit_of, has_objects
 
 if TYPE_CHECKING:
-    from megalfs.core.repos.versions import Version
+    from megalfs.core.repos.versions import PatchVersion
     from megalfs.store.repos import Repo
 
 PATCHES = "refs/patches/"
@@ -27,7 +27,7 @@ def patch_refs(row: Repo) -> dict[str, str]:
     return dict(pairs)
 
 
-def take_patch(row: Repo, bundle: Path, version: Version, ref: str) -> None:
+def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None:
     """Takes the commits of a bundle, and sets `ref` to their tip.
 
     Raises:

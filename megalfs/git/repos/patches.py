@@ -21,14 +21,14 @@ from megalfs.core.repos.board import Item, fold
 from megalfs.core.repos.drafts import merged
 from megalfs.core.repos.repo_state import BundleRef
 from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.versions import Version
+from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos.bundles import PATCH_BYTES_MAX, commit_of, has_objects
 from megalfs.git.repos.mails import bundle_mails
 from megalfs.git.repos.patch_refs import PATCHES, has_changes, patch_refs, take_patch
 from megalfs.git.repos.repo_queue import RepoQueue
-from megalfs.git.repos.transfer import LEND
+from megalfs.git.repos.transfer import OFFER_BUNDLES
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import for_asker
 from megalfs.store.note_authors import load_note_author
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from megalfs.git.repos.bundle_sources import BundleSources
     from megalfs.git.repos.transfer import BundleTransfer
     from megalfs.net.p2p.stream import Stream
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.store.repos import Repo, Repos
 
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 PATCHES_BYTES_MAX = 512 << 20  # of one repository; of more, the latest are kept
 BUNDLE_S_MAX = 600.0  # the others wait for it meanwhile; what came is kept, and goes on later
-LENT_MAX = 10_000
+OFFERED_MAX = 10_000
 
 
 class _Made(Struct, frozen=True):
@@ -63,7 +63,7 @@ class PatchKeeper:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         repos: Repos,
         p2p: P2p,
         sources: BundleSources,
@@ -86,8 +86,8 @@ class PatchKeeper:
         self._tasks = Tasks()
         self._taking = asyncio.Lock()  # one patch after the other goes by the same ref
         self._refused: set[str] = set()  # tips of patches that are damaged, or take too much to read
-        self._lent: set[tuple[NodeKey, Oid]] = set()
-        p2p.register(LEND, self._borrow)
+        self._offered: set[tuple[NodeKey, Oid]] = set()
+        p2p.register(OFFER_BUNDLES, self._accept_bundles)
 
     def start(self) -> None:
         """Begins to look after what `queue` has."""
@@ -125,7 +125,7 @@ class PatchKeeper:
         notes = self._repos.notes(row)
         return [item for item in fold(notes.all(), notes.maintainers).items if item.is_patch]
 
-    async def _bring(self, row: Repo, item: Item, known: str, lender: Stream | None = None) -> None:
+    async def _bring(self, row: Repo, item: Item, known: str, offerer: Stream | None = None) -> None:
         """Keeps the newest commits of a patch, and has them as a ref of our copy where there is one.
 
         Args:
@@ -135,7 +135,7 @@ class PatchKeeper:
         version, ref = item.versions[-1], f"{PATCHES}{item.short}"
         is_known = known != "" and known == self._tip(row, item)
         if version.bundle is not None:
-            path = await self._bundle(row, item, version.bundle, lender)
+            path = await self._bundle(row, item, version.bundle, offerer)
             if row.path and not is_known:
                 if version.tip in self._refused:
                     return
@@ -149,13 +149,13 @@ class PatchKeeper:
             async with self._taking:
                 await asyncio.to_thread(self._take_mails, row, item, ref)
 
-    async def _bundle(self, row: Repo, item: Item, bundle: BundleRef, lender: Stream | None) -> Path:
+    async def _bundle(self, row: Repo, item: Item, bundle: BundleRef, offerer: Stream | None) -> Path:
         """The file with a patch's newest commits; where we have no copy, only what the user offers himself is here."""
         path = self._repos.bundle_path(str(bundle.oid))
         if not await asyncio.to_thread(self._hold, row, bundle.oid) and row.path:
             try:
                 async with asyncio.timeout(BUNDLE_S_MAX):
-                    await self._fetch(row, item, bundle, path, lender)
+                    await self._fetch(row, item, bundle, path, offerer)
             except TimeoutError as error:
                 raise TemporaryError("its bundle comes too slowly") from error
             await asyncio.to_thread(self._hold, row, bundle.oid)
@@ -171,10 +171,10 @@ class PatchKeeper:
         return self._node.store.holds(oid)
 
     async def _fetch(
-        self, row: Repo, item: Item, bundle: BundleRef, path: Path, lender: Stream | None
+        self, row: Repo, item: Item, bundle: BundleRef, path: Path, offerer: Stream | None
     ) -> None:
-        if lender is not None:
-            while not await self._transfer.take_bundle(lender, row.id, bundle, path):
+        if offerer is not None:
+            while not await self._transfer.take_bundle(offerer, row.id, bundle, path):
                 pass  # what was here before belonged to another one
             return
         failure: MegalfsError = TemporaryError("nobody who has its bundle is known")
@@ -191,26 +191,26 @@ class PatchKeeper:
 
     def met(self, peer: NodeKey, repo: RepoId) -> None:
         """A peer that knows the user's patches by now may lack their commits, and not be able to dial us."""
-        self._tasks.start(self._lend(peer, repo))
+        self._tasks.start(self._offer_bundles(peer, repo))
 
-    async def _lend(self, peer: NodeKey, repo: RepoId) -> None:
+    async def _offer_bundles(self, peer: NodeKey, repo: RepoId) -> None:
         try:
             held = await asyncio.to_thread(self._held, repo)
-            if any((peer, oid) not in self._lent for oid in held):
-                await self._transfer.lend(peer, repo, held)
+            if any((peer, oid) not in self._offered for oid in held):
+                await self._transfer.offer_bundles(peer, repo, held)
         except MegalfsError as error:
             log.debug("%s takes no patches of %s: %s", peer, repo, error)
             return
-        if len(self._lent) > LENT_MAX:
-            self._lent.clear()
-        self._lent |= {(peer, oid) for oid in held}
+        if len(self._offered) > OFFERED_MAX:
+            self._offered.clear()
+        self._offered |= {(peer, oid) for oid in held}
 
     def _held(self, repo: RepoId) -> set[Oid]:
         row = self._repos.find(repo)
         ours = self._repos.notes(row).bundles(by=self._node.key.public) if row else ()
         return {oid for oid in ours if row and self._hold(row, oid)}
 
-    async def _borrow(self, stream: Stream) -> None:
+    async def _accept_bundles(self, stream: Stream) -> None:
         """Takes what we lack of somebody's own patches: with those of others he could take his time."""
         try:
             repo = RepoId.parse(stream.subject)
@@ -231,7 +231,7 @@ class PatchKeeper:
             bundle = item.versions[-1].bundle
             if bundle is not None and bundle.oid.raw in held and item.author.node == stream.peer:
                 try:
-                    await self._bring(row, item, refs.get(f"{PATCHES}{item.short}", ""), lender=stream)
+                    await self._bring(row, item, refs.get(f"{PATCHES}{item.short}", ""), offerer=stream)
                 except MegalfsError as error:
                     log.info("patch %s of %s: %s", item.short, row.name, error)
         await stream.finish()
@@ -249,7 +249,7 @@ class PatchKeeper:
         path = self._repos.bundle_path(f"mails-{last}")
         try:
             tip, base = bundle_mails(git_dir, version.mails, head, path)
-            take_patch(row, path, Version(tip, base), ref)
+            take_patch(row, path, PatchVersion(tip, base), ref)
         except IntegrityError as error:
             log.info("patch %s of %s does not apply: %s", item.short, row.name, error)
             tip = ""

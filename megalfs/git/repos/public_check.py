@@ -20,7 +20,7 @@ from megalfs.core.repos.server_urls import ServerUrl, shared_in
 from megalfs.errors import MegalfsError, NotAuthorisedError, PolicyError, TemporaryError
 from megalfs.git.gitcmd import Setting, end_git, start_git
 from megalfs.net import reach, socks
-from megalfs.net.http import Connection
+from megalfs.net.http import HttpConnection
 
 LIST_S_MAX = 30.0
 _REFUSED = re.compile(rb"could not read Username|Authentication failed|not found|error: 4(0[134]|10|51)")
@@ -54,7 +54,7 @@ class PublicRepo(Struct, frozen=True):
         headers = {"Content-Type": "application/x-git-upload-pack-request", "Git-Protocol": "version=2"}
         lines: list[str] = []
         with (
-            closing(Connection(urlsplit(self.base), proxies={}, context=context)) as connection,
+            closing(HttpConnection(urlsplit(self.base), proxies={}, context=context)) as connection,
             connection.request(
                 "POST", f"{self.base}/git-upload-pack", headers=headers, body=body
             ) as response,

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 READ_BYTES_MAX = 4 << 20  # the last ten thousand or so
 
 
-class Push(Struct, frozen=True):
+class PushRecord(Struct, frozen=True):
     """One ref that somebody moved; `old` or `new` is all zeros where it was made or deleted."""
 
     time: str
@@ -47,13 +47,13 @@ def push_log(root: Root) -> Path:
     return root.host / "pushes.log"
 
 
-def read_pushes(root: Root) -> dict[RepoId, list[Push]]:
+def read_pushes(root: Root) -> dict[RepoId, list[PushRecord]]:
     """The pushes to the repositories of this root, the oldest first.
 
     Raises:
         MegalfsError: the disk failed.
     """
-    path, found = push_log(root), defaultdict[RepoId, list[Push]](list)
+    path, found = push_log(root), defaultdict[RepoId, list[PushRecord]](list)
     if not path.exists():
         return found
     with map_os_errors("cannot read who pushed"), path.open("rb") as file:
@@ -67,7 +67,7 @@ def read_pushes(root: Root) -> dict[RepoId, list[Push]]:
     return found
 
 
-def _parse(line: str) -> tuple[RepoId, Push]:
+def _parse(line: str) -> tuple[RepoId, PushRecord]:
     match line.split(" "):
         case [time, repo, ref, old, new, key]:
             signer = None
@@ -75,4 +75,4 @@ def _parse(line: str) -> tuple[RepoId, Push]:
             signer = NodeKey.parse(text)
         case _:
             raise UsageError(f"not a push: {line[:80]!r}")
-    return RepoId.parse(repo), Push(time, check_ref(ref), old, new, NodeKey.parse(key), signer)
+    return RepoId.parse(repo), PushRecord(time, check_ref(ref), old, new, NodeKey.parse(key), signer)

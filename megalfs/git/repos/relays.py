@@ -37,9 +37,9 @@ from megalfs.store.note_authors import load_note_author
 if TYPE_CHECKING:
     from megalfs.core.repos.repo_state import RepoState
     from megalfs.core.repos.repoid import RepoId
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.notes import RepoNotes
-    from megalfs.store.repos import Relay, Repo, Repos
+    from megalfs.store.repos import Repo, RepoRelay, Repos
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ def announcement_tags(repo: Repo, relays: Iterable[str]) -> tuple[Tag, ...]:
 class RelaySync:
     """The relays of one node's repositories, each with a connection that stays."""
 
-    def __init__(self, node: Node, repos: Repos, bring: Callable[[RepoId], Awaitable[object]]) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, bring: Callable[[RepoId], Awaitable[object]]) -> None:
         """
         Args:
             bring: has somebody's repository brought to its newest state.
@@ -72,8 +72,8 @@ class RelaySync:
         self._node = node
         self._repos = repos
         self._bring = bring
-        self.problems: dict[Relay, str] = {}  # why a relay does not give or take what it should
-        self._news: dict[Relay, asyncio.Event] = {}  # set when there may be something to publish
+        self.problems: dict[RepoRelay, str] = {}  # why a relay does not give or take what it should
+        self._news: dict[RepoRelay, asyncio.Event] = {}  # set when there may be something to publish
         self._wake = asyncio.Event()
         self._tasks = Tasks()
 
@@ -101,7 +101,7 @@ class RelaySync:
                 news.set()
             await self._wake.wait()
 
-    async def _stay(self, relay: Relay) -> None:
+    async def _stay(self, relay: RepoRelay) -> None:
         """Is connected for as long as the relay is wanted."""
         while relay in await asyncio.to_thread(self._repos.relays):
             try:
@@ -117,7 +117,7 @@ class RelaySync:
         del self._news[relay]
         self.problems.pop(relay, None)
 
-    async def _exchange(self, talk: RelayTalk, relay: Relay) -> None:
+    async def _exchange(self, talk: RelayTalk, relay: RepoRelay) -> None:
         there: set[str] = set()  # ids of what the relay has, and of what an event of kind 111 stands beside
         since, end_s, refusal = 0, self._node.now() + STAY_S_MAX, ""
         while self._node.now() < end_s and relay in await asyncio.to_thread(self._repos.relays):
@@ -139,7 +139,7 @@ class RelaySync:
                 async with asyncio.timeout(self._node.settings.sync_interval_s):
                     await talk.wait(self._news[relay], since=since)
 
-    async def _take(self, relay: Relay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
+    async def _take(self, relay: RepoRelay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
         """Keeps what others wrote there; what the owner tells of new commits has them fetched."""
         try:
             came = await asyncio.to_thread(notes.take, [note.encode() for note in there])
@@ -158,7 +158,7 @@ class RelaySync:
         except MegalfsError as error:
             log.info("the new commits of %s: %s", repo.name, error)
 
-    async def _publish(self, talk: RelayTalk, relay: Relay, repo: Repo, there: set[str]) -> str:
+    async def _publish(self, talk: RelayTalk, relay: RepoRelay, repo: Repo, there: set[str]) -> str:
         """Gives the relay what it lacks, and adds that to `there`; returns why it refuses some of it."""
         refusal = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
@@ -187,7 +187,9 @@ class RelaySync:
             found += await talk.ask({"#e": some}, {"#E": some}, since=since)
         return found
 
-    def _shadows(self, repo: Repo, relay: Relay, notes: Sequence[Note], there: Container[str]) -> list[Note]:
+    def _shadows(
+        self, repo: Repo, relay: RepoRelay, notes: Sequence[Note], there: Container[str]
+    ) -> list[Note]:
         """What stands beside notes, dated as they and the state are, so that it is the same event each time."""
         states = self._repos.states.newest(repo.id)
         if len(states) != 1 or len(repo.root) != 2 * SHA1_BYTES:

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.sync import Rounds
+from megalfs.core.repos.sync import SyncSchedule
 from megalfs.errors import MegalfsError
 from megalfs.net.tasks import wait_at_most
 
 if TYPE_CHECKING:
     from megalfs.core.repos.repoid import RepoId
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 class RepoQueue:
     """What fails is tried again later, and holds up nothing else."""
 
-    def __init__(self, node: Node, about: str, work: Callable[[RepoId], Awaitable[None]]) -> None:
+    def __init__(self, node: PeerNode, about: str, work: Callable[[RepoId], Awaitable[None]]) -> None:
         """
         Args:
             about: what the work is about, for the log, such as "patches".
@@ -29,7 +29,7 @@ class RepoQueue:
         self._node = node
         self._about = about
         self._work = work
-        self._rounds = Rounds(node.settings.sync_interval_s)
+        self._rounds = SyncSchedule(node.settings.sync_interval_s)
         self._waiting: dict[RepoId, None] = {}
         self._wake = asyncio.Event()
 

@@ -36,7 +36,7 @@ from megalfs.node.p2p import P2p, P2pOptions
 from megalfs.store.repos import Repos
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node, ServiceFactory
+    from megalfs.node.node import PeerNode, ServiceFactory
     from megalfs.node.registry.registry_service import RegistryService
 
 
@@ -52,7 +52,7 @@ class _GossipLinks:
 class RepoLayer:
     """As `node.node.Service`; with that of git-lfs, whose objects the repositories' remotes lead to."""
 
-    def __init__(self, node: Node, options: P2pOptions, *, home: Repos | None = None) -> None:
+    def __init__(self, node: PeerNode, options: P2pOptions, *, home: Repos | None = None) -> None:
         """
         Args:
             home: for a temporary node, the user's own root, which has names and remembers addresses.

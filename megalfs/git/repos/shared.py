@@ -24,7 +24,7 @@ _SHARED_HEAD = "megalfs"  # in the .git of a work tree
 _SHOWN = (b"refs/heads/", b"refs/tags/", b"refs/patches/")  # as SHARED_REFS of server.py
 
 
-class Snapshot(Struct, frozen=True):
+class SharedRefs(Struct, frozen=True):
     """What a repository shares: branches and tags that other nodes accept, and which branch HEAD is on."""
 
     refs: dict[str, str]
@@ -103,10 +103,10 @@ def find_repository(repos: Repos, text: str) -> Repo:
     return (own or found)[0]
 
 
-def snapshot(git_dir: Path) -> Snapshot:
+def snapshot(git_dir: Path) -> SharedRefs:
     """The shared refs of a repository now."""
     refs = shared_refs(git_dir)
-    return Snapshot(refs, _branch(git_dir, refs))
+    return SharedRefs(refs, _branch(git_dir, refs))
 
 
 def shared_refs(git_dir: Path) -> dict[str, str]:

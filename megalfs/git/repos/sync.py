@@ -21,7 +21,7 @@ from megalfs.core.repos.gossip import Learned
 from megalfs.core.repos.refs import object_format
 from megalfs.core.repos.repo_state import RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import Rounds, Step, announced_seq, next_step
+from megalfs.core.repos.sync import Step, SyncSchedule, announced_seq, next_step
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -42,7 +42,7 @@ from megalfs.node.events import tell
 from megalfs.store.repos import Repo
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.store.repos import Repos
 
@@ -57,12 +57,12 @@ LOOK_ANYWAY_S = 86400.0
 class RepoSync:
     """The repositories of one node."""
 
-    def __init__(self, node: Node, repos: Repos, p2p: P2p) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, p2p: P2p) -> None:
         self._node = node
         self._repos = repos
         self._p2p = p2p
         self.transfer = BundleTransfer(node.store, repos, p2p)
-        self._rounds = Rounds(node.settings.sync_interval_s)
+        self._rounds = SyncSchedule(node.settings.sync_interval_s)
         self._intake = StateIntake(
             repos, p2p, self.transfer,
             trusted=node.settings.trusted_keys, lock=self._lock, changed=self._changed,

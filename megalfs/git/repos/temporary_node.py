@@ -19,7 +19,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.helper_protocol import SOCKET_NAME
 from megalfs.git.repos.service import RepoLayer
 from megalfs.node.api import http_server
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.p2p import P2pOptions
 from megalfs.store.blobs import Store
 from megalfs.store.repos import Repos
@@ -53,7 +53,7 @@ def temporary_node(home: Path, settings: Settings) -> Iterator[Path]:
     async def run(store: Store, repos: Repos) -> None:
         try:
             layer = partial(RepoLayer, options=P2pOptions(addr=_LOOPBACK), home=repos)
-            node = Node(store, own, key, services=[layer])
+            node = PeerNode(store, own, key, services=[layer])
             await node.start(_LOOPBACK, http=http_server)
         except Exception as error:  # noqa: BLE001 - raised in the calling thread
             started.set_exception(error)

@@ -23,9 +23,9 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.bundle_protocol import (
     CHUNK_BYTES,
     BundleReceiver,
+    BundleRequest,
     Chunk,
     Done,
-    Request,
     Start,
     decode,
     encode,
@@ -113,7 +113,7 @@ def _suffix(repo: RepoId) -> str:
     return f"-{repo.digest.hex()}.partial"
 
 
-LEND = "lend"  # as `bundle`, but whoever dialled says what he has, and is asked
+OFFER_BUNDLES = "lend"  # as `bundle`, but whoever dialled says what he has, and is asked
 STATES_MAX = 65  # of one answer: all that a node keeps
 ANSWER_S_MAX = 30.0
 _END = b"\n"
@@ -205,13 +205,13 @@ class BundleTransfer:
         partial.finish()
         return True
 
-    async def lend(self, peer: NodeKey, repo: RepoId, held: set[Oid]) -> None:
+    async def offer_bundles(self, peer: NodeKey, repo: RepoId, held: set[Oid]) -> None:
         """Has a peer take what it lacks of these bundles: it may not be able to dial us.
 
         Raises:
             MegalfsError: the peer cannot be reached, or wants none.
         """
-        remote = await self._p2p.open(peer, LEND, str(repo))
+        remote = await self._p2p.open(peer, OFFER_BUNDLES, str(repo))
         try:
             await remote.stream.send(b"".join(oid.raw for oid in held)[:FRAME_BYTES_MAX])
             while frame := await remote.stream.receive():
@@ -299,7 +299,7 @@ class BundleTransfer:
 
     async def _send_bundle(self, stream: Stream, repo: RepoId, offered: set[Oid], frame: bytes) -> None:
         request = decode(frame)
-        if not isinstance(request, Request) or request.oid not in offered:
+        if not isinstance(request, BundleRequest) or request.oid not in offered:
             raise RemoteProtocolError("asks for what is no bundle of this repository")
         with await for_asker(self._open, repo, request.oid) as blob:
             size = os.fstat(blob.fileno()).st_size

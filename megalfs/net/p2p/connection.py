@@ -42,7 +42,7 @@ Received = Callable[[bytes], None]
 Ended = Callable[[Exception | None], None]
 
 
-class Way(Struct, frozen=True):
+class DialRoute(Struct, frozen=True):
     """How a connection came about; as it is, one end dialled the other.
 
     Attributes:
@@ -67,7 +67,7 @@ class Connection(asyncio.Protocol):
         *,
         expected: NodeKey | None = None,
         made: Callable[[Connection], None] = lambda _: None,
-        way: Way | None = None,
+        way: DialRoute | None = None,
     ) -> None:
         """
         Args:
@@ -77,7 +77,7 @@ class Connection(asyncio.Protocol):
             way: how it came about, where that was not by dialling the other end.
         """
         self.peer: NodeKey | None = None
-        self.way = way or Way()
+        self.way = way or DialRoute()
         self._expected = expected
         self._made = made
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -101,7 +101,12 @@ class Connection(asyncio.Protocol):
 
     @classmethod
     async def over(
-        cls, sock: Socket, private: SigningKey, *, expected: NodeKey | None = None, way: Way | None = None
+        cls,
+        sock: Socket,
+        private: SigningKey,
+        *,
+        expected: NodeKey | None = None,
+        way: DialRoute | None = None,
     ) -> Connection:
         """On a socket that we connected, once both ends have proven their keys; raises as `shake`."""
         make = partial(cls, contexts_of(private).client, expected=expected, way=way)

@@ -15,7 +15,7 @@ from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, Temp
 from megalfs.formats.hostport import HostPort
 from megalfs.net import socks
 from megalfs.net.p2p.quic import QuicCarrier
-from megalfs.net.p2p.stream import Carrier, Link, Stream, UnreachableError
+from megalfs.net.p2p.stream import Carrier, PeerLink, Stream, UnreachableError
 from megalfs.net.p2p.tls import TlsCarrier
 
 NEXT_ADDRESS_S = 0.25  # as browsers wait between addresses of a host (RFC 8305)
@@ -26,10 +26,10 @@ class PeerStream(Struct, frozen=True):
     """A stream and the link it lives on."""
 
     stream: Stream
-    link: Link
+    link: PeerLink
 
     @classmethod
-    async def on(cls, link: Link, service: str, subject: str, *, proof: bytes = b"") -> PeerStream:
+    async def on(cls, link: PeerLink, service: str, subject: str, *, proof: bytes = b"") -> PeerStream:
         """A stream of a link that nothing else uses; raises what the peer refused with."""
         try:
             return cls(await link.open(service, subject, proof=proof), link)
@@ -79,10 +79,10 @@ def dials_to(
 
 async def first_link(
     dials: Iterable[Dial],
-    run: Callable[[Dial], Awaitable[Link]],
+    run: Callable[[Dial], Awaitable[PeerLink]],
     *,
     failed: Callable[[Dial], None] = lambda _: None,
-) -> tuple[Dial, Link]:
+) -> tuple[Dial, PeerLink]:
     """The first link that comes about, and how; a try begins at once when none of the ones before goes on.
 
     Args:
@@ -93,7 +93,7 @@ async def first_link(
         MegalfsError: why none did.
     """
     loop = asyncio.get_running_loop()
-    waiting, running = deque(dials), dict[asyncio.Future[Link], Dial]()
+    waiting, running = deque(dials), dict[asyncio.Future[PeerLink], Dial]()
     started, failures = loop.time(), dict[Dial, MegalfsError]()
     try:
         while waiting or running:
@@ -117,7 +117,7 @@ async def first_link(
         for task in running:
             task.cancel()
         for late in await asyncio.gather(*running, return_exceptions=True):
-            if isinstance(late, Link):
+            if isinstance(late, PeerLink):
                 await late.close()
 
 

@@ -20,7 +20,7 @@ from megalfs.errors import MegalfsError, NotAuthorisedError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.p2p.certificates import ALPN, certificate_of, contexts_of
 from megalfs.net.p2p.connection import Connection
-from megalfs.net.p2p.stream import Link, Reception, unreachable
+from megalfs.net.p2p.stream import PeerLink, Reception, unreachable
 from megalfs.net.p2p.tls import settled
 from megalfs.net.sockets import cannot_listen
 
@@ -46,7 +46,7 @@ class QuicCarrier:
     def __init__(self, private: SigningKey) -> None:
         self._private = private
 
-    async def dial(self, address: HostPort, key: NodeKey) -> Link:
+    async def dial(self, address: HostPort, key: NodeKey) -> PeerLink:
         """Reaches a key over UDP; all streams of the link share one QUIC connection."""
         import ssl
 
@@ -62,7 +62,7 @@ class QuicCarrier:
             )
             await _connected(protocol)
             open_stream = partial(self._connect, protocol, key)
-            return Link(await open_stream(), open_stream, close=stack.aclose)
+            return PeerLink(await open_stream(), open_stream, close=stack.aclose)
         except (OSError, TimeoutError) as error:
             await stack.aclose()
             raise unreachable(key, address, error, protocol="UDP") from error

@@ -24,13 +24,13 @@ from megalfs.core.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, PolicyError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import socks
-from megalfs.net.p2p.connection import HANDSHAKE_S_MAX, Connection, Way
-from megalfs.net.p2p.stream import Link, Stream
+from megalfs.net.p2p.connection import HANDSHAKE_S_MAX, Connection, DialRoute
+from megalfs.net.p2p.stream import PeerLink, Stream
 from megalfs.net.sockets import reachable_host
 
 MEET = "meet"  # the service by which two nodes agree to connect at once
-KNOCK_S_MAX = 1.0  # one SYN may get lost at a gateway that has not seen the other end's yet
-KNOCK_AGAIN_S = 0.02  # after a gateway refused
+PUNCH_S_MAX = 1.0  # one SYN may get lost at a gateway that has not seen the other end's yet
+PUNCH_AGAIN_S = 0.02  # after a gateway refused
 UNMET_S = 600.0  # two that could not meet do not try again for so long: each try takes a second
 UNMET_MAX = 1000
 MEETINGS_A_MINUTE = 120  # what callers and relays can make a waiting node knock at
@@ -42,10 +42,10 @@ _meetings: deque[float] = deque(maxlen=MEETINGS_A_MINUTE)
 class Guest(socket.socket):
     """A connection that came by no listening port: only nodes have business on it."""
 
-    way: Way
+    way: DialRoute
 
     @classmethod
-    def of(cls, sock: socket.socket, way: Way) -> Guest:
+    def of(cls, sock: socket.socket, way: DialRoute) -> Guest:
         """Takes the place of `sock`."""
         guest = cls(fileno=sock.detach())
         guest.setblocking(False)
@@ -81,12 +81,12 @@ class AtRelay:
         if sock is not None:
             with suppress(MegalfsError):  # somebody else sits where the relay saw the node
                 return await Connection.over(
-                    sock, self._private, expected=self._key, way=Way(again=self.again)
+                    sock, self._private, expected=self._key, way=DialRoute(again=self.again)
                 )
         return await self._call()
 
     async def _call(self) -> Connection:
-        way = Way(is_relayed=True, again=self.again)
+        way = DialRoute(is_relayed=True, again=self.again)
         return await Connection.over(await self._reach(), self._private, expected=self._key, way=way)
 
     async def again(self) -> socket.socket:
@@ -111,12 +111,12 @@ class AtRelay:
         now, pair = asyncio.get_running_loop().time(), (self._key, reachable_host("::"))
         if now - _unmet.get(pair, -UNMET_S) < UNMET_S:
             return None
-        link = Link(await self._call(), self._call)
+        link = PeerLink(await self._call(), self._call)
         try:
             stream = await link.open(MEET)
             async with asyncio.timeout(HANDSHAKE_S_MAX):
                 place = _fit_to_meet((await stream.receive()).decode(), stream.connection, is_near=True)
-            sock = await _knock(place, stream.connection)
+            sock = await _punch_hole(place, stream.connection)
         except (BusyError, TemporaryError):
             return None  # which says nothing of the gateways
         except (MegalfsError, OSError, TimeoutError, ValueError):
@@ -155,7 +155,7 @@ async def take_call(relay: Connection, token: bytes) -> Guest:
             raise
     except (OSError, TimeoutError, msgspec.MsgspecError) as error:
         raise TemporaryError(f"a call at a relay was lost: {error}") from error
-    return Guest.of(sock, Way(is_relayed=True, ends=ends))
+    return Guest.of(sock, DialRoute(is_relayed=True, ends=ends))
 
 
 async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Callable[[], int]) -> None:
@@ -184,8 +184,8 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
     await stream.accept()
     await stream.send(str(own).encode())
     await stream.finish()
-    if not is_one_network and (sock := await _knock(place, connection)) is not None:
-        take(Guest.of(sock, Way()))
+    if not is_one_network and (sock := await _punch_hole(place, connection)) is not None:
+        take(Guest.of(sock, DialRoute()))
 
 
 # --- both ------------------------------------------------------------------------------------------------------
@@ -204,10 +204,10 @@ def _fit_to_meet(address: str, relayed: Connection, *, is_near: bool = False) ->
     return place
 
 
-async def _knock(place: HostPort, relayed: Connection) -> socket.socket | None:
+async def _punch_hole(place: HostPort, relayed: Connection) -> socket.socket | None:
     """Connects to who connects to us, from the port that a relay has seen; None when that does not come about."""
     loop, own = asyncio.get_running_loop(), relayed.socket.getsockname()
-    until = loop.time() + KNOCK_S_MAX
+    until = loop.time() + PUNCH_S_MAX
     while loop.time() < until:
         sock = socket.socket(socket.AF_INET6 if ":" in own[0] else socket.AF_INET, socket.SOCK_STREAM)
         try:
@@ -218,7 +218,7 @@ async def _knock(place: HostPort, relayed: Connection) -> socket.socket | None:
                 await loop.sock_connect(sock, (place.host, place.port))
         except (OSError, TimeoutError):
             sock.close()
-            await asyncio.sleep(KNOCK_AGAIN_S)
+            await asyncio.sleep(PUNCH_AGAIN_S)
         except BaseException:
             sock.close()
             raise

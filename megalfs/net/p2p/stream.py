@@ -250,7 +250,7 @@ IsAllowed = Callable[[NodeKey, bytes], bool]
 Connect = Callable[[], Coroutine[None, None, Connection]]
 
 
-class Link:
+class PeerLink:
     """The way to one peer, whose key was proven; each stream is a connection of its own."""
 
     def __init__(
@@ -314,7 +314,7 @@ class Link:
 class Carrier(Protocol):
     """One way to reach nodes by key."""
 
-    async def dial(self, address: HostPort, key: NodeKey) -> Link:
+    async def dial(self, address: HostPort, key: NodeKey) -> PeerLink:
         """Reaches `key` at an address.
 
         Raises:

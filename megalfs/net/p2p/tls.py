@@ -13,9 +13,9 @@ from megalfs.core.signing import SigningKey
 from megalfs.errors import NotAuthorisedError, PolicyError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach, socks
-from megalfs.net.p2p.connection import Connection, Way
+from megalfs.net.p2p.connection import Connection, DialRoute
 from megalfs.net.p2p.relayed import AtRelay
-from megalfs.net.p2p.stream import Link, UnreachableError, unreachable
+from megalfs.net.p2p.stream import PeerLink, UnreachableError, unreachable
 from megalfs.net.sockets import CONNECT_S_MAX, dialler
 
 
@@ -32,7 +32,9 @@ async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None
     if waiting is not None and key in {None, waiting[1]}:
         return await _by_relay(*waiting, private)
     sock = await _reach(address, key)
-    way = Way(is_proxied=True, again=partial(_open, address)) if socks.is_used_for(address.host) else None
+    way = (
+        DialRoute(is_proxied=True, again=partial(_open, address)) if socks.is_used_for(address.host) else None
+    )
     try:
         return await Connection.over(sock, private, expected=key, way=way)
     except NotAuthorisedError as error:
@@ -144,7 +146,7 @@ class TlsCarrier:
     def __init__(self, private: SigningKey) -> None:
         self._private = private
 
-    async def dial(self, address: HostPort, key: NodeKey) -> Link:
+    async def dial(self, address: HostPort, key: NodeKey) -> PeerLink:
         """Reaches a key over TCP."""
 
         async def again() -> Connection:
@@ -153,4 +155,4 @@ class TlsCarrier:
             except PolicyError as error:  # so it cannot be reached, and others may have what it has
                 raise TemporaryError(str(error), hint=error.hint) from error
 
-        return Link(await again(), again)
+        return PeerLink(await again(), again)

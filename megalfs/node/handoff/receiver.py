@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.core.link import Link
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import IntegrityError, MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError
 from megalfs.net import reach
 from megalfs.net.tasks import Tasks
@@ -30,9 +30,9 @@ from megalfs.node.handoff.protocol import (
     sender_proof,
 )
 from megalfs.node.handoff.settings import isolated
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.pull.command import PullSet
-from megalfs.node.pull.names import Names
+from megalfs.node.pull.name_lookup import Names
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
@@ -61,7 +61,7 @@ async def receive(
         MegalfsError: as a pull.
     """
     reach.name(settings.trackers)
-    node = Node(store, isolated(settings), store.root.load_or_create_key())
+    node = PeerNode(store, isolated(settings), store.root.load_or_create_key())
     try:
         place, secret = await _Search(node, code).run(settings.trackers, options.wait_peers_s)
         link = await _open(node, place, secret)
@@ -73,7 +73,7 @@ async def receive(
 class _Search:
     """Asks all candidates at once. The first one that knows the number is the sender."""
 
-    def __init__(self, node: Node, code: SendCode) -> None:
+    def __init__(self, node: PeerNode, code: SendCode) -> None:
         self._node = node
         self._code = code
         self._asked: set[HostPort] = set()
@@ -136,7 +136,7 @@ class _Search:
             self._found.put_nowait((place, exchange.finish(answer.message)))
 
 
-async def _open(node: Node, place: HostPort, secret: bytes) -> Link:
+async def _open(node: PeerNode, place: HostPort, secret: bytes) -> Link:
     """Proves the code to this one sender. Every further proof would give an impostor another guess."""
     hint = "ask the sender for a new code"
     try:
@@ -150,10 +150,10 @@ async def _open(node: Node, place: HostPort, secret: bytes) -> Link:
 
 
 async def _pull(
-    node: Node, place: HostPort, link: Link, options: PullOptions, on_progress: Callable[[Snapshot], None]
+    node: PeerNode, place: HostPort, link: Link, options: PullOptions, on_progress: Callable[[Snapshot], None]
 ) -> PullSummary:
-    started, whom = node.now(), Whom(peers=(place,))
-    pulls = PullSet(node, replace(options, whom=whom), Path.cwd(), uses_lan=False)
+    started, sources = node.now(), Sources(peers=(place,))
+    pulls = PullSet(node, replace(options, sources=sources), Path.cwd(), uses_lan=False)
     state: ReceiverState = "pulling"
 
     async def report() -> None:
@@ -166,7 +166,7 @@ async def _pull(
     reporting = Tasks()
     reporting.start(_repeat(report))
     try:
-        await pulls.run([str(link)], Names(node.calls, node.record_questions, whom))
+        await pulls.run([str(link)], Names(node.calls, node.record_questions, sources))
         state = "done"
     except BaseException as error:
         is_local = isinstance(error, MegalfsError) and not isinstance(error, TemporaryError | IntegrityError)

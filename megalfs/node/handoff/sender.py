@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from megalfs.core.sources import place_of
 from megalfs.core.tally import Snapshot
-from megalfs.core.whom import place_of
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
@@ -29,7 +29,7 @@ from megalfs.node.handoff.protocol import (
     sender_proof,
 )
 from megalfs.node.handoff.settings import isolated
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.tracker_check import tracker_warnings
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ NUMBER_TRIES = 5
 NEW_CODE = "megalfs send makes a new code"
 
 
-class SendingNode(Node):
+class SendingNode(PeerNode):
     """Call `open`, show `code`, call `wait`, and `close` in any case."""
 
     def __init__(

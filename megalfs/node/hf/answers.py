@@ -68,14 +68,14 @@ class _Said(Struct, frozen=True):
     at: float
 
 
-class _Lock:
+class _WeakLock:
     """A lock that can be referenced weakly."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
 
 
-class Answers:
+class HubAnswers:
     """One for each node. Thread-safe."""
 
     def __init__(self, directory: Path, others: Callable[[str, str], bytes | None]) -> None:
@@ -87,7 +87,7 @@ class Answers:
         self._directory = directory
         self._others = others
         self._said: OrderedDict[tuple[str, str], _Said] = OrderedDict()
-        self._asking: WeakValueDictionary[tuple[str, str], _Lock] = WeakValueDictionary()
+        self._asking: WeakValueDictionary[tuple[str, str], _WeakLock] = WeakValueDictionary()
         self._lock = threading.Lock()
         self._away_until = 0.0
 
@@ -113,7 +113,7 @@ class Answers:
         """One question at a time is asked of each kind: the others wait for the answer."""
         key = hashlib.sha256(hub.token.encode()).hexdigest() if hub.token else "", path
         with self._lock:
-            asking = self._asking.setdefault(key, _Lock())
+            asking = self._asking.setdefault(key, _WeakLock())
         with asking.lock:
             said = self._said.get(key)
             fresh_s = FRESH_COMMIT_S if _OF_COMMIT.search(path) else FRESH_S
@@ -270,7 +270,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         cached: finds a revision in caches. It is asked while the Hub is away and no answer was kept.
     """
 
-    answers: Answers
+    answers: HubAnswers
     cached: Callable[[HfRepo, str], CachedCommit | None] | None = None
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:

@@ -39,7 +39,7 @@ from megalfs.store.link_file import link_file
 
 if TYPE_CHECKING:
     from megalfs.node.hf.upstream import Upstream
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
     from megalfs.store.hf_found import FoundModels
     from megalfs.store.open_blob import OpenBlob
@@ -108,7 +108,7 @@ class _Download(Struct, eq=False):
 class HubFiles:
     """One for each node. Owned by the event loop, except for methods that block."""
 
-    def __init__(self, node: Node, cache: HfCache, found: FoundModels, others: Others) -> None:
+    def __init__(self, node: PeerNode, cache: HfCache, found: FoundModels, others: Others) -> None:
         self._node = node
         self._others = others
         self._cache = cache
@@ -156,7 +156,7 @@ class HubFiles:
         for download in list(self._coming.values()):
             await download.reading.close()
 
-    def lend(self, wanted: WantedFile) -> None:
+    def link_into_cache(self, wanted: WantedFile) -> None:
         """Links a file that is elsewhere on this disk into the cache, so that clients need not download it. Blocks.
 
         Nothing is copied. If the file cannot be linked safely, clients download it from the node.
@@ -323,7 +323,7 @@ class HubFiles:
 
     def _finish(self, wanted: WantedFile) -> None:
         """Links a downloaded file into its snapshot, and flushes it now that no client waits. Blocks."""
-        self.lend(wanted)
+        self.link_into_cache(wanted)
         if self._node.settings.durable:
             blob = self._cache.blob(wanted.repo, wanted.file)
             with contextlib.suppress(OSError), blob.open("rb") as file:
@@ -343,7 +343,7 @@ class HubFiles:
             target=await asyncio.to_thread(self._cache.make_blob, wanted.repo, file),
             name=file.path,
             size=file.size,
-            whom=settings.whom,
+            sources=settings.sources,
             located=Located(origins={wanted.url: wanted.hub.headers}),
             uses_lan=settings.discover,
             may_replace=lambda: True,  # a file at the target has failed its check

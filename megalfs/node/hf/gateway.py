@@ -28,7 +28,7 @@ from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, Spac
 from megalfs.net import reach
 from megalfs.net.hf import HubAbsentError, HubRefusalError
 from megalfs.node.events import tell
-from megalfs.node.hf.answers import Answers, KnownHub, revision_of
+from megalfs.node.hf.answers import HubAnswers, KnownHub, revision_of
 from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.gguf import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile
     from megalfs.net.http import Reply
     from megalfs.node.http.requests import Handler
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ _NEXT = re.compile(r"<[^>]*?(/api/[^>]*)>")
 class HubGateway:
     """As `node.node.Service`."""
 
-    def __init__(self, node: Node, cache: HfCache, proxies: Mapping[str, str]) -> None:
+    def __init__(self, node: PeerNode, cache: HfCache, proxies: Mapping[str, str]) -> None:
         self._node = node
         self._url = (node.settings.hub_upstream or "").rstrip("/")
         self._proxies = proxies
@@ -74,7 +74,7 @@ class HubGateway:
         found = found_models(node, cache)
         self._others = Others(node, found)
         self._others.serve()
-        self._answers = Answers(self._others.directory, self._others.answer)
+        self._answers = HubAnswers(self._others.directory, self._others.answer)
         self._files = HubFiles(node, cache, found, self._others)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
         self._xet = XetReads(self._files, self._check_access, node.now)
@@ -205,7 +205,7 @@ class HubGateway:
         await self._check_access(wanted)
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
         if request.method == "HEAD":
-            await for_asker(self._files.lend, wanted)
+            await for_asker(self._files.link_into_cache, wanted)
             headers |= {"Content-Length": str(file.size), **self._xet.headers(request, repo, commit, file)}
             return web.Response(headers=headers)
         span = range_of(request, file.size, etag=f'"{file.etag}"')
@@ -284,7 +284,7 @@ class HubGateway:
         async with _signs_of_life(request):
             held = await self._files.held(wanted)
         if held is not None:
-            await for_asker(self._files.lend, wanted)
+            await for_asker(self._files.link_into_cache, wanted)
             async with self._files.one_copy(wanted, is_last=stop == file.size):
                 with held:
                     return await send_range(

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from megalfs.core.hf import HfRepo
     from megalfs.node.hf.answers import KnownHub
     from megalfs.node.hf.others import Others
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.hf_found import FoundModels
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ SCAN_SHARE = 0.002  # of one core, at most; large caches are scanned less often
 class LoadedModels:
     """One for each node. Owned by the event loop."""
 
-    def __init__(self, node: Node, found: FoundModels, others: Others) -> None:
+    def __init__(self, node: PeerNode, found: FoundModels, others: Others) -> None:
         self._node = node
         self._found = found
         self._others = others

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.node.calls import Asker
     from megalfs.node.hf.wanted import WantedFile
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ SILENT_S = 10.0  # how long a silent node is skipped
 _OPEN, _CLOSED = "open", "closed"
 
 
-class _Wanted(Struct, frozen=True, omit_defaults=True):
+class _HubQuery(Struct, frozen=True, omit_defaults=True):
     """The call `hub`. `name` is the git id of a small file, or the SHA-256 of an answer's path.
 
     With `revision`, the call asks for a `CachedCommit` instead.
@@ -80,7 +80,7 @@ class Others:
         directory: holds the kept answers, in a folder for each repository.
     """
 
-    def __init__(self, node: Node, found: FoundModels, *, more: Sequence[HostPort] = ()) -> None:
+    def __init__(self, node: PeerNode, found: FoundModels, *, more: Sequence[HostPort] = ()) -> None:
         """
         Args:
             more: nodes to ask beside those of the settings.
@@ -91,16 +91,16 @@ class Others:
         self._found = found
         self._places: dict[Oid, tuple[float, list[HostPort]]] = {}
         self._silent_until: dict[HostPort, float] = {}
-        self._last: tuple[_Wanted, bytes] | None = None  # saves reading a file again for each part
+        self._last: tuple[_HubQuery, bytes] | None = None  # saves reading a file again for each part
 
     def serve(self) -> None:
         """Starts answering other nodes. Does not block."""
-        self._node.calls.serve("hub", _Wanted, self._tell)
+        self._node.calls.serve("hub", _HubQuery, self._tell)
 
     @property
     def are_there(self) -> bool:
         """Whether the settings or the LAN name another node."""
-        return bool(self._node.settings.whom.places or self._node.neighbours.places())
+        return bool(self._node.settings.sources.places or self._node.neighbours.places())
 
     def restore(self) -> None:
         """Announces the repositories that are marked as public."""
@@ -136,13 +136,13 @@ class Others:
     def answer(self, folder: str, name: str) -> bytes | None:
         """An answer of the Hub that a trusted node has kept."""
         trusted, cluster = self._node.settings.trusted_keys, self._node.cluster
-        return self._fetch(_Wanted(folder, name, 0), asks=lambda key: key in trusted or cluster.has(key))
+        return self._fetch(_HubQuery(folder, name, 0), asks=lambda key: key in trusted or cluster.has(key))
 
     def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
         """A revision, as a cache in the cluster lists it."""
         if self._node.cluster.is_alone:
             return None
-        wanted = _Wanted(repo.folder, "0" * 64, 0, revision)
+        wanted = _HubQuery(repo.folder, "0" * 64, 0, revision)
         with suppress(msgspec.MsgspecError, MegalfsError):
             content = self._fetch(wanted, asks=self._node.cluster.has, is_private=True)
             found = msgspec.msgpack.decode(content or b"", type=CachedCommit)
@@ -160,7 +160,7 @@ class Others:
 
         def from_nodes(within_s: float | None) -> bytes | None:
             return self._fetch(
-                _Wanted(repo.folder, file.etag, 0),
+                _HubQuery(repo.folder, file.etag, 0),
                 asks=self._node.cluster.has if commit.is_restricted else lambda _: True,
                 is_private=commit.is_restricted,
                 is_right=file.has_content,
@@ -186,7 +186,7 @@ class Others:
 
     def _fetch(
         self,
-        wanted: _Wanted,
+        wanted: _HubQuery,
         *,
         asks: Callable[[NodeKey], bool],
         is_private: bool = False,
@@ -230,7 +230,7 @@ class Others:
             log.info("peer %s: %s", place, error)
         return None
 
-    async def _read(self, place: HostPort, key: NodeKey, wanted: _Wanted) -> bytes:
+    async def _read(self, place: HostPort, key: NodeKey, wanted: _HubQuery) -> bytes:
         content, size = bytearray(), 1
         while len(content) < size:
             rest = replace(wanted, offset=len(content))
@@ -257,10 +257,10 @@ class Others:
         places = [*self._more, *node.settings.peers, *told, *node.neighbours.places()]
         return list(dict.fromkeys(places))[:ASKED_MAX]
 
-    async def _tell(self, asker: Asker, wanted: _Wanted) -> _Part:
+    async def _tell(self, asker: Asker, wanted: _HubQuery) -> _Part:
         return await for_asker(self._part, wanted, is_ours=self._node.cluster.has(asker.key))
 
-    def _part(self, wanted: _Wanted, *, is_ours: bool) -> _Part:
+    def _part(self, wanted: _HubQuery, *, is_ours: bool) -> _Part:
         repo, is_open = repo_of(wanted.folder), (self.directory / wanted.folder / _OPEN).exists()
         may_read = is_ours if wanted.revision else is_open or (is_ours and is_commit(wanted.name))
         whole, last, content = replace(wanted, offset=0), self._last, None
@@ -273,7 +273,7 @@ class Others:
             self._last = whole, content
         return _Part(content[wanted.offset : stop], len(content))
 
-    def _content(self, repo: HfRepo, wanted: _Wanted) -> bytes | None:
+    def _content(self, repo: HfRepo, wanted: _HubQuery) -> bytes | None:
         if wanted.revision:
             if (found := self._found.listing(repo, wanted.revision)) is None:
                 return None
@@ -299,7 +299,7 @@ class Others:
             write_atomic(self.directory / wanted.repo.folder / wanted.file.etag, content)
 
 
-def found_models(node: Node, cache: HfCache) -> FoundModels:
+def found_models(node: PeerNode, cache: HfCache) -> FoundModels:
     """The node's `found`; the first service that needs it creates it."""
     if node.found is None:
         node.found = FoundModels(node.store, [cache.directory, *map(Path, node.settings.hub_caches)])

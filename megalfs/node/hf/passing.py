@@ -21,7 +21,7 @@ from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.node.hf.wanted import WantedFile
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class _State(NamedTuple):
 class Passing:
     """One for each node. Owned by the event loop."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: PeerNode) -> None:
         self._node = node
         self._states: OrderedDict[tuple[bytes, str], deque[_State]] = OrderedDict()
 

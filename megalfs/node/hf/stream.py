@@ -21,7 +21,7 @@ from megalfs.store.partial import Partial
 if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
     from megalfs.formats.manifest_fields import EncodedManifest
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 _ZEROS = bytes(BLOCK_BYTES_MAX)
 
@@ -31,7 +31,7 @@ class HubStream:
 
     is_alone = True
 
-    def __init__(self, node: Node, upstream: Upstream, oid: Oid, target: Path) -> None:
+    def __init__(self, node: PeerNode, upstream: Upstream, oid: Oid, target: Path) -> None:
         self.refutations = 0
         self._node = node
         self._upstream = upstream

@@ -14,10 +14,10 @@ from megalfs.node.reload import apply
 from megalfs.node.tracker_check import tracker_warnings
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 
-def control_routes(node: Node) -> list[web.RouteDef]:
+def control_routes(node: PeerNode) -> list[web.RouteDef]:
     """The routes of one node."""
 
     def check(request: web.Request) -> None:

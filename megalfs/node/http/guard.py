@@ -154,7 +154,7 @@ def _bearer(request: web.Request) -> str:
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def read_word(path: str) -> str:
+def read_token_file(path: str) -> str:
     """The word in a file that the settings name; raises ConfigError."""
     if not path:
         return ""

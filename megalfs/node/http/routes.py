@@ -35,12 +35,12 @@ from megalfs.node.http.sending import holding_of, range_of, send_range
 from megalfs.node.questions import READERS_MAX
 from megalfs.node.threads import for_asker
 from megalfs.store.find_chunk import ChunkFinder
-from megalfs.store.state import State
+from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware
 
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.blobs import Store
 
 SEND_BYTES = 256 << 10
@@ -69,7 +69,7 @@ ANNOUNCE_BYTES_MAX = 4 << 20
 _SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")  # so many that nobody finds a file by guessing
 
 
-def for_readers(node: Node) -> Middleware:
+def for_readers(node: PeerNode) -> Middleware:
     """Answers for a blob that only some may read as for one that is not here."""
 
     @web.middleware
@@ -83,16 +83,16 @@ def for_readers(node: Node) -> Middleware:
     return check
 
 
-def _asker(node: Node, request: web.Request) -> NodeKey | None:
+def _asker(node: PeerNode, request: web.Request) -> NodeKey | None:
     """The key that whoever asks has proven; the user of this node is this node."""
     return node.key.public if node.guard.is_local(request) else node.guard.key_of(request)
 
 
-def _may_read(node: Node, request: web.Request, oid: Oid) -> bool:
+def _may_read(node: PeerNode, request: web.Request, oid: Oid) -> bool:
     return node.may_read(_asker(node, request), oid)
 
 
-async def readers_header(node: Node, request: web.Request, *oids: Oid) -> dict[str, str]:
+async def readers_header(node: PeerNode, request: web.Request, *oids: Oid) -> dict[str, str]:
     """What goes with blobs that not everybody gets: whoever does gives them to nobody else."""
 
     def find() -> frozenset[NodeKey] | None:
@@ -105,7 +105,7 @@ async def readers_header(node: Node, request: web.Request, *oids: Oid) -> dict[s
     return {READERS_HEADER: " ".join(map(str, list(readers)[:READERS_MAX])), "Cache-Control": "private"}
 
 
-def make_app(node: Node) -> web.Application:
+def make_app(node: PeerNode) -> web.Application:
     """The application of one node."""
     routes = Routes(node)
     app = web.Application(
@@ -137,7 +137,7 @@ def make_app(node: Node) -> web.Application:
 class Routes:
     """The handlers; each parses, asks the node or its store, and answers."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: PeerNode) -> None:
         self._node = node
         self._chunks = ChunkFinder(node.store)
 
@@ -157,7 +157,9 @@ class Routes:
         if self._node.is_ready:
             found = await for_asker(self._node.watch.counts)
             odd = [
-                f"{count} {state}" for state, count in found.items() if count and state != State.WHOLE.value
+                f"{count} {state}"
+                for state, count in found.items()
+                if count and state != FileState.WHOLE.value
             ]
             return web.Response(text=f"ready{'; not served: ' * bool(odd)}{', '.join(odd)}\n")
         return web.Response(status=503, text="draining\n" if self._node.is_draining else "starting\n")

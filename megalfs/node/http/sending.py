@@ -24,7 +24,7 @@ from megalfs.store.stamp import ChangedError
 from megalfs.version import __version__
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.blobs import Store
 
 SEND_BLOCK_BYTES = 4 << 20
@@ -33,7 +33,7 @@ READ_AHEAD_BYTES = 128 << 10  # what Linux reads of a file at once
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})\Z")  # 2**63 has 19 digits
 
 
-class Holding(Struct, frozen=True):
+class ServedFile(Struct, frozen=True):
     """An open file, and which chunks of it are verified; of a whole blob both are None."""
 
     source: OpenBlob
@@ -49,7 +49,7 @@ class Holding(Struct, frozen=True):
 
 
 @contextlib.asynccontextmanager
-async def holding_of(node: Node, oid: Oid) -> AsyncIterator[Holding]:
+async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
     """Opens what is held of a blob, the whole one first.
 
     Raises:
@@ -59,14 +59,14 @@ async def holding_of(node: Node, oid: Oid) -> AsyncIterator[Holding]:
     opened = await for_asker(open_whole, node.store, oid)
     if opened is not None:
         try:
-            yield Holding(opened, opened.size)
+            yield ServedFile(opened, opened.size)
         finally:
             opened.close()
         return
     for driver in node.swarms.drivers_of(oid):
         source = node.swarms.source(driver.manifest.id)
         if source is not None:
-            yield Holding(source, driver.manifest.size, driver.manifest, driver.have_chunks())
+            yield ServedFile(source, driver.manifest.size, driver.manifest, driver.have_chunks())
             return
     raise await for_asker(node.absence, f"blob {oid}", oid)
 
@@ -79,7 +79,7 @@ def open_whole(store: Store, oid: Oid) -> OpenBlob | None:
 
 
 async def send_range(
-    node: Node,
+    node: PeerNode,
     request: web.Request,
     source: OpenBlob,
     start: int,
@@ -113,7 +113,7 @@ async def send_range(
 
 
 async def _send_file(
-    node: Node,
+    node: PeerNode,
     transport: asyncio.Transport,
     response: web.StreamResponse,
     source: OpenBlob,

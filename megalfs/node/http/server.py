@@ -1,7 +1,7 @@
 """The HTTP side of a node: aiohttp, given connections by the front door.
 
 Nothing else of the node imports aiohttp, which costs 0.15 s of a process: a pull that only peers call ends
-without it (`Node.start`).
+without it (`PeerNode.start`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from megalfs.node.front_door import HttpProtocol
 from megalfs.node.http.routes import make_app
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 SHUTDOWN_S = 5.0
 
@@ -22,7 +22,7 @@ SHUTDOWN_S = 5.0
 class AioHttpServer:
     """Answers the routes of one node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: PeerNode) -> None:
         self._runner = web.AppRunner(
             make_app(node),
             access_log=None,

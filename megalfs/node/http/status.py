@@ -13,12 +13,12 @@ import msgspec
 from msgspec import Struct, to_builtins
 
 from megalfs.node.driver import SwarmDriver
-from megalfs.store.state import State
+from megalfs.store.state import FileState
 from megalfs.version import __version__
 
 if TYPE_CHECKING:
     from megalfs.core.keep import Kept
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 REASONS = {
     1: "unexpected", 2: "usage", 3: "not found", 4: "integrity", 5: "temporary", 6: "no space", 7: "not authorised",
@@ -26,7 +26,7 @@ REASONS = {
 }  # fmt: skip
 
 
-def state(node: Node, states: Mapping[str, int], *, with_files: bool) -> dict[str, object]:
+def state(node: PeerNode, states: Mapping[str, int], *, with_files: bool) -> dict[str, object]:
     """The state of a node.
 
     Args:
@@ -60,11 +60,11 @@ def state(node: Node, states: Mapping[str, int], *, with_files: bool) -> dict[st
     }
 
 
-def with_files(node: Node, state: dict[str, object]) -> bytes:
+def with_files(node: PeerNode, state: dict[str, object]) -> bytes:
     """The state as JSON, with every file that this node knows. Blocks: with 50,000 files for half a second."""
     odd = node.watch.odd()
     files = [
-        {"oid": oid, "size": size, "state": odd.get(oid, State.WHOLE).value, "paths": paths}
+        {"oid": oid, "size": size, "state": odd.get(oid, FileState.WHOLE).value, "paths": paths}
         for oid, size, paths in node.store.index.paths()
     ]
     models = [] if node.found is None else [model.name for model in node.found.models()]
@@ -108,7 +108,7 @@ def _swarm(driver: SwarmDriver, now: float, *, with_files: bool) -> dict[str, ob
     return answer
 
 
-def metrics(node: Node, states: Mapping[str, int]) -> str:
+def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
     """Few labels on purpose: no series per peer or per blob."""
     drivers, totals = node.swarms.drivers(), node.swarms.totals
     leeching = [driver for driver in drivers if not driver.swarm.is_complete]
@@ -146,7 +146,7 @@ def metrics(node: Node, states: Mapping[str, int]) -> str:
     )  # fmt: skip
 
 
-def _keeping(node: Node) -> Iterator[Metric]:
+def _keeping(node: PeerNode) -> Iterator[Metric]:
     """What is kept, and the disk for it; a series for each name that is wished, and for no other."""
     found, now = node.keeping(), time.time()  # noqa: TID251 - compared with the publisher's date
     up_s = node.now() - node.started_at

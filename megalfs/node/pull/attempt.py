@@ -40,7 +40,7 @@ from megalfs.store.partial import Partial
 from megalfs.store.reuse import ReusePlan, copy, plan
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ READABLE_CHUNKS_MAX = 64  # looked at for one answer
 RECONNECT_S_MIN = 0.5
 RECONNECT_S_MAX = 8.0
 # Who offers the blob and was dialled so often in a row for nothing does not give it.
-IN_VAIN_MAX = 3
+DIAL_FAILURES_MAX = 3
 
 
 class Outcome(Enum):
@@ -80,8 +80,8 @@ class _Dial(Struct):
     task: asyncio.Task[None] | None = None
     pause_s: float = RECONNECT_S_MIN
     not_before: float = 0.0
-    in_vain: int = 0  # how often in a row nothing came of it
-    is_let_since: float | None = None  # the other side is the one to dial
+    failures: int = 0  # how often in a row nothing came of it
+    deferred_at: float | None = None  # the other side is the one to dial
 
 
 class PartialSink:
@@ -131,7 +131,7 @@ class Attempt:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         candidate: Candidate,
         manifest: Manifest,
         partial: Partial,
@@ -353,7 +353,7 @@ class Attempt:
         now = self._loop.time()
         for address in (*peers, *self.exchanged):
             dial = self._dials.setdefault(address, _Dial())
-            if dial.is_let_since is not None and now < dial.is_let_since + self._node.hub.let_dial_s:
+            if dial.deferred_at is not None and now < dial.deferred_at + self._node.hub.dial_grace_s:
                 continue
             if dial.task is None and now >= dial.not_before:
                 dial.task = asyncio.create_task(self._join(address, dial))
@@ -384,7 +384,7 @@ class Attempt:
             address = HostPort(peer.host, peer.port)
             if address not in self._dials and len(self.exchanged) < EXCHANGED_MAX:
                 is_ours = self._node.hub.instance < peer.instance
-                self._dials[address] = _Dial(is_let_since=None if is_ours else now)
+                self._dials[address] = _Dial(deferred_at=None if is_ours else now)
                 self.exchanged.append(address)
         self._changed()
 
@@ -413,7 +413,7 @@ class Attempt:
             log.info("peer %s: %s", address, error)
         finally:
             dial.task = None
-            dial.in_vain = 0 if self._progress_at > progress_at else dial.in_vain + 1
+            dial.failures = 0 if self._progress_at > progress_at else dial.failures + 1
             dial.not_before = self._loop.time() + dial.pause_s
             dial.pause_s = min(2 * dial.pause_s, RECONNECT_S_MAX)
             self._changed()
@@ -432,7 +432,7 @@ class Attempt:
             usable={
                 peer
                 for peer, dial in self._dials.items()
-                if dial.in_vain < IN_VAIN_MAX and str(peer) not in totals.rejected
+                if dial.failures < DIAL_FAILURES_MAX and str(peer) not in totals.rejected
             },
             senders=totals.by_peer.keys() - map(shown_url, self._origins),
             is_dialling=any(dial.task is not None for dial in self._dials.values()),

@@ -35,7 +35,7 @@ from megalfs.store.partial import Partial
 if TYPE_CHECKING:
     from megalfs.core.signing import ManifestSignature
     from megalfs.formats.ids import ManifestId
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class Pull:
         came: set when more bytes may be readable.
     """
 
-    def __init__(self, node: Node, request: PullRequest, *, is_read: bool = False) -> None:
+    def __init__(self, node: PeerNode, request: PullRequest, *, is_read: bool = False) -> None:
         """
         Args:
             is_read: a client reads the file while it arrives; see `readable`.
@@ -110,7 +110,7 @@ class Pull:
 
     def readable(self, offset: int) -> int:
         """How many bytes from `offset` on somebody who checks nothing may have now."""
-        return 0 if self._attempt is None else self._attempt.readable(offset, self.request.whom.keys)
+        return 0 if self._attempt is None else self._attempt.readable(offset, self.request.sources.keys)
 
     @property
     def has_peers(self) -> bool:
@@ -164,7 +164,7 @@ class Pull:
             local=local,
             growing=manifests.growing() if self._is_read or not (ranked or local) else None,
             has_origins=bool(sources.origins),
-            has_trackers=bool(request.whom.trackers),
+            has_trackers=bool(request.sources.trackers),
             is_asking_trackers=bool(sources.silent_trackers),
             uses_lan=request.uses_lan,
             is_asking_buckets=sources.is_asking_buckets,

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.core.pathrules import escape_for_terminal, name_fault, work_tree_fault
+from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
-from megalfs.core.whom import Whom
 from megalfs.errors import MegalfsError, NotFoundError, PartialError, PolicyError, TemporaryError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.hf import HfPull
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.job import Job, Jobs
-from megalfs.node.pull.names import Names, resolve
+from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
 from megalfs.node.pull.small import SmallJobs, is_small
 from megalfs.node.pull.targets import Wanted
@@ -42,7 +42,7 @@ from megalfs.store.target import check_target, held_target, in_the_way
 from megalfs.store.tree_directory import TreeDirectory
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.local_group import LocalGroup
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ NAMES_RETRY_S = 1.0
 class PullSet:
     """The pulls of one command on one node."""
 
-    def __init__(self, node: Node, options: PullOptions, cwd: Path, *, uses_lan: bool) -> None:
+    def __init__(self, node: PeerNode, options: PullOptions, cwd: Path, *, uses_lan: bool) -> None:
         self._node = node
         self._options = options
         self._cwd = cwd
@@ -67,7 +67,7 @@ class PullSet:
         self._hub_pulls: list[HfPull] = []
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
-        self._whom: dict[Whom, Whom] = {}
+        self._whom: dict[Sources, Sources] = {}
         self._stop = StopSignal()
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
@@ -240,14 +240,14 @@ class PullSet:
             await self._options.admit({entry.oid: entry.size for entry in tree.entries})
         holder = TreeDirectory(store, directory, wanted.name, wanted.oid, tree)
         await asyncio.to_thread(holder.begin, may_mix=self._options.force)
-        whom = replace(wanted.whom, origins=tuple(filter(_is_template, wanted.whom.origins)))
+        sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
         jobs = []
         for entry, target in zip(tree.entries, await asyncio.to_thread(holder.make_targets), strict=True):
             each = Wanted(
                 oid=entry.oid,
                 name=target.name,
                 size=entry.size,
-                whom=whom,
+                sources=sources,
             )
             jobs.append(
                 Job(
@@ -374,10 +374,10 @@ class PullSet:
             name=wanted.name,
             size=wanted.size,
             manifest=wanted.manifest,
-            whom=self._whom_of(wanted),
+            sources=self._sources_of(wanted),
             located=wanted.located or options.located.get(wanted.oid, Located()),
             # The address in a link is one of several that its maker may have: the LAN may know a better one.
-            uses_lan=self._uses_lan and not wanted.whom.trackers,
+            uses_lan=self._uses_lan and not wanted.sources.trackers,
             may_replace=lambda: is_pointer or options.force or self._node.store.may_replace(target),
             is_executable=is_executable,
             wait_peers_s=options.wait_peers_s,
@@ -386,11 +386,11 @@ class PullSet:
         )
         return self._latest
 
-    def _whom_of(self, wanted: Wanted) -> Whom:
+    def _sources_of(self, wanted: Wanted) -> Sources:
         """Those that the TARGET names first; put together once for the files of a tree."""
-        if wanted.whom not in self._whom:
-            self._whom[wanted.whom] = wanted.whom | self._options.whom | self._node.settings.whom
-        return self._whom[wanted.whom]
+        if wanted.sources not in self._whom:
+            self._whom[wanted.sources] = wanted.sources | self._options.sources | self._node.settings.sources
+        return self._whom[wanted.sources]
 
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is right already, or the blob lies elsewhere on this disk."""
@@ -527,9 +527,14 @@ class PullSet:
     def _asked(self) -> tuple[str, ...]:
         """Whom the latest file is asked of; while names are looked up, whom the user named."""
         latest = self._latest
-        whom = latest.whom if latest is not None else self._options.whom | self._node.settings.whom
+        sources = (
+            latest.sources if latest is not None else self._options.sources | self._node.settings.sources
+        )
         uses_lan = latest.uses_lan if latest is not None else self._uses_lan
-        return (*(["the LAN"] if uses_lan else []), *map(str, (*whom.peers, *whom.trackers, *whom.origins)))
+        return (
+            *(["the LAN"] if uses_lan else []),
+            *map(str, (*sources.peers, *sources.trackers, *sources.origins)),
+        )
 
     def summary(self, seconds: float) -> PullSummary:
         """What was done, once everything is."""

@@ -20,7 +20,7 @@ from megalfs.store.partial import Partial
 from megalfs.store.target import check_target, in_the_way
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.ranges import Ranges
 
 
@@ -29,7 +29,7 @@ class ExcerptPull:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         ranges: Ranges,
         excerpt: Excerpt,
         target: Path,

@@ -18,10 +18,10 @@ from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.sources import BlobSources
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 
-def no_source(node: Node, request: PullRequest, sources: BlobSources, *, saw_wrong: bool) -> MegalfsError:
+def no_source(node: PeerNode, request: PullRequest, sources: BlobSources, *, saw_wrong: bool) -> MegalfsError:
     """The reason why no source is left. `saw_wrong` says that wrong bytes or a false manifest arrived."""
     name, oid = request.name, str(request.oid)
     shown = oid if name == oid else f"{name} ({oid[:12]}...)"
@@ -45,8 +45,8 @@ def no_source(node: Node, request: PullRequest, sources: BlobSources, *, saw_wro
         silent = sources.silent_trackers.items()
         why = ": " + "; ".join(f"the tracker {url} does not answer: {reason}" for url, reason in silent)
         hint = "check the address, and that megalfs tracker runs there"
-    elif not answers and request.whom.trackers:
-        why = f": no machine has announced it to {', '.join(request.whom.trackers)}"
+    elif not answers and request.sources.trackers:
+        why = f": no machine has announced it to {', '.join(request.sources.trackers)}"
         hint = "the machine that serves it needs the same --tracker; or name it with --peer HOST:PORT"
     elif not answers:
         hint = "name one with --peer HOST:PORT, --tracker URL or --origin URL"

@@ -21,7 +21,7 @@ from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.ids import Oid
-from megalfs.node.hf.answers import Answers, KnownHub
+from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.pull.hf_share import HfShare
@@ -34,7 +34,7 @@ from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:
     from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.hf_target import HfListing, HfTarget
     from megalfs.node.pull.request import PullOptions
 
@@ -46,7 +46,9 @@ READ_AT_ONCE = 8  # small files: a model has some dozen, and each costs a round 
 class HfPull:
     """Resolves one `hf://` target, and places its files. Methods block."""
 
-    def __init__(self, node: Node, options: PullOptions, target: HfTarget, directory: Path | None) -> None:
+    def __init__(
+        self, node: PeerNode, options: PullOptions, target: HfTarget, directory: Path | None
+    ) -> None:
         """
         Args:
             directory: for the files; None: the cache.
@@ -56,11 +58,11 @@ class HfPull:
         self._options = options
         self._access = options.hf
         self._found = found_models(node, options.hf.cache)
-        self._others = Others(node, self._found, more=options.whom.peers)
+        self._others = Others(node, self._found, more=options.sources.peers)
         hub = options.hf.hub
         self._is_upstream = bool(hub.url) and hub.url == (node.settings.hub_upstream or "").rstrip("/")
         if self._is_upstream:  # kept answers are those of `hub_upstream` only
-            answers = Answers(self._others.directory, self._others.answer)
+            answers = HubAnswers(self._others.directory, self._others.answer)
             known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=self._cached)
             self._access = replace(options.hf, hub=known)
         self._target = target

@@ -25,7 +25,7 @@ from megalfs.store.target import make_parent
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile, HfRepo
     from megalfs.formats.ids import Oid
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.request import PullOptions
 
 SOURCE_KEY = "excerpt_of"
@@ -35,7 +35,7 @@ class HfShare:
     """Pulls part of one commit into one directory. Methods block."""
 
     def __init__(
-        self, node: Node, options: PullOptions, repo: HfRepo, commit: Commit, directory: Path
+        self, node: PeerNode, options: PullOptions, repo: HfRepo, commit: Commit, directory: Path
     ) -> None:
         self._node = node
         self._options = options

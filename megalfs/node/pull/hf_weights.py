@@ -19,7 +19,7 @@ from megalfs.node.threads import each_in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile, HfRepo
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.request import PullOptions
 
 HEADERS_AT_ONCE = 8
@@ -58,7 +58,7 @@ class HfWeights(Struct, frozen=True):
 
     @classmethod
     def open(
-        cls, node: Node, options: PullOptions, repo: HfRepo, commit: Commit, files: Sequence[HfFile]
+        cls, node: PeerNode, options: PullOptions, repo: HfRepo, commit: Commit, files: Sequence[HfFile]
     ) -> HfWeights:
         """Finds sources for the shards, and reads their headers. Blocks.
 
@@ -66,9 +66,9 @@ class HfWeights(Struct, frozen=True):
             UsageError: there are no safetensors files.
         """
         assert options.hf is not None
-        hub, whom = options.hf.hub, options.whom | node.settings.whom
+        hub, sources = options.hf.hub, options.sources | node.settings.sources
         # A LAN neighbour is of use only if its key is trusted.
-        is_of_use = whom.keys or not node.cluster.is_alone
+        is_of_use = sources.keys or not node.cluster.is_alone
         neighbours = node.calls.from_thread(node.neighbours.wait()) if is_of_use else []
 
         found, is_offline = found_models(node, options.hf.cache), options.hf.is_offline
@@ -82,7 +82,7 @@ class HfWeights(Struct, frozen=True):
                 raise NotFoundError(
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"
                 )
-            finding = find_ranges(node, file.oid, file.size, origins, whom, neighbours)
+            finding = find_ranges(node, file.oid, file.size, origins, sources, neighbours)
             ranges = node.calls.from_thread(finding)
             return Shard(file, ranges, *_read_header(ranges, file.path))
 

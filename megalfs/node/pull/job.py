@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 SMALL_BYTES_MAX = 64 << 20
 
 
-class Fetching(Protocol):
+class FileFetcher(Protocol):
     """What brings a file."""
 
     notes: list[str]
@@ -53,7 +53,7 @@ class Job(Struct, eq=False):
     below: Directory | None = None  # that tree's
     shown: Path | None = None  # where people find it, if that is not the target
     found: Path | None = None  # a file of this disk that seems to be it
-    pull: Fetching | None = None
+    pull: FileFetcher | None = None
     final: Tally | None = None
     error: MegalfsError | None = None
     size: int = 0

@@ -26,7 +26,7 @@ from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.core.signing import ManifestSignature
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class Manifests:
         notes: lines for the pull's summary.
     """
 
-    def __init__(self, node: Node, request: PullRequest, sources: BlobSources) -> None:
+    def __init__(self, node: PeerNode, request: PullRequest, sources: BlobSources) -> None:
         self._node = node
         self._request = request
         self._sources = sources
@@ -68,7 +68,7 @@ class Manifests:
             self._sources.offers.offers(),
             refuted=self.refuted | self.starved,
             named=self._request.manifest,
-            trusted_keys=self._request.whom.keys,
+            trusted_keys=self._request.sources.keys,
             size=self._request.size,
             is_member=self._node.cluster.has,
         )

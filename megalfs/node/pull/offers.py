@@ -56,7 +56,7 @@ class NotYetError(TemporaryError):
         self.retry_s = retry_s
 
 
-class _Peer(Struct):
+class _AskedPeer(Struct):
     address: HostPort
     answer: PeerAnswer = PeerAnswer.ASKING
     is_asked: bool = False
@@ -96,7 +96,7 @@ class Offers:
         self._restricted = restricted
         self._calls = calls
         self._changed = changed
-        self._peers: dict[HostPort, _Peer] = {}
+        self._peers: dict[HostPort, _AskedPeer] = {}
         self._tasks = Tasks()
         self._slots = asyncio.Semaphore(ASKED_AT_ONCE_MAX)
         self._is_closed = False
@@ -105,7 +105,7 @@ class Offers:
         """Asks peers that were not known yet."""
         for address in peers:
             if address not in self._peers and len(self._peers) < PEERS_MAX and not self._is_closed:
-                self._peers[address] = _Peer(address)
+                self._peers[address] = _AskedPeer(address)
                 self._start(self._peers[address], delay_s=0.0)
 
     def offers(self) -> list[Offer]:
@@ -136,11 +136,11 @@ class Offers:
             if peer.answer is PeerAnswer.OFFERS and not peer.is_asked and not self._is_closed:
                 self._start(peer, delay_s=peer.retry_s)
 
-    def _start(self, peer: _Peer, *, delay_s: float) -> None:
+    def _start(self, peer: _AskedPeer, *, delay_s: float) -> None:
         peer.is_asked = True
         self._tasks.start(self._ask(peer, delay_s=delay_s))
 
-    async def _ask(self, peer: _Peer, *, delay_s: float) -> None:
+    async def _ask(self, peer: _AskedPeer, *, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         async with self._slots:
             try:

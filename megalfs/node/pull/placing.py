@@ -30,7 +30,7 @@ from megalfs.store.verify import stamp_holding
 
 if TYPE_CHECKING:
     from megalfs.core.signing import ManifestSignature
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 
 class Placement:
@@ -41,7 +41,7 @@ class Placement:
         stop: interrupts hashing when the pull ends.
     """
 
-    def __init__(self, node: Node, request: PullRequest, refuted: Set[ManifestId]) -> None:
+    def __init__(self, node: PeerNode, request: PullRequest, refuted: Set[ManifestId]) -> None:
         self._node = node
         self._request = request
         self._refuted = refuted
@@ -113,7 +113,7 @@ class Placement:
         """Renames and records the file of a proven stream."""
         request = self._request
         if plain.readers:
-            self._node.coming_for(map(NodeKey.parse, plain.readers), request.oid)
+            self._node.inherit_readers(map(NodeKey.parse, plain.readers), request.oid)
         self._give_name(plain.partial)
         list(publish_many(self._node.store, [request.target], progress=self.stop.go_on))
         self._is_done = True

@@ -28,12 +28,12 @@ from megalfs.node.pull.stream import ROUNDS_MAX, PlainSource, worst
 if TYPE_CHECKING:
     from megalfs.core.manifest import Manifest
     from megalfs.core.node_key import NodeKey
-    from megalfs.core.whom import Whom
+    from megalfs.core.sources import Sources
     from megalfs.formats.hostport import HostPort
     from megalfs.formats.ids import Oid
     from megalfs.net.limiter import Limiter
     from megalfs.net.sinks import Fill
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.store.open_blob import OpenBlob
 
 log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class Ranges:
         self,
         oid: Oid,
         size: int,
-        sources: Sequence[PlainSource],
+        plain: Sequence[PlainSource],
         *,
         manifest: Manifest | None,
         held: OpenBlob | None,
@@ -64,7 +64,7 @@ class Ranges:
         self.size = size
         self.tally = Tally()
         self._oid = oid
-        self._sources = list(sources)
+        self._sources = list(plain)
         self._origins: dict[str, Origin] = {}
         self._manifest = manifest
         self._held = held
@@ -179,11 +179,11 @@ def _next_chunk(manifest: Manifest, first: int) -> int:
 
 
 async def find_ranges(
-    node: Node,
+    node: PeerNode,
     oid: Oid,
     size: int,
     origins: Mapping[str, Mapping[str, str]],
-    whom: Whom,
+    sources: Sources,
     peers: Sequence[HostPort],
 ) -> Ranges:
     """Finds out who has a blob.
@@ -194,21 +194,21 @@ async def find_ranges(
         peers: to be asked as well, and not believed for that.
     """
     proxies, limiter = node.proxies, node.limits.down(Tier.ORIGIN)
-    sources = [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
+    plain = [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
     held, manifest = await asyncio.to_thread(_open, node, oid), None
     if held is None:
-        found = await _believed(node, oid, size, whom, peers)
+        found = await _believed(node, oid, size, sources, peers)
         if found is not None:
             manifest, holders = found
             path = f"/v1/file/{oid}"
-            sources = [
+            plain = [
                 PlainSource(str(peer), node_url(peer, path), is_origin=False, private=node.key)
                 for peer in holders
-            ] + sources
-    return Ranges(oid, size, sources, manifest=manifest, held=held, proxies=proxies, limiter=limiter)
+            ] + plain
+    return Ranges(oid, size, plain, manifest=manifest, held=held, proxies=proxies, limiter=limiter)
 
 
-def _open(node: Node, oid: Oid) -> OpenBlob | None:
+def _open(node: PeerNode, oid: Oid) -> OpenBlob | None:
     try:
         return node.store.open(oid)
     except MegalfsError:
@@ -216,20 +216,20 @@ def _open(node: Node, oid: Oid) -> OpenBlob | None:
 
 
 async def _believed(
-    node: Node, oid: Oid, size: int, whom: Whom, others: Sequence[HostPort]
+    node: PeerNode, oid: Oid, size: int, sources: Sources, others: Sequence[HostPort]
 ) -> tuple[Manifest, list[HostPort]] | None:
     """A manifest by the word of somebody who is believed, and who has the whole blob under it."""
-    asked = {*whom.peers, *others}
-    for tracker in whom.trackers:
+    asked = {*sources.peers, *others}
+    for tracker in sources.trackers:
         try:
             asked.update(await node.announcer.ask(tracker, oid))
         except MegalfsError as error:
             log.info("tracker %s: %s", tracker, error)
     answers = await asyncio.gather(*(_offers_of(node, peer, oid) for peer in asked))
-    named = {peer for peer in whom.peers if str(peer) not in whom.strangers}
-    believed = named | {peer for peer, key, _ in answers if key in whom.keys or node.cluster.has(key)}
+    named = {peer for peer in sources.peers if str(peer) not in sources.strangers}
+    believed = named | {peer for peer, key, _ in answers if key in sources.keys or node.cluster.has(key)}
     offers = [offer for _, _, found in answers for offer in found if offer.is_complete]
-    for candidate in rank(offers, refuted=(), named=None, trusted_keys=whom.keys, size=size):
+    for candidate in rank(offers, refuted=(), named=None, trusted_keys=sources.keys, size=size):
         if candidate.trusted_by is None and not believed.intersection(candidate.peers):
             continue
         for peer in candidate.peers:
@@ -242,7 +242,9 @@ async def _believed(
     return None
 
 
-async def _offers_of(node: Node, peer: HostPort, oid: Oid) -> tuple[HostPort, NodeKey | None, list[Offer]]:
+async def _offers_of(
+    node: PeerNode, peer: HostPort, oid: Oid
+) -> tuple[HostPort, NodeKey | None, list[Offer]]:
     """What a peer offers, and the key that it has proven."""
     try:
         offers = await ask_offers(node.calls, peer, oid)

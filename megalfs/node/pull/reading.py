@@ -15,7 +15,7 @@ from megalfs.node.pull.blob import Pull
 
 if TYPE_CHECKING:
     from megalfs.formats.ids import ManifestId
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.request import PullRequest
 
 BLOCK_BYTES_MAX = 4 << 20
@@ -24,7 +24,7 @@ BLOCK_BYTES_MAX = 4 << 20
 class Reading:
     """One pull and its readers. Owned by the event loop; several may read at their own offsets."""
 
-    def __init__(self, node: Node, request: PullRequest) -> None:
+    def __init__(self, node: PeerNode, request: PullRequest) -> None:
         self._pull = Pull(node, request, is_read=True)
         self._task = asyncio.create_task(self._pull.run())
         self._task.add_done_callback(lambda _: self._pull.came.set())

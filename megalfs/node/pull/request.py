@@ -13,8 +13,8 @@ from msgspec import Struct, field
 
 from megalfs.core.excerpt import Share
 from megalfs.core.manifest import Manifest
+from megalfs.core.sources import Sources
 from megalfs.core.tally import Tally
-from megalfs.core.whom import Whom
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.target import Directory
@@ -47,7 +47,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
 
     dest: Path | None = None
     is_dest_directory: bool = False  # the user said so with a slash at the end
-    whom: Whom = field(default_factory=Whom)
+    sources: Sources = field(default_factory=Sources)
     located: Mapping[Oid, Located] = field(default_factory=dict)
     force: bool = False
     wait_peers_s: float = WAIT_PEERS_S
@@ -86,7 +86,7 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     name: str
     size: int | None = None
     manifest: ManifestId | None = None
-    whom: Whom = field(default_factory=Whom)
+    sources: Sources = field(default_factory=Sources)
     located: Located = field(default_factory=Located)
     below: Directory | None = None  # of the tree that the target is in
     may_replace: Callable[[], bool] = lambda: False

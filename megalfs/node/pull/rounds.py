@@ -20,7 +20,7 @@ from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.sources import BlobSources
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 class Rounds:
     """The current round of one pull, and the keys whose claims it rejects."""
 
-    def __init__(self, node: Node, request: PullRequest, sources: BlobSources) -> None:
+    def __init__(self, node: PeerNode, request: PullRequest, sources: BlobSources) -> None:
         self._key = node.key
         self._request = request
         self._sources = sources

@@ -35,8 +35,8 @@ from megalfs.node.threads import in_daemon_thread
 from megalfs.store.write_group import NewFile, record_group, remove_left_behind, write_group
 
 if TYPE_CHECKING:
-    from megalfs.core.whom import Whom
-    from megalfs.node.node import Node
+    from megalfs.core.sources import Sources
+    from megalfs.node.node import PeerNode
     from megalfs.node.pull.job import Job
     from megalfs.node.pull.request import PullRequest
     from megalfs.store.blobs import HashedFile
@@ -80,7 +80,7 @@ class BulkPull:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         peers: Sequence[HostPort],
         sizes: Mapping[Oid, int],
         wanted: Mapping[Oid, Sequence[BulkTarget]],
@@ -243,7 +243,7 @@ class BulkPull:
         try:
             for oid, content in connection.ask(oids):
                 if connection.readers:
-                    self.node.coming_for(map(NodeKey.parse, connection.readers), oid)
+                    self.node.inherit_readers(map(NodeKey.parse, connection.readers), oid)
                 count += content is not None
                 self._take_in(peer, oid, content)
         finally:
@@ -342,7 +342,7 @@ class SmallJobs:
 
     def __init__(
         self,
-        node: Node,
+        node: PeerNode,
         settle: Callable[[Job, LocalGroup | None], bool],
         request_of: Callable[[Job], PullRequest],
         may_replace: Callable[[Job], bool],
@@ -364,9 +364,9 @@ class SmallJobs:
         for start in range(0, len(jobs), SETTLED_AT_ONCE):
             local = LocalGroup(self._node.store, durable=self._node.settings.durable)
             wanted += await asyncio.to_thread(local.run, jobs[start : start + SETTLED_AT_ONCE], self._settle)
-        groups: dict[Whom, list[Job]] = {}
+        groups: dict[Sources, list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
-            groups.setdefault(job.wanted.whom, []).append(job)
+            groups.setdefault(job.wanted.sources, []).append(job)
         for group in groups.values():
             await self._pull(group)
         return [job for job in wanted if not job.is_settled]
@@ -374,7 +374,7 @@ class SmallJobs:
     async def _pull(self, jobs: Sequence[Job]) -> None:
         request = self._request_of(jobs[0])
         asked = [job.tree or job.wanted.oid for job in jobs]
-        peers = await find_peers(self._node, request.whom, asked, uses_lan=request.uses_lan)
+        peers = await find_peers(self._node, request.sources, asked, uses_lan=request.uses_lan)
         if not peers:
             return
         wanted: dict[Oid, list[BulkTarget]] = {}
@@ -393,18 +393,20 @@ class SmallJobs:
         pull = BulkPull(self._node, peers, sizes, wanted, request.wait_peers_s)
         self._pulls.append(pull)
         await pull.run()
-        if pull.desertion is not None and not request.whom.origins and not request.located.origins:
+        if pull.desertion is not None and not request.sources.origins and not request.located.origins:
             for job in jobs:  # each of 10,000 would wait anew for those who do not come
                 _done(job, pull.desertion)
 
 
-async def find_peers(node: Node, whom: Whom, asked: Iterable[Oid], *, uses_lan: bool) -> list[HostPort]:
+async def find_peers(
+    node: PeerNode, sources: Sources, asked: Iterable[Oid], *, uses_lan: bool
+) -> list[HostPort]:
     """Who may have small blobs: those who are named, this LAN, and whom the trackers know for some of the blobs."""
-    peers = dict.fromkeys(whom.peers)
+    peers = dict.fromkeys(sources.peers)
     if uses_lan:
         peers |= dict.fromkeys(await node.neighbours.wait())
     oids = list(dict.fromkeys(asked))
-    for tracker in whom.trackers:
+    for tracker in sources.trackers:
         for oid in oids[:: max(1, len(oids) // ORACLES)]:
             try:
                 peers |= dict.fromkeys(await node.announcer.ask(tracker, oid))

@@ -24,7 +24,7 @@ from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainSource
 
 if TYPE_CHECKING:
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
@@ -44,29 +44,29 @@ class BlobSources:
         size: from the request, or else from an origin.
     """
 
-    def __init__(self, node: Node, request: PullRequest, changed: Callable[[], None]) -> None:
+    def __init__(self, node: PeerNode, request: PullRequest, changed: Callable[[], None]) -> None:
         self._node = node
         self._request = request
         self._changed = changed
         self._tasks = Tasks()
-        self._buckets = [each for each in request.whom.origins if each.startswith(S3_SCHEME)]
+        self._buckets = [each for each in request.sources.origins if each.startswith(S3_SCHEME)]
         self._has_asked_origins = False
         self.started_at = asyncio.get_running_loop().time()
         self.offers = Offers(request.oid, node.calls, changed=changed, restricted=self._restricted)
         self.origins: dict[str, Mapping[str, str]] = {
             origin_url(each, oid=request.oid, name=request.name): {}
-            for each in request.whom.origins
+            for each in request.sources.origins
             if each not in self._buckets
         } | dict(request.located.origins)
         self.callers: set[bytes] = set()
         self.manifests = {manifest.id: manifest for manifest in request.located.manifests}
         self.size = request.size
-        self.silent_trackers = dict.fromkeys(request.whom.trackers, "timed out")  # with the reason
+        self.silent_trackers = dict.fromkeys(request.sources.trackers, "timed out")  # with the reason
         self.bucket_error: MegalfsError | None = None
 
     def start(self, *, opens_sessions: bool) -> None:
         """Asks all sources that the request names."""
-        named = self._request.whom
+        named = self._request.sources
         self.offers.add(named.peers)
         if opens_sessions:
             # A peer that only a repository names is untrusted, and must make an offer first.
@@ -139,7 +139,7 @@ class BlobSources:
     async def _ask_trackers(self) -> None:
         pause_s = TRACKER_INTERVAL_S_MIN
         while True:
-            for tracker in self._request.whom.trackers:
+            for tracker in self._request.sources.trackers:
                 try:
                     self.offers.add(await self._node.announcer.ask(tracker, self._request.oid))
                     self.silent_trackers.pop(tracker, None)
@@ -156,5 +156,5 @@ class BlobSources:
 
         If other peers offer the blob, only a named peer may restrict it. Otherwise any peer could stop a swarm.
         """
-        if peer in self._request.whom.peers or not self.offers.offers():
-            await asyncio.to_thread(self._node.coming_for, readers, self._request.oid)
+        if peer in self._request.sources.peers or not self.offers.offers():
+            await asyncio.to_thread(self._node.inherit_readers, readers, self._request.oid)

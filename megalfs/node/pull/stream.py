@@ -33,7 +33,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import Oid
 from megalfs.net.limiter import Limiter
-from megalfs.net.sinks import Fill, GranuleBuffer, Progress, Receiver
+from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver
 from megalfs.net.webseed import READ_BYTES, GarbledError, Origin, OtherSizeError
 from megalfs.node.pull.attempt import PartialSink
 from megalfs.node.threads import in_daemon_thread
@@ -209,7 +209,7 @@ class PlainPull(Struct):
         gaps = runs_of(~partial.have.bits)
         self.verified = manifest.size - sum(manifest.run_extent(*gap)[1] for gap in gaps)
         buffer = GranuleBuffer()
-        receiver = Receiver(buffer, Progress(verified, lambda *_: None, lambda *_: None))
+        receiver = Receiver(buffer, LaneReporter(verified, lambda *_: None, lambda *_: None))
         sink = PartialSink(manifest, partial, lambda _: None)
         try:
             for gap in gaps:

@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from megalfs.core.link import LINK_SCHEME, Kind, Link, parse_http_url
 from megalfs.core.names import parse_name
 from megalfs.core.pathrules import escape_for_terminal, name_fault, unbroken
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.errors import NotFoundError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_damage
@@ -53,7 +53,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
     manifest: ManifestId | None = None
     kind: Kind = "blob"
     target: Path | None = None
-    whom: Whom = field(default_factory=Whom)
+    sources: Sources = field(default_factory=Sources)
     located: Located | None = None
     note: str | None = None
 
@@ -141,7 +141,7 @@ def _from_url(url: str) -> Wanted:
             if on_hub
             else f"megalfs pull OID --origin {shlex.quote(url)}, or fetch it with curl",
         )
-    return Wanted(oid=Oid.parse(oid), name=oid, whom=Whom(origins=(url,)))
+    return Wanted(oid=Oid.parse(oid), name=oid, sources=Sources(origins=(url,)))
 
 
 def _from_link(link: Link) -> Wanted:
@@ -151,7 +151,7 @@ def _from_link(link: Link) -> Wanted:
         size=link.size,
         manifest=link.manifest,
         kind=link.kind,
-        whom=link.whom,
+        sources=link.sources,
     )
 
 

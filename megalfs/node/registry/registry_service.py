@@ -19,7 +19,7 @@ from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.net.p2p.stream import Stream
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
     from megalfs.node.registry.chain import NameChain
     from megalfs.store.repos import Repos
@@ -32,7 +32,7 @@ ANSWER_S_MAX = 20.0
 class RegistryService:
     """Exists only with the setting `bitcoin` or `names_from`."""
 
-    def __init__(self, node: Node, repos: Repos, p2p: P2p, proxies: Mapping[str, str]) -> None:
+    def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, proxies: Mapping[str, str]) -> None:
         self.resolver = NameResolver(node.settings, repos, node.key, proxies)
         self._node, self._tasks = node, Tasks()
         self._turn = asyncio.Lock()  # strangers cause one lookup at a time on the Bitcoin node

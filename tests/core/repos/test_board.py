@@ -14,7 +14,7 @@ from megalfs.core.repos.drafts import Draft
 from megalfs.core.repos.notes import CLOSED, COMMENT, MAIL, MERGED, PATCH, Note, NoteAuthor, Tag
 from megalfs.core.repos.repo_state import BundleRef
 from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.versions import Version
+from megalfs.core.repos.versions import PatchVersion
 from megalfs.core.signing import SigningKey
 from megalfs.errors import NotFoundError, UsageError
 from megalfs.formats.ids import Oid
@@ -22,7 +22,7 @@ from megalfs.formats.ids import Oid
 KEYS = {name: SigningKey(name.encode() * 32) for name in "abe"}  # Ann owns it, Bob writes, Eve is a stranger
 REPO = RepoId.of("1" * 40, KEYS["a"].public)
 CLONE = "p2p://bob/tiny.git"
-FIRST = Version("2" * 40, "1" * 40, BundleRef(Oid(b"p" * 32), 100))
+FIRST = PatchVersion("2" * 40, "1" * 40, BundleRef(Oid(b"p" * 32), 100))
 
 
 class Talk:
@@ -130,7 +130,7 @@ def test_only_maintainers_hide_and_label(talk: Talk) -> None:
 
 def test_only_its_author_updates_a_patch(talk: Talk) -> None:
     talk.say("b", drafts.patch("Check", FIRST, branch="fix", clone=CLONE))
-    second = Version("3" * 40, "1" * 40, BundleRef(Oid(b"q" * 32), 200))
+    second = PatchVersion("3" * 40, "1" * 40, BundleRef(Oid(b"q" * 32), 200))
     patch = talk.board.items[0]
     talk.say("e", drafts.update(patch, second, "Mine", clone=CLONE))
     assert talk.board.items[0].versions == (FIRST,)

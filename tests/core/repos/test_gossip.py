@@ -21,13 +21,13 @@ from megalfs.core.repos.gossip import (
     AGE_S_MAX,
     FAULTS_MAX,
     FUTURE_S_MAX,
-    Bucket,
     Gossip,
     GossipParams,
     Learned,
-    Send,
+    SendFrame,
+    TokenBucket,
 )
-from megalfs.core.repos.gossip_frames import Announce, Digest, Have, Want, decode, encode
+from megalfs.core.repos.gossip_frames import Announce, DigestFrame, Have, Want, decode, encode
 from megalfs.core.repos.repo_state import RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
@@ -64,8 +64,8 @@ def gossip() -> Gossip:
     return gossip
 
 
-def sends(effects: list[object]) -> list[Send]:
-    return [each for each in effects if isinstance(each, Send)]
+def sends(effects: list[object]) -> list[SendFrame]:
+    return [each for each in effects if isinstance(each, SendFrame)]
 
 
 def learned(effects: list[object]) -> list[Learned]:
@@ -127,7 +127,7 @@ def test_malformed_announcements(old: bytes, new: bytes) -> None:
 def test_frames_round_trip_and_refuse() -> None:
     for each in (
         Announce(16, bytes(64), b"{}"),
-        Digest(b"d" * 32, 10_000),
+        DigestFrame(b"d" * 32, 10_000),
         Have(((FAR.public, b"d" * 32),)),
         Want((FAR.public, PEER.public)),
     ):
@@ -199,7 +199,7 @@ def test_forged_oversized_and_malformed_are_counted_and_end_the_link(gossip: Gos
 
 
 def test_rates_are_bounded(gossip: Gossip) -> None:
-    digest = encode(Digest(gossip.digest, 10_000))
+    digest = encode(DigestFrame(gossip.digest, 10_000))
     for _ in range(30_000):
         gossip.receive(NOW, PEER.public, digest)
     assert gossip.counters["too_many"] == 10_000
@@ -242,7 +242,7 @@ def test_a_short_question_has_no_endless_answers(gossip: Gossip, monkeypatch: py
     monkeypatch.setattr(gossip_module, "PEER_BYTES_BURST", 10_000.0)
     gossip.connected(NOW, PEER.public)
     gossip.receive(NOW, OTHER.public, frame(ann(repo_body(FAR))))
-    asked = [Digest(bytes(32), 1000), Want((FAR.public,))]
+    asked = [DigestFrame(bytes(32), 1000), Want((FAR.public,))]
     got = [gossip.receive(NOW, PEER.public, encode(each)) for each in asked * 60]
     assert got[0]
     assert got[1]
@@ -250,7 +250,7 @@ def test_a_short_question_has_no_endless_answers(gossip: Gossip, monkeypatch: py
 
 
 def test_bucket() -> None:
-    bucket = Bucket.full(2.0, 10.0, NOW)
+    bucket = TokenBucket.full(2.0, 10.0, NOW)
     assert bucket.take(NOW, 10)
     assert not bucket.take(NOW, 1)
     assert not bucket.take(NOW - 100, 1)

@@ -9,10 +9,10 @@ import pytest
 from megalfs.core.repos.bundle_protocol import (
     CHUNK_BYTES,
     BundleReceiver,
+    BundleRequest,
     Chunk,
     Done,
     Message,
-    Request,
     Start,
     decode,
     encode,
@@ -50,7 +50,7 @@ def test_what_was_cut_goes_on_from_any_full_chunk(size: int) -> None:
         kept = content[: first * CHUNK_BYTES]
         receiver = BundleReceiver(Oid(hashlib.sha256(content).digest()), size)
         receiver.resume(kept)
-        assert decode(encode(receiver.request)) == Request(Oid(hashlib.sha256(content).digest()), first)
+        assert decode(encode(receiver.request)) == BundleRequest(Oid(hashlib.sha256(content).digest()), first)
         assert kept + receive([start, *chunks[first:], done], content, kept) == content
 
 
@@ -81,7 +81,7 @@ def test_every_fault_is_refused() -> None:
         "short chunk": [good[0], Chunk(0, b"x"), *good[2:]],
         "another size": [Start(len(content) + 1, ""), *good[1:]],
         "after the end": [*good, good[1]],
-        "a request": [Request(Oid(b"o" * 32)), *good],
+        "a request": [BundleRequest(Oid(b"o" * 32)), *good],
         "flipped": [good[0], good[1], flipped, good[3], good[4]],
         "and a hash that fits it": [good[0], good[1], flipped, good[3], Done(Oid(b"x" * 32))],
     }

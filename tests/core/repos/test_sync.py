@@ -8,8 +8,8 @@ from megalfs.core.repos.repo_state import RepoState, SignedState
 from megalfs.core.repos.sync import (
     RETRY_S_MAX,
     Reaction,
-    Rounds,
     Step,
+    SyncSchedule,
     is_joined,
     next_step,
     react,
@@ -92,7 +92,7 @@ def test_who_served_less_than_another_is_behind() -> None:
 
 
 def test_rounds_spare_what_is_settled_and_put_off_what_failed() -> None:
-    rounds, repo, now = Rounds(60.0), ONE.state.repo, 1000.0
+    rounds, repo, now = SyncSchedule(60.0), ONE.state.repo, 1000.0
     assert rounds.is_due(now, repo)
     rounds.settled(repo)
     assert not rounds.is_due(now, repo)

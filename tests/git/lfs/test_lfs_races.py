@@ -23,7 +23,7 @@ from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Intake
 from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.pull.blob import Pull
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
@@ -99,7 +99,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def service_of(store: Store) -> LfsService:
-    return LfsService(Node(store, Settings(discover=False), SigningKey(bytes(32))))
+    return LfsService(PeerNode(store, Settings(discover=False), SigningKey(bytes(32))))
 
 
 async def push_twice(store: Store, directory: Path, forge: Forge, rng: Random, leave_share: float) -> int:
@@ -193,7 +193,7 @@ def test_agents_go_on_when_reading_ahead_fails(
     async def scene() -> None:
         service = service_of(store)
         transfers = [replace(Transfer.from_peers(oid, 4, tmp_path, []), git_dir=tmp_path) for oid in CONTENTS]
-        sources = transfers[0].sources(Settings())
+        sources = transfers[0].remotes(Settings())
         assert not any(
             await asyncio.gather(*(service.downloads.small.fetch(each, sources, ()) for each in transfers))
         )

@@ -138,8 +138,8 @@ def test_who_named_a_peer_decides_how_it_is_asked() -> None:
     found = find_sources(
         Settings(peers=(mine,)), {"megalfs.peer": ["127.0.0.1:4"]}, text, ".megalfs.toml at HEAD"
     )
-    assert found.whom.peers == (mine, HostPort("127.0.0.1", 4), theirs)
-    assert found.whom.strangers == {"127.0.0.1:2", "127.0.0.1:3"}
+    assert found.sources.peers == (mine, HostPort("127.0.0.1", 4), theirs)
+    assert found.sources.strangers == {"127.0.0.1:2", "127.0.0.1:3"}
     assert "127.0.0.1:1, 127.0.0.1:4 of your configuration" in found.description
     assert "trackers http://127.0.0.1:3 of .megalfs.toml at HEAD" in found.description
 

@@ -18,9 +18,9 @@ from processes import wait_until
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.announcements import FileBody, NodeBody, announce, announce_state, parse_announcement
-from megalfs.core.repos.bundle_protocol import CHUNK_BYTES, Chunk, Done, Request, Start, decode, encode
+from megalfs.core.repos.bundle_protocol import CHUNK_BYTES, BundleRequest, Chunk, Done, Start, decode, encode
 from megalfs.core.repos.gossip import ORIGINS_MAX
-from megalfs.core.repos.gossip_frames import Announce, Digest
+from megalfs.core.repos.gossip_frames import Announce, DigestFrame
 from megalfs.core.repos.gossip_frames import decode as decode_frame
 from megalfs.core.repos.gossip_frames import encode as encode_frame
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
@@ -28,7 +28,7 @@ from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.net.p2p.stream import Link, Stream
+from megalfs.net.p2p.stream import PeerLink, Stream
 
 WAIT_S = 60.0
 
@@ -47,7 +47,7 @@ class FakePeer:
         self.asked: list[str] = []
         self.firsts: list[int] = []  # the chunks at which bundles were asked for
         self._gossip: Stream | None = None
-        self._links: list[Link] = []
+        self._links: list[PeerLink] = []
         self._carrier = TlsPeer(self.private)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -108,7 +108,7 @@ class FakePeer:
                 await stream.send(b"\n")
         elif stream.service == "bundle":
             request = decode(await stream.receive())
-            assert isinstance(request, Request)
+            assert isinstance(request, BundleRequest)
             self.firsts.append(request.first)
             await self._send_bundle(stream, request.first)
         await stream.finish()
@@ -380,7 +380,7 @@ def test_a_node_says_something_every_interval(victim: P2pNode, make_peer: Callab
     victim.start("--no-discover")
     peer.join(victim)
     frames = peer.hear(count=12)
-    digests = [each for each in frames if isinstance(each, Digest)]
+    digests = [each for each in frames if isinstance(each, DigestFrame)]
     assert len(digests) >= 3
     assert {each.interval_ms for each in digests} == {500}
     alive = [

@@ -19,7 +19,7 @@ from megalfs.core.repos.notes import Note
 from megalfs.core.repos.refs import REFS_MAX
 from megalfs.core.repos.repo_state import BundleRef, RepoState
 from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.versions import Version
+from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import IntegrityError, NotAuthorisedError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.git.gitcmd import STRANGERS_OBJECT_BYTES_MAX
@@ -162,7 +162,7 @@ def test_a_small_bundle_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
     key = NodeKey(bytes(32))
     row = Repo(id=RepoId.of(base, key), name="tiny", creator=key, path=str(path / ".git"))
     with pytest.raises(IntegrityError):
-        take_patch(row, bundle, Version(tip, base), "refs/patches/x")
+        take_patch(row, bundle, PatchVersion(tip, base), "refs/patches/x")
 
 
 def test_an_owner_brings_nobody_more_than_he_bargained_for(tmp_path: Path) -> None:

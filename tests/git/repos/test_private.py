@@ -25,7 +25,7 @@ from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.net.p2p.dial import open_stream
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
 from megalfs.store.ingest import publish
 from megalfs.store.repos import Repos
@@ -207,7 +207,7 @@ def test_a_tracker_is_told_only_of_what_everybody_may_read(tmp_path: Path) -> No
             with closing(Repos(store.root)) as repos:
                 repos.access.set_readers(repo, [reader])
                 repos.access.restrict(repo, [hidden])
-            node = Node(store, Settings(discover=False), SigningKey(bytes(32)))
+            node = PeerNode(store, Settings(discover=False), SigningKey(bytes(32)))
             try:
                 (said,), (private,) = node.announcer._announcements()
                 assert [Oid(each.whole) for each in (said, private)] == [shown, hidden]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
-from megalfs.git.repos.push_log import Push, push_log, read_pushes
+from megalfs.git.repos.push_log import PushRecord, push_log, read_pushes
 from megalfs.store.root import Root
 
 KEY = SigningKey(b"k" * 32).public
@@ -29,8 +29,8 @@ def test_pushes_by_repository_and_what_became_of_the_refs(tmp_path: Path) -> Non
     )
     pushes = read_pushes(root)
     assert pushes[ONE] == [
-        Push(TIME, "refs/heads/main", OLD, NEW, KEY, None),
-        Push(TIME, "refs/heads/main", OLD, NONE, KEY, KEY),
+        PushRecord(TIME, "refs/heads/main", OLD, NEW, KEY, None),
+        PushRecord(TIME, "refs/heads/main", OLD, NONE, KEY, KEY),
     ]
     shown = [each.change for each in (*pushes[ONE], *pushes[TWO])]
     assert shown == ["aaaaaaaaaa..bbbbbbbbbb", "deleted, was aaaaaaaaaa", "new, bbbbbbbbbb"]

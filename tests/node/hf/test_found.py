@@ -15,7 +15,7 @@ from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.formats.hostport import HostPort
 from megalfs.node.hf import gateway
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.gc import collect
 from megalfs.store.hf_found import models_in
 
@@ -39,7 +39,7 @@ def secret(tmp_path: Path) -> str:
     return str(tmp_path / "secret")
 
 
-Scene = Callable[[Node, Node, Node], Coroutine[Any, Any, None]]
+Scene = Callable[[PeerNode, PeerNode, PeerNode], Coroutine[Any, Any, None]]
 
 
 def play(tmp_path: Path, upstream: str, secret: str, scene: Scene) -> None:
@@ -66,7 +66,7 @@ def test_strangers_get_it_once_its_user_loads_it_and_the_hub_shows_it_to_everybo
     fill_cache(tmp_path / "hub", "acme/minilm", repository, is_shared=is_shared)
     before = state_of(tmp_path / "hub")
 
-    async def scene(node: Node, ours: Node, stranger: Node) -> None:
+    async def scene(node: PeerNode, ours: PeerNode, stranger: PeerNode) -> None:
         oid = oid_of(WEIGHTS)
         assert not node.may_read(None, oid)  # so no foreign tracker is told
         assert not await has(stranger, node, WEIGHTS)
@@ -95,7 +95,7 @@ def test_what_the_hub_does_not_show_to_everybody_stays_in_the_cluster(
         upstream.add("acme/minilm", {"model.safetensors": WEIGHTS[1:]})
     upstream.is_down = why == "away"
 
-    async def scene(node: Node, ours: Node, stranger: Node) -> None:
+    async def scene(node: PeerNode, ours: PeerNode, stranger: PeerNode) -> None:
         for token in ("", READER, OWNER):
             await get(node, INFO, token=token)
             await get(node, "/acme/minilm/resolve/main/config.json", token=token)
@@ -117,7 +117,7 @@ def test_another_user_of_the_machine_gets_it_without_a_second_download(
     snapshot = fill_cache(tmp_path / "hub", "acme/wrong", wrong)
     (snapshot / "w.bin").write_bytes(WEIGHTS)
 
-    async def scene(node: Node, _ours: Node, _stranger: Node) -> None:
+    async def scene(node: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
         found = await get(node, "/acme/minilm/resolve/main/model.safetensors")
         assert found.body == WEIGHTS
         assert upstream.bytes_sent == 0
@@ -181,7 +181,7 @@ def test_a_cache_in_the_cluster_stands_in_for_the_hub(
     if case == "another user":
         monkeypatch.setattr(gateway, "may_steer", lambda _: False)
 
-    async def scene(ann: Node, _ours: Node, stranger: Node) -> None:
+    async def scene(ann: PeerNode, _ours: PeerNode, stranger: PeerNode) -> None:
         if case == "gated":
             await get(ann, "/acme/minilm/resolve/main/config.json", token=READER)
         upstream.is_down = True

@@ -22,7 +22,7 @@ from megalfs.errors import SpaceError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.limiter import RateLimiter
 from megalfs.node.hf import xet
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.store.partial import Partial
 
 WEIGHTS = Random(6).randbytes(3 << 20)
@@ -37,7 +37,7 @@ def upstream() -> Iterator[StandInHub]:
 
 
 def play(
-    tmp_path: Path, upstream: StandInHub, scene: Callable[[Node], Awaitable[None]], **settings: object
+    tmp_path: Path, upstream: StandInHub, scene: Callable[[PeerNode], Awaitable[None]], **settings: object
 ) -> None:
     async def run() -> None:
         async with hub_node(tmp_path / "ann", upstream.url, **settings) as node:
@@ -51,7 +51,7 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) ->
     (tmp_path / "ann").mkdir()
     (tmp_path / "ann" / "hub").write_text("a file")
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         assert (await get(node, "/acme/minilm/resolve/main/config.json")).body == b"{}"
         assert (await get(node, FILE)).body == WEIGHTS
         assert (await get(node, FILE, Range="bytes=100-")).body == WEIGHTS[100:]
@@ -77,7 +77,7 @@ def test_a_disk_that_fills_in_the_middle(
 
     monkeypatch.setattr(Partial, "write", full)
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         assert (await get(node, FILE)).body == WEIGHTS
         stored = upstream.repositories["models/acme/minilm"].files["model.safetensors"]
         vars(stored)["content"] = WEIGHTS[:-9] + bytes(9)  # under the same hashes
@@ -90,7 +90,7 @@ def test_a_disk_that_fills_in_the_middle(
 def test_what_everybody_sees_is_not_all_that_somebody_sees(tmp_path: Path, upstream: StandInHub) -> None:
     """A list of models has the private ones of who asks."""
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         lists = [
             (await get(node, "/api/models?author=acme", token=token)).json() for token in ("", OWNER, "")
         ]
@@ -110,7 +110,7 @@ def test_kinds_of_repositories_and_clients(tmp_path: Path, upstream: StandInHub)
     upstream.add("kernels/acme/rot", names)
     upstream.add("acme/gguf", {"m-Q4_K_M.gguf": b"4", "m-Q8_0.gguf": b"8", "mmproj-f16.gguf": b"p"})
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         for name, content in names.items():
             assert (await get(node, f"/kernels/acme/rot/resolve/main/{quote(name)}")).body == content
         assert (await get(node, f"/v2/reconstructions/{'0' * 64}", token="word")).status == 404
@@ -145,7 +145,7 @@ def test_a_mirror_sends_its_clients_to_its_storage(tmp_path: Path, upstream: Sta
         Thread(target=storage.serve_forever, args=(0.05,), daemon=True).start()
         upstream.storage = f"http://localhost:{storage.server_port}/x"
 
-        async def scene(node: Node) -> None:
+        async def scene(node: PeerNode) -> None:
             found = await get(node, FILE, token=READER)
             assert found.body == WEIGHTS, found.headers
 
@@ -157,7 +157,7 @@ def test_a_mirror_sends_its_clients_to_its_storage(tmp_path: Path, upstream: Sta
 def test_the_list_that_is_kept(tmp_path: Path, upstream: StandInHub) -> None:
     """What the Hub said without a token is all that other users hear while it is away."""
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         path = "/api/models/acme/minilm"
         assert json.loads((await get(node, path, token=OWNER)).body)["sha"]
         upstream.is_down = True
@@ -197,7 +197,7 @@ def test_passed_xet_ranges_are_hashed_in_order(
     upstream.flips = 1000 if is_wrong else None
     name = upstream.repositories["models/acme/minilm"].files["model.safetensors"].xet
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         grant = (await get(node, "/api/models/acme/minilm/xet-read-token/main")).json()["accessToken"]
         units = [f"/api/xet/{grant}/{name}/{unit}" for unit in (2, 1, 0)]
         replies = await asyncio.gather(
@@ -214,7 +214,7 @@ def test_the_card_of_a_gated_model_does_not_open_its_other_files(
 ) -> None:
     upstream.add("acme/minilm", {"README.md": b"card", "model.safetensors": WEIGHTS}, is_gated=True)
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         assert (await get(node, "/acme/minilm/resolve/main/README.md")).body == b"card"
         assert (await get(node, FILE, token=READER)).body == WEIGHTS
         assert (await get(node, FILE)).status == 401
@@ -228,7 +228,7 @@ def test_many_shards_do_not_stall_the_node(tmp_path: Path, upstream: StandInHub)
     upstream.add("acme/minilm", shards)
     upstream.limiter = RateLimiter(200_000)
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
         for name in shards:
             reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
@@ -246,7 +246,7 @@ def test_room_for_one_copy_is_left_to_the_client(
     usage = shutil.disk_usage(tmp_path)._replace(free=len(WEIGHTS) * 3 // 2)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
 
-    async def scene(node: Node) -> None:
+    async def scene(node: PeerNode) -> None:
         assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)

@@ -20,7 +20,7 @@ from strangers import EVIL, call
 
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.topology import Labels
-from megalfs.core.tracker import Announcement
+from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.formats.ids import Oid
 from megalfs.node.http.sending import is_in_memory
 from megalfs.store.blobs import Store
@@ -63,7 +63,7 @@ def record_of(name: str) -> bytes:
 
 
 def announce(address: str, names: list[bytes]) -> None:
-    said = Announcement(host="", port=5555, labels=Labels(), names=names)
+    said = TrackerAnnouncement(host="", port=5555, labels=Labels(), names=names)
     call(address, "announce", said, Struct)
 
 

@@ -17,10 +17,10 @@ from processes import Running, wait_until
 
 from megalfs.config import load
 from megalfs.core.signing import SigningKey
-from megalfs.core.whom import Whom
+from megalfs.core.sources import Sources
 from megalfs.net import reach
 from megalfs.net.limiter import RateLimiter
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.pull.reading import Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.store.blobs import Store
@@ -152,7 +152,7 @@ def test_somebody_reads_a_file_while_it_comes_from_its_origin(tmp_path: Path, *,
     target = tmp_path / "got.bin"
 
     async def read(url: str) -> tuple[bytes, bool]:
-        node = Node(
+        node = PeerNode(
             Store(Root.open(tmp_path / "root", create=True)),
             load(flags={}, environ={}),
             SigningKey(bytes(32)),
@@ -162,7 +162,11 @@ def test_somebody_reads_a_file_while_it_comes_from_its_origin(tmp_path: Path, *,
             publish(node.store, target)
             target.unlink()
         request = PullRequest(
-            oid=oid_of(content), target=target, name="model", size=len(content), whom=Whom(origins=(url,))
+            oid=oid_of(content),
+            target=target,
+            name="model",
+            size=len(content),
+            sources=Sources(origins=(url,)),
         )
         reading, came, was_early = Reading(node, request), bytearray(), False
         while size := await reading.wait(len(came)):
@@ -215,14 +219,14 @@ def test_who_leaves_passes_on_only_what_is_on_his_disk(tmp_path: Path) -> None:
 
     async def leave(origin: Origin) -> None:
         url = origin.url("/model")
-        node = Node(
+        node = PeerNode(
             Store(Root.open(tmp_path / "root", create=True)),
             load(flags={}, environ={}),
             SigningKey(bytes(32)),
         )
-        whom = Whom(origins=(url,))
+        sources = Sources(origins=(url,))
         request = PullRequest(
-            oid=oid_of(content), target=tmp_path / "got.bin", name="model", size=len(content), whom=whom
+            oid=oid_of(content), target=tmp_path / "got.bin", name="model", size=len(content), sources=sources
         )
         reading = Reading(node, request)
         await reading.wait(0)

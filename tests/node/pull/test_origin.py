@@ -233,7 +233,7 @@ def test_what_nobody_waits_for_any_more_is_not_read() -> None:
     from megalfs.core.signing import SigningKey
     from megalfs.net import reach
     from megalfs.net.limiter import RateLimiter
-    from megalfs.net.sinks import Progress
+    from megalfs.net.sinks import LaneReporter
     from megalfs.net.webseed import WebSeed, WebSeedReports
 
     content, came = bytes(8 * MIB), queue.SimpleQueue[int]()
@@ -248,7 +248,7 @@ def test_what_nobody_waits_for_any_more_is_not_read() -> None:
     def ignore(*_: object) -> None:
         pass
 
-    progress = Progress(lambda _, first, count: came.put(first), ignore, ignore)
+    progress = LaneReporter(lambda _, first, count: came.put(first), ignore, ignore)
     with plain_origin({"/model": content}) as server:
         server.limiter = RateLimiter(8 * MIB)
         reach.name([server.url("/")])

@@ -27,8 +27,8 @@ from adversaries import (
 from processes import Megalfs, Running, wait_until
 
 from megalfs.config import load
+from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot
-from megalfs.core.whom import Whom
 from megalfs.formats.hostport import HostPort
 from megalfs.node.api import run_pull
 from megalfs.node.pull.request import PullOptions, PullSummary
@@ -173,7 +173,7 @@ def test_a_lost_source_is_waited_for_longer_than_a_first_one(scene: Scene) -> No
     node = scene.stage.node("patient")
     request = PullOptions(
         dest=node.directory / "got.bin",
-        whom=Whom(peers=(HostPort.parse(first.address),)),
+        sources=Sources(peers=(HostPort.parse(first.address),)),
         wait_peers_s=0.5,
         wait_lost_s=60,
     )

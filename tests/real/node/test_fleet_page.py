@@ -9,7 +9,7 @@ from browser import look
 from machines import lan
 from processes import Megalfs
 
-from megalfs.core.fleet import State, Told
+from megalfs.core.fleet import MachineState, Told
 from megalfs.core.keep import Disk, Kept
 
 __all__ = ["lan"]
@@ -20,7 +20,7 @@ HOSTILE = "<img/src=x/onerror=document.title=1>"
 def test_names_of_others_are_text_on_the_page(megalfs: Megalfs) -> None:
     kept = Kept(name=HOSTILE, path=HOSTILE, state="failed", why=HOSTILE)
     disk = Disk(path=HOSTILE, total=100, free=1, ours=1)
-    state = State(name=HOSTILE, at=HOSTILE, rack=HOSTILE, kept=(kept,), disk=disk)
+    state = MachineState(name=HOSTILE, at=HOSTILE, rack=HOSTILE, kept=(kept,), disk=disk)
     megalfs.ok("auth", "init")
     told = [Told(bytes(32), state, time.time())]
     (megalfs.root / "fleet.json").write_bytes(msgspec.json.encode(told))

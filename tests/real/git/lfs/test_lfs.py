@@ -31,7 +31,7 @@ from megalfs.git.lfs.downloads import LATE_BYTES_MIN, WAIT_AGAIN_S, WAIT_PEERS_S
 from megalfs.git.lfs.service import LfsService
 from megalfs.git.lfs.setup import stub_path
 from megalfs.git.lfs.transfer import Transfer
-from megalfs.node.node import Node
+from megalfs.node.node import PeerNode
 from megalfs.node.pull.blob import Pull
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
@@ -190,7 +190,7 @@ def test_many_that_nobody_has_are_waited_for_once(tmp_path: Path, monkeypatch: p
                     pass
 
     async def fetch_all() -> None:
-        service = LfsService(Node(store, Settings(discover=False), SigningKey(bytes(32))))
+        service = LfsService(PeerNode(store, Settings(discover=False), SigningKey(bytes(32))))
         await fetch(service.downloads, "one run", range(4))
         await fetch(service.downloads, "another", range(4, 5))
         await service.downloads.ended("one run")

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
 
 
-class Whom(Struct, frozen=True, kw_only=True):
+class Sources(Struct, frozen=True, kw_only=True):
     """Those who are named, in the order in which they are asked.
 
     Attributes:
@@ -36,15 +36,15 @@ class Whom(Struct, frozen=True, kw_only=True):
     strangers: frozenset[str] = frozenset()
 
     @classmethod
-    def of_strangers(cls, *, peers: Iterable[HostPort] = (), trackers: Iterable[str] = ()) -> Whom:
+    def of_strangers(cls, *, peers: Iterable[HostPort] = (), trackers: Iterable[str] = ()) -> Sources:
         """Peers and trackers that only a repository names."""
         found = cls(peers=tuple(peers), trackers=tuple(trackers))
         return cls(peers=found.peers, trackers=found.trackers, strangers=found._addresses())
 
-    def __or__(self, other: Whom) -> Whom:
+    def __or__(self, other: Sources) -> Sources:
         """All of both, these first; who is no stranger to one of the two is none."""
         known = (self._addresses() - self.strangers) | (other._addresses() - other.strangers)
-        return Whom(
+        return Sources(
             peers=tuple(dict.fromkeys((*self.peers, *other.peers))),
             trackers=tuple(dict.fromkeys((*self.trackers, *other.trackers))),
             origins=tuple(dict.fromkeys((*self.origins, *other.origins))),

@@ -18,7 +18,7 @@ from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.net import reach
-from megalfs.node.hf.answers import Answers, KnownHub
+from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import Others, found_models
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
@@ -29,7 +29,7 @@ from megalfs.store.ingest import publish_bytes
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile
-    from megalfs.node.node import Node
+    from megalfs.node.node import PeerNode
 
 READ_AT_ONCE = 8
 VALID_S = 365 * 86400
@@ -38,13 +38,13 @@ VALID_S = 365 * 86400
 class HubNames:
     """One for each node. Methods block."""
 
-    def __init__(self, node: Node, access: HfAccess) -> None:
+    def __init__(self, node: PeerNode, access: HfAccess) -> None:
         self.located: dict[Oid, Located] = {}
         """The Hub's URL of each large file of the resolved commits."""
         self._node = node
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
-        hub, answers = access.hub, Answers(self._others.directory, self._others.answer)
+        hub, answers = access.hub, HubAnswers(self._others.directory, self._others.answer)
         self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=answers))
         self._newest: dict[str, tuple[Commit, SignedName]] = {}
         if hub.url:

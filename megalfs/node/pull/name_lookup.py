@@ -21,11 +21,11 @@ from megalfs.core.link import S3_SCHEME
 from megalfs.core.names import SignedName, parse_name
 from megalfs.core.node_key import NodeKey
 from megalfs.core.pathrules import escape_for_terminal, name_fault
-from megalfs.core.whom import Whom, place_of
+from megalfs.core.sources import Sources, place_of
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.net.lan import nobody
+from megalfs.net.lan import no_neighbours
 from megalfs.net.s3 import Bucket
 from megalfs.node.calls import Calls
 from megalfs.node.pull.hf_target import HF_SCHEME
@@ -62,16 +62,16 @@ class Names(Struct, frozen=True):
 
     calls: Calls
     questions: RecordQuestions
-    whom: Whom
+    sources: Sources
     chosen: frozenset[NodeKey] = frozenset()
-    neighbours: Callable[[], AsyncIterator[Sequence[HostPort]]] = nobody
+    neighbours: Callable[[], AsyncIterator[Sequence[HostPort]]] = no_neighbours
     doubts: Callable[[str], None] = log.info
     asked: Callable[[HostPort | str, MegalfsError | None], None] = lambda *_: None
 
     @property
     def followed(self) -> frozenset[NodeKey]:
         """The keys whose records count wherever they come from."""
-        return self.chosen or self.whom.keys
+        return self.chosen or self.sources.keys
 
 
 async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[Wanted, ...]:
@@ -120,8 +120,8 @@ async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
     """What the first digits of an oid mean at the peers that the user named; nobody else is believed in that."""
     if _SHORT.match(text) is None:
         return None
-    for peer in names.whom.peers:
-        if str(peer) in names.whom.strangers:
+    for peer in names.sources.peers:
+        if str(peer) in names.sources.strangers:
             continue
         with suppress(MegalfsError):
             meant = await names.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
@@ -140,7 +140,7 @@ async def _from_name(text: str, store: Store, names: Names) -> Wanted:
         size=record.size,
         manifest=record.manifest,
         kind=record.kind,
-        whom=Whom(keys=frozenset({signed.key})),
+        sources=Sources(keys=frozenset({signed.key})),
         note=f"{escape_for_terminal(name)} is {record.oid}, signed by {signed.key} (seq {record.seq})",
     )
 
@@ -194,17 +194,17 @@ async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> li
     ]
     known_here = {signed.key: signed.record.seq for signed in found}
     asked = _Asked(name, names, store.root, found)
-    for peer in names.whom.peers:
-        found += await asked.ask(peer, is_believed=str(peer) not in names.whom.strangers)
+    for peer in names.sources.peers:
+        found += await asked.ask(peer, is_believed=str(peer) not in names.sources.strangers)
     if asks_all or not found:
         async for peers in names.neighbours():
             for peer in peers:
                 found += await asked.ask(peer)
             if found and not asks_all:
                 break
-    for tracker in names.whom.trackers:
+    for tracker in names.sources.trackers:
         found += await asked.ask(place_of(tracker), is_tracker=True)
-    for origin in names.whom.origins:
+    for origin in names.sources.origins:
         if origin.startswith(S3_SCHEME):
             found += await asked.look(origin)
     if not found:
