@@ -13,7 +13,7 @@ ROUNDS ?= 500
 MINUTES ?= 60
 SEED ?=
 TEST ?=
-TEST_WORKERS ?= 3
+TEST_WORKERS ?= 5
 CHECKED := megalfs megalfs_ext tests bench scripts setup.py
 
 # Tests and benches start hundreds of processes, and without bytecode each would compile all of megalfs again.

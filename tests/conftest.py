@@ -30,8 +30,11 @@ def pytest_sessionstart() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The longest file comes first: at its place, the last one, all others would have ended before it."""
-    items.sort(key=lambda item: item.path.name != "test_transcripts.py")
+    """Files that wait for processes start first. Pure tests come last, and keep the cores busy until the end."""
+    pure = [Path(__file__).parent / name for name in ("core", "ext", "formats")]
+    items.sort(
+        key=lambda item: (item.path.name != "test_transcripts.py", any(map(item.path.is_relative_to, pure)))
+    )
 
 
 @pytest.fixture
