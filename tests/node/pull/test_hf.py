@@ -111,7 +111,7 @@ def test_gated_files_stay_with_who_was_let_in(tmp_path: Path, machine: Megalfs, 
         reader.ok("pull", "hf://acme/gated", "--no-discover")
         node = reader.serve("node", "start")
         oid = hub.repositories["models/acme/gated"].files["model.safetensors"].oid
-        assert machine.run("pull", oid, "--peer", node.address, "--wait-peers", "1").code == 3
+        assert machine.run("pull", oid, "--peer", node.address).code == 3
         reader.ok("pull", "hf://acme/open", "--no-discover")  # where the same file is for everybody
         machine.ok("pull", oid, "--peer", node.address)
     finally:
