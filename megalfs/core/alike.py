@@ -1,7 +1,7 @@
-"""Where versions of a model have the same tensors: what differences between them are taken of.
+"""Finds the tensors that versions of a model share, so that only their differences need to be sent.
 
-Training a little further changes every tensor a little, and no chunk stays. But tensors keep their names, types and
-shapes, and mostly their order.
+Further training changes every tensor a little, so every chunk changes. But tensors keep their names, types and shapes,
+and mostly their order.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from msgspec import Struct
 from megalfs.core.manifest import Manifest
 from megalfs.formats.ids import Oid
 
-SIZE_MIN = 64 << 10  # of what is worth a block of its own on a link
+SIZE_MIN = 64 << 10  # a smaller range is not worth its own block on the wire
 
 
 class Alike(Struct, frozen=True):
-    """`size` bytes from `offset` on are weights that `base` has from `base_offset` on."""
+    """A range of `size` bytes at `offset` that holds the same tensors as `base` at `base_offset`."""
 
     offset: int
     size: int
@@ -26,12 +26,12 @@ class Alike(Struct, frozen=True):
 
     @property
     def end(self) -> int:
-        """Where they end."""
+        """The offset after the range."""
         return self.offset + self.size
 
 
 def alike(manifest: Manifest, bases: Sequence[Manifest]) -> list[Alike]:
-    """What of a blob is in some of these others, in its order; the first that has a tensor counts."""
+    """Returns the ranges that match a base, in file order. Each tensor uses the first base that has it."""
     places: dict[tuple[str, str, tuple[int, ...]], tuple[Oid, int]] = {}
     for base in reversed(bases):
         places |= {
@@ -46,7 +46,7 @@ def alike(manifest: Manifest, bases: Sequence[Manifest]) -> list[Alike]:
 
 
 def _joined(parts: list[Alike]) -> Iterator[Alike]:
-    """Neighbours as one, also over a little that differs: any bytes will do for a base."""
+    """Merges neighbouring ranges, also across small gaps, since any bytes can serve as a base."""
     now: Alike | None = None
     for each in parts:
         if now is None:

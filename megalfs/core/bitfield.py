@@ -1,9 +1,11 @@
-"""Which pieces somebody holds, and the run: the unit in which the swarm speaks of pieces.
+"""Sets of pieces, and runs of consecutive pieces, which are the unit of swarm messages.
 
-One byte a piece in numpy, not one bit: a run is then a slice, and a slice of 64 pieces costs a microsecond
-where shifting bits would cost a Python step a piece. 140 GB are 560,000 pieces, so a field is 560 KB in
-memory and 70 KB packed. The array lies over a bytearray: whether a run holds a one or a zero is a memchr,
-0.1 us, where the smallest call of numpy on a slice costs 0.5.
+A bitfield uses one byte per piece, so a run is a numpy slice. A slice of 64 pieces costs a microsecond, while shifting
+bits would cost one Python step per piece. A blob of 140 GB has 560,000 pieces: its bitfield takes 560 KB in memory and
+70 KB packed.
+
+The array is a view of a bytearray, so searching a run for a one or a zero is a memchr of 0.1 us. The cheapest numpy
+call on a slice costs 0.5 us.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ class Run(NamedTuple):
     """Consecutive pieces: `count` of them, from index `first`."""
 
     first: int
-    count: int  # type: ignore[assignment]  # hides tuple.count, which nobody needs of a pair
+    count: int  # type: ignore[assignment]  # hides tuple.count, which is useless on a pair
 
     @property
     def end(self) -> int:
         """Index after the last piece."""
         return self.first + self.count
 
-    # The scheduler asks these of every run on its way for every part that arrives: hence no calls within.
+    # These methods avoid calls, since the scheduler uses them on every run in transit whenever a part arrives.
 
     def covers(self, other: Run) -> bool:
         """Whether `other` lies within this run."""
@@ -38,7 +40,7 @@ class Run(NamedTuple):
         return first <= theirs and theirs + their_count <= first + count
 
     def minus(self, other: Run) -> list[Run]:
-        """What is left of this run without `other`: nothing, one run, or two."""
+        """Returns this run without the pieces of `other`, as zero, one or two runs."""
         (first, count), (theirs, their_count) = self, other
         end, their_end = first + count, theirs + their_count
         if theirs >= end or their_end <= first:
@@ -70,7 +72,7 @@ def runs_of(bits: Bits) -> list[Run]:
 
 
 class Bitfield:
-    """A set of piece indexes below `size`, changed and asked by runs."""
+    """A set of piece indexes below `size`, with operations on runs."""
 
     __slots__ = ("_bytes", "bits", "count")
 
@@ -123,19 +125,19 @@ class Bitfield:
 
     @property
     def is_full(self) -> bool:
-        """Whether every piece is in."""
+        """Whether every piece is set."""
         return self.count == len(self.bits)
 
     def has(self, index: int) -> bool:
-        """Whether one piece is in."""
+        """Whether one piece is set."""
         return self._bytes[index] == 1
 
     def has_all(self, first: int, count: int) -> bool:
-        """Whether the whole run is in."""
+        """Whether the whole run is set."""
         return self._bytes.find(0, first, first + count) < 0
 
     def has_any(self, first: int, count: int) -> bool:
-        """Whether a piece of the run is in."""
+        """Whether any piece of the run is set."""
         return self._bytes.find(1, first, first + count) >= 0
 
     def add(self, first: int, count: int) -> int:
@@ -147,12 +149,12 @@ class Bitfield:
         return new
 
     def fill(self, first: int, count: int) -> None:
-        """Adds a run of which no piece is in: what `has_any` said need not be counted again."""
+        """Adds a run without counting its new pieces. `has_any` must be false for the run."""
         self._bytes[first : first + count] = b"\1" * count
         self.count += count
 
     def add_one(self, index: int) -> bool:
-        """Adds one piece; returns whether it is new. A third of what `add` costs."""
+        """Adds one piece at a third of the cost of `add`; returns whether it is new."""
         if self._bytes[index]:
             return False
         self._bytes[index] = 1
@@ -160,7 +162,7 @@ class Bitfield:
         return True
 
     def remove(self, first: int, count: int) -> int:
-        """Removes a run; returns how many of its pieces were in."""
+        """Removes a run; returns how many of its pieces were set."""
         gone = self._count(first, count)
         if gone:
             self.bits[first : first + count] = False
@@ -172,7 +174,7 @@ class Bitfield:
         return runs_of(self.bits) if self.count else []
 
     def copy(self) -> Bitfield:
-        """The same set, to be changed on its own."""
+        """Returns an independent copy."""
         twin = Bitfield(self.size)
         twin.bits[:] = self.bits
         twin.count = self.count
@@ -189,7 +191,7 @@ class Bitfield:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Bitfield) and np.array_equal(self.bits, other.bits)
 
-    __hash__ = None  # type: ignore[assignment]  # mutable: a set of them would lie
+    __hash__ = None  # type: ignore[assignment]  # mutable, so not hashable
 
     def __repr__(self) -> str:
         return f"Bitfield({self.count} of {self.size})"

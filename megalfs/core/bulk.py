@@ -1,12 +1,13 @@
-"""Many small blobs in one exchange: what is asked and answered, and which peer is asked for which.
+"""Fetching many small blobs in one request: the wire format, and the choice of a peer for each blob.
 
     request   oid, oid, ...                32 bytes each
-    answer    size, bytes, size, bytes ... in the order asked; u32 big-endian, NOT_HERE for what is not here
+    answer    size, bytes, size, bytes ... in request order; u32 big-endian, NOT_HERE for a missing blob
 
-An answer may end early, when it has grown to `ANSWER_BYTES_MAX`: what is behind its end was not answered.
-`BulkPlan` is what a puller asks of whom. A peer that pulls the same files has some of them by now and more of
-them later, so it is asked for a few at a time and rests after it had none, while the others go on; who does
-not have a blob is not asked for it again.
+An answer may end once it reaches `ANSWER_BYTES_MAX`. The remaining oids are then unanswered.
+
+`BulkPlan` assigns blobs to peers. A peer that pulls the same files has some of them now and more later. So it is asked
+for a few blobs at a time, and is paused when it had none, while the other peers continue. A peer that lacks a blob is
+not asked for it again.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from typing import Generic, TypeVar
 from megalfs.errors import RemoteProtocolError, UsageError
 from megalfs.formats.ids import DIGEST_BYTES, Oid
 
-# A larger blob has several chunks, and gains more from a swarm than it loses by being asked for alone.
+# A larger blob has several chunks, so a swarm gains more than the separate request costs.
 BULK_BYTES_MAX = 1 << 20
 OIDS_MAX = 256
-ANSWER_BYTES_MAX = 4 << 20  # one more blob of BULK_BYTES_MAX may lie behind it
+ANSWER_BYTES_MAX = 4 << 20  # the last blob may exceed this limit by up to BULK_BYTES_MAX
 SIZE_BYTES = 4
 NOT_HERE = (1 << 32) - 1
 
@@ -43,7 +44,7 @@ def decode_oids(body: bytes) -> list[Oid]:
 
 
 def encode_size(size: int | None) -> bytes:
-    """What stands before the bytes of a blob; None: it is not here."""
+    """Encodes the size field before a blob's bytes. None means that the blob is missing."""
     return (NOT_HERE if size is None else size).to_bytes(SIZE_BYTES, "big")
 
 
@@ -51,7 +52,7 @@ def read_size(field_bytes: bytes) -> int | None:
     """Reads `encode_size`.
 
     Raises:
-        RemoteProtocolError: a blob that is too large to be sent so.
+        RemoteProtocolError: the blob is too large for a bulk answer.
     """
     size = int.from_bytes(field_bytes, "big")
     if size == NOT_HERE:
@@ -62,28 +63,28 @@ def read_size(field_bytes: bytes) -> int | None:
 
 
 class BulkPlan(Generic[Peer]):
-    """Which blobs are still to be had, and who may have them. `sizes` are in bytes.
+    """Tracks the missing blobs and the peers that may have them. `sizes` are in bytes.
 
-    Each blob is waiting, asked for, left over, or here. While it is asked for it belongs to one question: the list that
-    `take` returned. An exchange that ends late cannot put back what another peer is being asked for by then.
+    Each blob is waiting, requested, left over, or received. A requested blob belongs to one request: the list that
+    `take` returned. So a request that ends late cannot requeue a blob that has since been requested from another peer.
     """
 
     def __init__(self, sizes: Mapping[Oid, int], peers: Iterable[Peer]) -> None:
         self.sizes = sizes
         self.peers = set(peers)
-        self.leftover: list[Oid] = []  # nobody has these
+        self.leftover: list[Oid] = []  # blobs that no peer has
         self._waiting: deque[Oid] = deque()
         self._refused: dict[Oid, set[Peer]] = {}
-        self._asked: dict[Oid, tuple[Peer, list[Oid]]] = {}  # by whom it is to be answered, in which question
+        self._asked: dict[Oid, tuple[Peer, list[Oid]]] = {}  # the peer and request of each requested blob
         self._put_back(sizes)
 
     @property
     def is_done(self) -> bool:
-        """Whether everything came, or cannot come."""
+        """Whether every blob is received or left over."""
         return not self._waiting and not self._asked
 
     def take(self, peer: Peer) -> list[Oid]:
-        """What to ask this peer for next; nothing when it is gone or lacks all that is waiting."""
+        """Returns the next oids to request from a peer; none if it is gone or lacks all waiting blobs."""
         taken: list[Oid] = []
         passed: list[Oid] = []
         size = 0
@@ -99,29 +100,29 @@ class BulkPlan(Generic[Peer]):
         return taken
 
     def came(self, oid: Oid) -> None:
-        """A blob is here, and right; it may come from a peer that was given up."""
+        """Records a verified blob. It may come from a peer that was already dropped."""
         if self._asked.pop(oid, None) is None:
             for others in (self._waiting, self.leftover):
                 with suppress(ValueError):
                     others.remove(oid)
 
     def refused(self, peer: Peer, oid: Oid) -> None:
-        """The peer does not have it, or not as it should be."""
+        """Records that the peer lacks the blob or sent wrong bytes."""
         self._refused.setdefault(oid, set()).add(peer)
         asked = self._asked.get(oid)
         if asked is not None and asked[0] == peer:
             self._put_back_asked([oid])
 
     def unanswered(self, taken: list[Oid]) -> None:
-        """A question has ended: what it still has waits again; it comes last, where others may be quicker.
+        """Ends a request. Its unanswered blobs go to the end of the queue, where other peers may be quicker.
 
         Args:
-            taken: the very list that `take` returned.
+            taken: the same list object that `take` returned.
         """
         self._put_back_asked([oid for oid in taken if self._asked.get(oid, (None, None))[1] is taken])
 
     def gone(self, peer: Peer) -> None:
-        """The peer is not asked any more; others are asked for what it was to answer."""
+        """Drops a peer and requeues the blobs that were requested from it."""
         self.peers.discard(peer)
         waiting, self._waiting = self._waiting, deque()
         self._put_back(waiting)

@@ -1,4 +1,4 @@
-"""Proofs of chunks that are fetched in parts: what a chunk's groups are, known from somebody or from the bytes."""
+"""Proofs of chunks that are fetched in parts. A proof comes from a peer or from the chunk's bytes."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ if TYPE_CHECKING:
 
 
 class ChunkProofs:
-    """The chaining values of the groups of each chunk, once known: 1/2000 of a blob at most. From any thread."""
+    """The known chaining values of each chunk's groups, at most 1/2000 of the blob's size. Thread-safe."""
 
     def __init__(self, manifest: Manifest) -> None:
         self._manifest = manifest
         self._known: dict[int, bytes] = {}
 
     def get(self, chunk: int) -> bytes | None:
-        """The proof of a chunk, where it is known."""
+        """The proof of a chunk, if it is known."""
         return self._known.get(chunk)
 
     def put(self, chunk: int, proof: bytes) -> bool:
-        """Takes a proof that somebody sent; False when it is none of this chunk."""
+        """Stores a proof from a peer; returns False if it does not match the chunk."""
         known = self._known.get(chunk)
         if known is not None:
             return known == proof
@@ -35,7 +35,7 @@ class ChunkProofs:
         return True
 
     def verifies(self, stretch: Stretch, view: memoryview) -> bool | None:
-        """Whether these are the bytes of some parts of a chunk; None when its proof is not known."""
+        """Whether the bytes match these parts of a chunk; None if the chunk's proof is not known."""
         known = self._known.get(stretch.chunk)
         if known is None:
             return None

@@ -1,9 +1,8 @@
-"""Cutting a blob into chunks: tensor regions first, FastCDC v2020 inside each.
+"""Cuts a blob into chunks: first into tensor regions, then each region with FastCDC v2020.
 
-A region is a blob of its own to FastCDC: its last chunk ends with it, and what follows starts afresh. So a
-window of a file is cut region by region, and a chunk is decided as soon as no later byte can move its end:
-when its region ends inside the window, or when the largest chunk fits behind its start. The caller keeps the
-bytes that are not decided and shows them again.
+FastCDC treats each region as a separate blob, so no chunk crosses the end of a region. A window of a file is cut region
+by region. A chunk is *decided* once no later byte can move its end: either its region ends inside the window, or the
+window has room for a chunk of maximum size from its start. The caller keeps the undecided bytes and passes them again.
 """
 
 from __future__ import annotations
@@ -24,20 +23,20 @@ if TYPE_CHECKING:
 
 
 def plan_layout(prefix: bytes | memoryview, size: int, profile: Profile) -> Reading:
-    """How a blob of `size` bytes that starts with `prefix` is to be cut: by tensors, plain, or ask again.
+    """Decides from a blob's `prefix` whether to cut it by tensors or plainly, or asks for a longer prefix.
 
-    A blob of at most `profile.min` bytes is one chunk whatever it holds (`Plain("small")`).
+    A blob of at most `profile.min` bytes is always one chunk (`Plain("small")`).
     """
     return Plain("small") if size <= profile.min else read_layout(prefix, size)
 
 
 class RegionChunker:
-    """Takes a blob window by window and says where its chunks end.
+    """Reads a blob window by window and returns the ends of its chunks.
 
-    `position` is the first byte not yet decided; the next window starts there. A window of at least
-    `profile.max` bytes always decides something, and so does one that reaches the end of the blob.
+    `position` is the first undecided byte; the next window starts there. A window always decides a chunk if it has at
+    least `profile.max` bytes or reaches the end of the blob.
 
-    Without numpy, because hashing a file starts before that is imported; a window has tens of chunks.
+    This class avoids numpy, because hashing starts before numpy is imported. A window has only tens of chunks.
     """
 
     __slots__ = ("_profile", "_region", "_region_ends", "position")
@@ -71,7 +70,7 @@ class RegionChunker:
         ends = array("Q")
         while self._region < len(self._region_ends) and (end := self._region_ends[self._region]) <= limit:
             if end - start <= self._profile.min:
-                ends.append(end)  # one chunk for sure: a file may have 200,000 tiny tensors
+                ends.append(end)  # one chunk needs no scan; a file may have 200,000 tiny tensors
             else:
                 self._scan(view[start - base_offset : end - base_offset], start, ends, is_final=True)
             self._region, start = self._region + 1, end

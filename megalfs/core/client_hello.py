@@ -1,6 +1,6 @@
-"""What a TLS client says first, in clear: which protocols it speaks and whom it wants (RFC 8446, 4.1.2).
+"""Reads the protocols and the server name from an unencrypted TLS ClientHello (RFC 8446, 4.1.2).
 
-One port serves nodes and browsers, so it has to be known before TLS begins which of the two calls.
+One port serves nodes and browsers, so the server must tell them apart before the handshake.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ _SERVER_NAME, _PROTOCOLS = 0, 16  # extensions: RFC 6066, RFC 7301
 
 
 class ClientHello(Struct, frozen=True):
-    """Both are empty where the client does not say."""
+    """The client's protocols and server name. Each is empty if the client did not send it."""
 
     protocols: tuple[str, ...] = ()
     server_name: str = ""
 
 
 def record_bytes(head: bytes) -> int:
-    """How long the record is that begins with these `RECORD_HEAD_BYTES`, head included."""
+    """Returns a record's length, head included, from its first `RECORD_HEAD_BYTES`."""
     return RECORD_HEAD_BYTES + int.from_bytes(head[3:5], "big")
 
 
 def parse_client_hello(record: bytes) -> ClientHello:
-    """Reads the first record of a connection; of what is no ClientHello nothing is known."""
+    """Reads the first record of a connection. The result is empty if the record is not a ClientHello."""
     try:
         return _parse(_Bytes(record[RECORD_HEAD_BYTES:]))
     except (IndexError, UnicodeDecodeError):
@@ -52,7 +52,7 @@ def _parse(hello: _Bytes) -> ClientHello:
 
 
 class _Bytes:
-    """Bytes taken from the front; IndexError where there are too few."""
+    """Reads bytes in order; raises IndexError if too few are left."""
 
     def __init__(self, raw: bytes) -> None:
         self._raw = raw
@@ -72,7 +72,7 @@ class _Bytes:
         return int.from_bytes(self.take(size), "big")
 
     def vector(self, length_bytes: int) -> _Bytes:
-        """What a length stands before."""
+        """Reads a length-prefixed field."""
         return _Bytes(self.take(self.number(length_bytes)))
 
     def rest(self) -> bytes:

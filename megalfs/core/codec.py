@@ -1,9 +1,8 @@
-"""Messages as frames: u32 length of what follows, u8 type, payload; all numbers big-endian.
+"""Encodes messages as frames: u32 length of the rest, u8 type, payload. All numbers are big-endian.
 
-A `Decoder` takes bytes in any split and gives messages. Every length is checked before it is used, every
-payload must be consumed exactly, and whatever a hostile peer sends ends in `RemoteProtocolError` and
-nothing else; after that the decoder stays in error. Types that we do not know are skipped, so a later
-version may add some.
+A `Decoder` turns arbitrarily split bytes into messages. It checks every length before use, and requires that each
+payload is consumed exactly. Hostile input raises only `RemoteProtocolError`, and the decoder then stays in error.
+Unknown types are skipped, so a later version may add types.
 """
 
 from __future__ import annotations
@@ -66,9 +65,8 @@ _U64 = struct.Struct(">Q")
 _DATA = struct.Struct(">IIQ")
 _REJECT = struct.Struct(">IIB")
 _ORIGIN = struct.Struct(">BQ")
-_RATE_BITS = (
-    40  # the others are the turn, which older nodes take for a part of the rate: they wait less for it
-)
+# The higher bits hold the turn. Older nodes read them as part of the rate, and so wait less.
+_RATE_BITS = 40
 
 DATA_FRAME_BYTES = _HEAD.size + DIGEST_BYTES + _DATA.size
 """Length of a whole `Data` frame: a data connection may read exactly this much, then the raw bytes."""
@@ -186,7 +184,7 @@ def _pack_peers(peers: tuple[PeerAddress, ...]) -> bytes:
 
 
 class _Payload:
-    """The bytes of one frame, taken from the front; asking for more than there is names the peer's fault."""
+    """Reads the bytes of one frame in order. Reading past the end raises RemoteProtocolError."""
 
     __slots__ = ("_at", "_raw")
 
@@ -272,11 +270,11 @@ def _read_hello(payload: _Payload) -> Hello:
         number=payload.number(_U32),
         secret=payload.take(SECRET_BYTES),
         decodes=payload.boolean(),
-        # Those of the version before say less.
+        # The previous version does not send these fields.
         cluster=payload.take(SECRET_BYTES) if payload.left else bytes(SECRET_BYTES),
         path=payload.text() if payload.left else "",
     )
-    payload.rest()  # a later version may say more
+    payload.rest()  # a later version may add fields
     return hello
 
 
@@ -294,7 +292,7 @@ def _read_reject(payload: _Payload) -> Reject:
 
 def _read_origin(payload: _Payload) -> OriginReport:
     manifest, number = payload.manifest(), payload.u8()
-    # A name of its own: under that of an integer it would be one where this is compiled, and `is` no state.
+    # Do not reuse `number`: compiled code would store the state as a plain integer, and `is` would fail.
     state = OriginState(_within(number, 0, 2, "state of an origin"))
     turn, rate = divmod(payload.number(_U64), 1 << _RATE_BITS)
     return OriginReport(manifest, state, rate, turn)
@@ -383,7 +381,7 @@ class Decoder:
             raise
 
     def take_trailing(self) -> bytes:
-        """What came after the last frame read, removed from here."""
+        """Removes and returns the bytes after the last decoded frame."""
         trailing = bytes(self._buffer)
         self._buffer.clear()
         return trailing

@@ -1,7 +1,7 @@
-"""Two manifests of one oid that differ: at least one is false, or they were cut by other profiles.
+"""Decides between two different manifests of one oid. At least one is false, or their profiles differ.
 
-The way to find out is to fetch the last segment where they differ by byte range and to see which of the two
-it fits. Both may be right where only the cuts differ; the chunks that both name are kept, whichever goes.
+The caller fetches the last differing segment by byte range and checks which manifest it matches. Both may be true if
+only the chunk boundaries differ. Chunks that both manifests list are kept, whichever manifest is dropped.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from megalfs.formats.manifest_fields import SEGMENT_BYTES
 
 
 class Conflict(Struct, frozen=True):
-    """The last segment where manifests a and b differ, and the bytes that decide.
+    """The last segment where manifests a and b differ, and the byte range that decides between them.
 
-    The range holds that segment and every chunk, of either manifest, that overlaps it, so that both the link
-    and the chunk ids can be checked. Where sizes differ, so does the last segment: then `of_a` and `of_b`
-    differ, and the range reaches beyond the end of the smaller one.
+    The range covers that segment and the overlapping chunks of both manifests, so that the proof's link and the chunk
+    ids can be checked. If the sizes differ, so do the last segments `of_a` and `of_b`. The range then extends past the
+    end of the smaller blob.
     """
 
     of_a: Segment
@@ -29,7 +29,7 @@ class Conflict(Struct, frozen=True):
 
 
 def first_conflict(a: Manifest, b: Manifest) -> Conflict | None:
-    """Where to decide between two manifests of one oid; None when they say the same of every byte."""
+    """Returns the conflict between two manifests of one oid; None if they agree on every byte."""
     assert a.oid == b.oid
     if a.size != b.size:
         return _conflict(a, b, segment_count(a.size) - 1, segment_count(b.size) - 1)
@@ -51,9 +51,9 @@ def _chunks_around(manifest: Manifest, segment: Segment) -> tuple[int, int]:
 
 
 def _last_other_state(a: Manifest, b: Manifest) -> int:
-    """The segment that starts with the last state they disagree on: its end they agree on. -1 for none.
+    """Returns the segment that starts with the last differing state, or -1. Both agree on its end state.
 
-    A manifest that declares no states disagrees with nobody.
+    A manifest without states has no differing state.
     """
     if len(a.states) != len(b.states):
         return -1
@@ -62,7 +62,7 @@ def _last_other_state(a: Manifest, b: Manifest) -> int:
 
 
 def _last_other_chunk(a: Manifest, b: Manifest) -> int:
-    """The segment of the last byte whose chunk has no equal in the other manifest. -1 for none."""
+    """Returns the segment of the last byte whose chunk is not in the other manifest, or -1."""
     last_byte = max(_last_byte_without_twin(a, b), _last_byte_without_twin(b, a))
     return last_byte // SEGMENT_BYTES if last_byte >= 0 else -1
 

@@ -31,8 +31,8 @@ QUERIES_PER_S = 4  # to one node: libtorrent blocks a client that sends more tha
 ITEM_BYTES_MAX = 1000  # bencoded
 VALUE_BYTES_MAX = ITEM_BYTES_MAX - len("996:")
 SEQ_MAX = (1 << 63) - 1
-PEERS_MAX, PEERS_PER_NETWORK = 64, 2  # that are dialled after one search
-TARGETS_MAX = 2000  # that one node announces
+PEERS_MAX, PEERS_PER_NETWORK = 64, 2  # addresses dialled after one search
+TARGETS_MAX = 2000  # targets that one node announces
 ANNOUNCE_S = 1800.0  # libtorrent drops an announcement after 45 minutes
 STORE_S = 3600.0  # BEP 44 lets an item expire after two hours
 RETRY_S = 5.0
@@ -93,7 +93,7 @@ class DhtItem(Struct, frozen=True):
 
     @property
     def fields(self) -> dict[bytes, Bencoded]:
-        """The item as it stands in packets."""
+        """The item's fields in a packet."""
         if not self.key:
             return {b"v": self.value}
         return {b"v": self.value, b"k": self.key, b"seq": self.seq, b"sig": self.signature}
@@ -158,7 +158,7 @@ def peers_to_dial(replies: Mapping[HostPort, Reply], rng: Random) -> list[HostPo
 
 
 class Search:
-    """Walks towards a target until the 8 nearest nodes have replied. It is told of replies and says whom to query."""
+    """Chooses the nodes to query from their replies, until the 8 nodes nearest to a target have replied."""
 
     def __init__(self, target: bytes, start: Sequence[HostPort], known: Mapping[HostPort, bytes]) -> None:
         """
@@ -205,7 +205,7 @@ class Search:
 
     @property
     def tokens(self) -> dict[HostPort, Bencoded]:
-        """The nearest nodes that let us write, with the token that each wants back."""
+        """The nearest nodes that accept writes, each with its write token."""
         writable = [address for address, reply in self.replies.items() if b"token" in reply]
         return {address: self.replies[address][b"token"] for address in self._nearest(writable)}
 
@@ -218,7 +218,7 @@ class Search:
         return int.from_bytes(node_id, "big") ^ int.from_bytes(self.target, "big")
 
     def _nearest(self, addresses: Iterable[HostPort]) -> list[HostPort]:
-        """At most one of each network, since ids cost nothing."""
+        """Returns the nearest nodes, at most one per network, since an attacker can choose any id."""
         found: dict[str, HostPort] = {}
         for address in sorted(addresses, key=self._distances.__getitem__):
             found.setdefault(_network(address), address)

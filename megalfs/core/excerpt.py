@@ -1,16 +1,18 @@
-"""Some tensors of a model as a safetensors file of their own: which ones, and what that file consists of.
+"""Selects tensors of a model and lays them out as a new safetensors file.
 
-A node of a pipeline needs some layers, one of expert parallelism some experts, by the numbers in their names:
+With pipeline parallelism a node needs only some layers, and with expert parallelism only some experts. The numbers in
+tensor names identify both:
 
     model.layers.12.mlp.experts.3.up_proj.weight        layer 12, expert 3
     transformer.h.12.attn.c_attn.weight                 layer 12
-    model.embed_tokens.weight                           of no layer: every node gets it
+    model.embed_tokens.weight                           in no layer: every node gets it
 
-Models differ in the words and not in the numbers: the first one counts blocks. Where there are several rows of blocks,
-as of a vision tower beside a language model, the layers are the row with most bytes, and of the others all is taken.
+Models use different words, but the first number always counts blocks. A model may have several stacks of blocks, such
+as a vision tower beside a language model. The stack with the most bytes then counts as the layers, and the other stacks
+are included whole.
 
-The file is new and complete. One of the old size with holes would open as well, and every tensor that was left out
-would be read as zeros, without a word.
+The result is a new, complete file. A sparse file of the original size would open too, but every omitted tensor would
+silently read as zeros.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class Numbers(Struct, frozen=True):
         return cls(text, frozenset(chosen))
 
     def check(self, there: Collection[int], what: str) -> None:
-        """Raises UsageError where the model does not have all of them."""
+        """Raises UsageError if the model lacks any of these numbers."""
         if not there:
             raise UsageError(f"this model has no {what} of their own: its tensors hold all of them together")
         if not self.chosen <= set(there):
@@ -61,20 +63,20 @@ class Numbers(Struct, frozen=True):
 
 
 class Share(Struct, frozen=True):
-    """What one node needs of a model; None: all layers, or all experts."""
+    """The part of a model that one node needs. None means all layers, or all experts."""
 
     layers: Numbers | None = None
     experts: Numbers | None = None
 
     def __bool__(self) -> bool:
-        """Whether it is less than everything."""
+        """Whether the share selects layers or experts."""
         return self.layers is not None or self.experts is not None
 
     def chooser(self, tensors: Iterable[Tensor]) -> Callable[[str], bool]:
-        """Says of each tensor's name whether it belongs to the share.
+        """Returns a function that tells from a tensor's name whether it belongs to the share.
 
         Args:
-            tensors: of the whole model, however many files it has.
+            tensors: the tensors of all files of the model.
 
         Raises:
             UsageError: the model does not have these layers or experts.
@@ -111,10 +113,10 @@ class Share(Struct, frozen=True):
 
 
 class Excerpt(Struct, frozen=True):
-    """A safetensors file made of a new header and parts of another one.
+    """A safetensors file made of a new header and ranges of a source file.
 
     Attributes:
-        extents: of the other file, in its order; neighbours are one.
+        extents: the ranges of the source file, in order. Adjacent ranges are merged.
     """
 
     header: bytes
@@ -123,10 +125,10 @@ class Excerpt(Struct, frozen=True):
 
     @classmethod
     def of(cls, layout: Layout, metadata: dict[str, str], chosen: Sequence[Tensor]) -> Self:
-        """The file with these tensors of one with this layout; they stay in its order.
+        """Lays out a file with the chosen tensors of `layout`, in their original order.
 
         Args:
-            metadata: what the header says beside the tensors.
+            metadata: the header's metadata.
         """
         assert layout.format == "safetensors"
         extents: list[Extent] = []
@@ -140,5 +142,5 @@ class Excerpt(Struct, frozen=True):
 
     @property
     def size(self) -> int:
-        """Of the new file, in bytes."""
+        """The size of the new file, in bytes."""
         return len(self.header) + sum(length for _, length in self.extents)

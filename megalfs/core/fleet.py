@@ -1,7 +1,7 @@
-"""The machines of a cluster as a tracker knows them: what each keeps, and what needs somebody.
+"""A tracker's view of a cluster: the names that each machine keeps, and problems that need attention.
 
-One document serves the page, `megalfs fleet` and programs. A machine that says nothing any more is remembered for a
-day, since a dead machine is the one to show.
+One document serves the web page, `megalfs fleet` and programs. A machine that stops reporting stays listed for a day,
+since operators need to see dead machines.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from msgspec.structs import replace
 from megalfs.core.keep import Disk, Kept, without_channel
 from megalfs.core.node_key import KEY_BYTES, NodeKey
 
-SILENT_S = 210.0  # as a tracker forgets peers
+SILENT_S = 210.0  # a tracker forgets peers after the same time
 REMEMBERED_S = 86400.0
 NODES_MAX = 4096
 NAMES_MAX = 4096  # of one machine
-OLDER_NAMES_MAX = 256  # that trackers of versions up to b3f75ce take; they refuse a machine with more
-TEXT_CHARS_MAX = 64 << 20  # of all machines together: without a cluster_secret anybody may say that he is one
+OLDER_NAMES_MAX = 256  # the limit of trackers up to version b3f75ce; they refuse a machine with more
+TEXT_CHARS_MAX = 64 << 20  # for all machines together: without a cluster_secret any client can report
 MESSAGE_BYTES_MAX = 900_000  # a call between nodes carries 1 MiB
 TROUBLE_CHARS_MAX = 1000
 TROUBLES_MAX = 64
 STOPPED = "its node was stopped"
 DISK_SHARE_MAX = 0.95
-SLOW_SHARE = 0.25  # of the median of those that fetch the same
+SLOW_SHARE = 0.25  # of the median rate of the machines that fetch the same name
 SLOW_COUNT_MIN = 3
 EVENTS_MAX = 20
 
 Word = Annotated[str, Meta(max_length=255)]
 Name: TypeAlias = tuple[str, str]
-"""What is followed, and the key that signs it."""
+"""A followed name, and the key that signs it."""
 
 
 class Trouble(Struct, frozen=True):
-    """What is wrong with a machine itself, and what mends it."""
+    """A problem of the machine itself, with a hint on how to fix it."""
 
     text: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)]
     hint: Annotated[str, Meta(max_length=TROUBLE_CHARS_MAX)] = ""
@@ -56,10 +56,10 @@ def count_fitting(items: Sequence[Struct]) -> int:
 
 
 class MachineState(Struct, frozen=True, kw_only=True):
-    """What a machine says of itself; rates in bytes per second.
+    """A machine's report. Rates are in bytes per second.
 
     Attributes:
-        left: how many kept names are not told, since the tracker takes no more.
+        left: the number of kept names that were omitted because of the tracker's limit.
     """
 
     name: Word
@@ -73,7 +73,7 @@ class MachineState(Struct, frozen=True, kw_only=True):
     left: int = 0
 
     def shortened(self, names_max: int) -> MachineState:
-        """The same for a tracker that takes so many names: those that need somebody first."""
+        """Cuts the report to a tracker's limit of names, preferring names that need attention."""
         if len(self.kept) <= min(names_max, count_fitting(self.kept)):
             return self
         kept = sorted(self.kept, key=lambda each: (each.state == "ready", not each.why))
@@ -82,7 +82,7 @@ class MachineState(Struct, frozen=True, kw_only=True):
 
 
 class SeenMachine(Struct, frozen=True):
-    """A machine, and how many seconds ago it said so."""
+    """A machine's last report, and its age in seconds."""
 
     state: MachineState
     seen_s: float
@@ -94,7 +94,7 @@ class SeenMachine(Struct, frozen=True):
 
 
 class FleetFinding(Struct, frozen=True):
-    """Something that needs somebody (`bad`), or that he may want to know (`slow`)."""
+    """A problem that needs an operator (`bad`), or that is only worth knowing (`slow`)."""
 
     level: Literal["bad", "slow"]
     node: str
@@ -104,7 +104,7 @@ class FleetFinding(Struct, frozen=True):
 
 
 class Told(Struct, frozen=True):
-    """What a machine said, and when: as a tracker keeps it while it is not running."""
+    """A machine's report and its time, as a tracker stores them across restarts."""
 
     key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     state: MachineState
@@ -112,24 +112,24 @@ class Told(Struct, frozen=True):
 
 
 class Fleet(Struct):
-    """The table of one tracker. `now` in seconds on any steady clock."""
+    """The table of one tracker. `now` is in seconds on any monotonic clock."""
 
-    # By name too: machines that began as copies of one disk have one key, and each is to be seen.
+    # Indexed by name too: machines cloned from one disk share a key, and each must be listed.
     _told: dict[tuple[NodeKey, str], tuple[MachineState, float]] = field(default_factory=dict)
     _chars: dict[tuple[NodeKey, str], int] = field(default_factory=dict)
     _chars_sum: int = 0
     full_at: float | None = None  # when a machine was last dropped for lack of room
-    # when, which machine, what; newest first
+    # Time, machine and text of each event, newest first.
     events: list[tuple[float, str, str]] = field(default_factory=list)
 
     def put(self, key: NodeKey, state: MachineState, *, now: float) -> float:
-        """Takes what a machine says in place of what it said before; returns when to say it again, in seconds."""
+        """Replaces a machine's report; returns the seconds until the next report is due."""
         machine = key, state.name
         before = self._drop(machine)
         if not state.kept:  # a publisher, or a machine that keeps nothing any more
             return 30.0
         if before is None and len(self._told) >= NODES_MAX:
-            self._drop(next(iter(self._told)))  # who has been silent for longest
+            self._drop(next(iter(self._told)))  # the machine with the oldest report
             self.full_at = now
         while self._told and self._chars_sum + _chars_of(state) > TEXT_CHARS_MAX:
             self._drop(max(self._chars, key=self._chars.__getitem__))
@@ -165,18 +165,18 @@ class Fleet(Struct):
         return any(found.values()) if found else None
 
     def told(self, *, now: float, date: float) -> list[Told]:
-        """All of it, with the times on another clock, which shows `date` now."""
+        """Returns all reports, with their times converted to a clock that now reads `date`."""
         return [Told(key.raw, state, date - (now - at)) for (key, _), (state, at) in self._told.items()]
 
     def recall(self, told: Sequence[Told], *, now: float, date: float) -> None:
-        """Takes back what `told` gave, before anybody says anything."""
+        """Restores the result of `told`. Call it before the first new report."""
         for each in told:
             self._add((NodeKey(each.key), each.state.name), each.state, now - max(0.0, date - each.at))
 
     def seen(self, *, now: float) -> list[SeenMachine]:
-        """Every machine of the last day, by name.
+        """Returns the machines that reported within a day, sorted by name.
 
-        One that was set up again has a new key, or a new name: it is not missed under the one before.
+        A reinstalled machine has a new key or a new name. Its old entry is dropped, so it does not show as missing.
         """
         here = {
             (word, state.at)
@@ -193,10 +193,12 @@ class Fleet(Struct):
 
 
 def brought_up(seen: list[SeenMachine], signed: Mapping[Name, int]) -> list[SeenMachine]:
-    """A machine that has not heard yet of a newer version lacks it, or all would seem to have what was just published.
+    """Marks a name as not ready on machines that have not yet heard of its newest version.
+
+    Otherwise all machines would seem to have a version that was just published.
 
     Args:
-        signed: the newest version that is known of some names, as `Kept.seq`.
+        signed: the newest known version of some names, as `Kept.seq`.
     """
     newest = dict(signed)
     for each in seen:
@@ -208,7 +210,7 @@ def brought_up(seen: list[SeenMachine], signed: Mapping[Name, int]) -> list[Seen
     def as_it_is(kept: Kept) -> Kept:
         seq = newest.get((kept.name, kept.key)) or kept.seq
         is_old = kept.key and kept.state == "ready" and kept.have != seq
-        # With a reason why it does not follow any more, such as a wrong clock, it will not come.
+        # The version will not arrive if the machine has stopped following, for example with a wrong clock.
         return replace(kept, seq=seq, state="failed" if kept.why else "fetching", done=0) if is_old else kept
 
     return [
@@ -223,7 +225,7 @@ def _chars_of(state: MachineState) -> int:
 
 
 def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
-    """What needs somebody, the worst first."""
+    """Returns the problems that need attention, the worst first."""
     found = []
     for each in seen:
         state, disk = each.state, each.state.disk
@@ -239,7 +241,7 @@ def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
         if state.left:
             text = f"{state.left} more names are kept there: this tracker takes {len(state.kept)}"
             found.append(FleetFinding("slow", state.name, "", text))
-        # What is here stays, though its name is not followed: such as one that expired.
+        # A local version stays when its name cannot be followed, for example because it expired.
         found += [
             FleetFinding(
                 "bad" if "failed" in {kept.state, kept.hook} else "slow", state.name, kept.name, kept.why

@@ -1,10 +1,10 @@
-"""A blob that nobody has whole yet, so that no manifest of it can exist: what a swarm numbers while it arrives.
+"""The pieces of a growing blob. No node has the whole blob yet, so it cannot have a manifest.
 
-`Growing` stands where a manifest does. Its pieces have one length, so every node that knows oid and size joins the same
-swarm without asking anybody. The digest of a piece becomes known with its first bytes: whoever read them from the
-origin signs a *claim*, which travels with the piece from node to node. So a relay that changes bytes is found out at
-once, and whoever read wrong ones is named when the SHA-256 of the whole fails at the end: nothing proves a piece
-before.
+`Growing` takes the place of the manifest. Its pieces have a fixed length, so the oid and size are enough to join the
+swarm. The node that reads a piece from the origin signs its digest. This *claim* travels with the piece, so a peer that
+alters the bytes is detected at once.
+
+Only the SHA-256 of the whole blob proves the pieces. If it fails, the claims identify the node that read wrong bytes.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from megalfs.formats.layout import Plain
 from megalfs.formats.profile import DEFAULT_PROFILE
 
 CLAIM_BYTES = DIGEST_BYTES + KEY_BYTES + SIGNATURE_BYTES
-SIZE_MIN = 4 << 20  # smaller ones are read by each node: they are here before anybody has heard of anybody
-SIZE_MAX = 1 << 40  # no manifest could hold larger ones, and what is said of a size may be nonsense
+SIZE_MIN = 4 << 20  # each node reads a smaller blob itself, which is faster than finding peers
+SIZE_MAX = 1 << 40  # no manifest can describe a larger blob, and a claimed size may be nonsense
 ROUNDS = 2
-"""How often a swarm may believe somebody and be wrong; afterwards each node believes only what it reads itself."""
-PIECE_BYTES_SMALL = 128 << 10  # is relayed soon, and is no more than a part of an ordinary chunk
+"""The number of rounds that may fail on false claims. Afterwards each node trusts only its own reads."""
+PIECE_BYTES_SMALL = 128 << 10  # quick to forward, and no larger than a part of an ordinary chunk
 PIECE_BYTES_LARGE = 1 << 20
-LARGE_BYTES = 1 << 30  # from here on pieces are large: 140 GB are 133,000
+LARGE_BYTES = 1 << 30  # larger blobs use large pieces: 133,000 for 140 GB
 
 
 class _Pieces(Parts):
-    """Each comes with its claim."""
+    """Pieces that are each sent with a claim."""
 
     def proof_bytes(self, first: int, count: int) -> int:  # noqa: ARG002 - other parts differ
         return CLAIM_BYTES * count
@@ -49,13 +49,13 @@ def _id_of(oid: Oid, size: int, round_: int) -> ManifestId:
 
 
 class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
-    """The pieces of a blob, and what is claimed of them by now: `blake3` is filled while they come.
+    """The pieces of a blob and their claims so far. `blake3` is filled as pieces arrive.
 
     Attributes:
-        round: 0, or how many times the swarm of this blob has ended with wrong bytes.
-        liars: keys whose claims are no longer believed.
-        key: of this node, which answers for what it reads itself.
-        contradicted: pieces of which two nodes claimed different bytes: one of them lies.
+        round: how many times the swarm of this blob has ended with wrong bytes.
+        liars: keys whose claims are no longer accepted.
+        key: this node's key, which signs the pieces that it reads itself.
+        contradicted: pieces for which two nodes claimed different bytes, so that one claim is false.
     """
 
     key: SigningKey
@@ -74,7 +74,7 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         round: int = 0,
         liars: frozenset[NodeKey] = frozenset(),
     ) -> Self:
-        """The pieces of a blob of `size` bytes, of which nothing is known."""
+        """Creates the pieces of a blob of `size` bytes, without claims."""
         length = PIECE_BYTES_SMALL if size <= LARGE_BYTES else PIECE_BYTES_LARGE
         lengths = np.full(-(-size // length), length, np.uint32)
         lengths[-1:] = size - length * (len(lengths) - 1)
@@ -105,34 +105,34 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         *,
         liars: frozenset[NodeKey] = frozenset(),
     ) -> Self | None:
-        """What this id of a swarm means; None when it is that of a manifest."""
+        """Returns the growing blob with this swarm id; None if the id belongs to an ordinary manifest."""
         rounds = (each for each in range(ROUNDS) if _id_of(oid, size, each) == manifest_id)
         found = next(rounds, None)
         return None if found is None else cls.of(oid, size, key, round=found, liars=liars)
 
     @cached_property
     def id(self) -> ManifestId:
-        """Of the swarm: every node computes the same."""
+        """The swarm's id, which is the same on every node."""
         return _id_of(self.oid, self.size, self.round)
 
     @cached_property
     def parts(self) -> Parts:
-        """What a swarm fetches this blob in: its pieces, each with its claim."""
+        """The units in which a swarm fetches this blob: its pieces, each with its claim."""
         return _Pieces(self.lengths, self.offsets)
 
     def claim(self, piece: int) -> bytes | None:
-        """The claim that came with a piece; None while it is not here."""
+        """The claim that came with a piece; None until the piece has arrived."""
         return self._claims.get(piece)
 
     def sign(self, piece: int, digest: bytes) -> bytes:
-        """Our claim, of a piece that we read from the origin or that is in a file of ours."""
+        """Signs a claim for a piece that we read from the origin or from a local file."""
         return digest + self.key.public.raw + self.key.sign("piece", self._subject(piece, digest))
 
     def check(self, piece: int, claim: bytes) -> bytes:
-        """The digest that a claim from somebody gives to a piece.
+        """Verifies a peer's claim and returns the piece's digest.
 
         Raises:
-            PolicyError: nobody who may be believed signed it.
+            PolicyError: the signature is invalid, or the signer is in `liars`.
         """
         digest, key = claim[:DIGEST_BYTES], NodeKey(claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES])
         if claim != self._claims.get(piece):
@@ -142,8 +142,8 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         return digest
 
     def accept(self, piece: int, claim: bytes) -> bool:
-        """Notes the claim of a piece whose bytes fit it, before they are written; False when another one stands."""
-        known = self._claims.setdefault(piece, claim)  # one step, whatever thread calls
+        """Records a claim that matches a piece's bytes, before they are written; False if it conflicts."""
+        known = self._claims.setdefault(piece, claim)  # atomic, so any thread may call
         if known is claim:
             self.blake3[piece] = np.frombuffer(claim[:DIGEST_BYTES], np.uint8)
         if known[:DIGEST_BYTES] == claim[:DIGEST_BYTES]:
@@ -152,24 +152,24 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         return False
 
     def signer(self, piece: int) -> NodeKey | None:
-        """Whose word a piece rests on."""
+        """The key that signed a piece's claim."""
         claim = self._claims.get(piece)
         return None if claim is None else NodeKey(claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES])
 
     def signers(self) -> set[NodeKey]:
-        """All whose word the blob rests on."""
+        """All keys that signed claims for this blob."""
         keys = {claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES] for claim in list(self._claims.values())}
         return set(map(NodeKey, keys))
 
     def contradicted_by(self, proven: Growing) -> set[NodeKey]:
-        """Whose claims were false, now that all others are proven."""
+        """Returns the keys whose claims differ from the proven digests."""
         differ = np.flatnonzero((self.blake3 != proven.blake3).any(axis=1)).tolist()
         return {key for piece in differ if (key := self.signer(piece)) is not None}
 
     def is_confirmed_by(self, later: Growing) -> bool:
-        """Whether two nodes have read all of it alike, or we ourselves: then the origin has these bytes.
+        """Whether the origin has these bytes: each piece was read alike by two nodes, or by this node.
 
-        One liar may tell the same in each round, of a piece among those that honest nodes read.
+        Equal digests are not enough. One node may repeat a false claim in each round, among the claims of honest nodes.
         """
         return bool((self.blake3 == later.blake3).all()) and all(
             self.signer(piece) != (signer := later.signer(piece)) or signer == self.key.public

@@ -27,12 +27,12 @@ _COMMIT = re.compile(r"[0-9a-f]{40}\Z")
 
 
 def is_commit(revision: str) -> bool:
-    """Whether a revision is a commit's id, which means the same for ever."""
+    """Whether a revision is a commit id, and so is immutable."""
     return _COMMIT.match(revision) is not None
 
 
 class HfRepo(Struct, frozen=True, order=True):
-    """A repository of the Hub: `org/name`, or `name` of the oldest ones."""
+    """A repository of the Hub: `org/name`, or just `name` for the oldest repositories."""
 
     kind: Kind
     name: str
@@ -77,8 +77,8 @@ class Commit(Struct, frozen=True):
     """A resolved revision.
 
     Attributes:
-        is_restricted: the repository is private or gated: some may read it and others not.
-        is_current: the answer is the Hub's. Otherwise it comes from a cache, because the Hub is away.
+        is_restricted: the repository is private or gated, so only some users may read it.
+        is_current: the answer came from the Hub. Otherwise it came from a cache, because the Hub is unavailable.
     """
 
     id: str

@@ -1,8 +1,9 @@
-"""What a machine keeps: wishes, the versions that are here, and what follows from the two.
+"""Decides from a machine's subscriptions and local versions what to fetch, link and remove.
 
-A wish is a name, who wishes it, and until when. The configuration, people and jobs all make wishes; what nobody wishes
-may go, and there is no other rule. A wish of somebody with a name of his own (a job) stays on the version that it found
-first, so that ranks which start again do not mix two; every other wish follows the name to each newer version.
+A subscription has a name, a subscriber and an expiry. The configuration, users and jobs all create subscriptions. The
+only rule for removal is that a version without a subscription may be removed. A named subscriber (a job) is pinned to
+the first version that it found, so that restarted ranks do not mix two versions. Every other subscription follows the
+name to each newer version.
 
 A name such as `llama@canary` is a channel of `llama`. A machine that follows it has the channel's version while the
 channel is published, and the version of `llama` otherwise. Programs find either at the path `llama`.
@@ -22,12 +23,10 @@ from megalfs.core.names import SignedName, parse_name
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import UsageError
 
-VERSIONS = (
-    ".versions"  # below the directory of models: where versions lie, beside the names that lead to them
-)
+VERSIONS = ".versions"  # holds the versions; it is in the directory of models, beside the links to them
 ID_DIGITS = 12
 HUB_SCHEME = "hf://"
-HUB_NAMES = "hf/"  # how names begin that the Hugging Face Hub gives, and no publisher
+HUB_NAMES = "hf/"  # the prefix of names that come from the Hugging Face Hub instead of a publisher
 
 Spot: TypeAlias = tuple[str, str]
 """The directory of models, and the name in it."""
@@ -36,12 +35,12 @@ Spotted = TypeVar("Spotted", "Subscription", "Version")
 
 
 def parse_kept_name(text: str) -> str:
-    """A name that may stand in the directory of models; `hf://org/model` is `hf/org/model`.
+    """Parses a name for the directory of models; `hf://org/model` becomes `hf/org/model`.
 
-    Some files of it lie beside the whole: `hf://org/model/onnx` is `hf/org/model@main/onnx`.
+    A subset of files is kept beside the whole repository: `hf://org/model/onnx` becomes `hf/org/model@main/onnx`.
 
     Raises:
-        UsageError: it is no name, or a part of it begins with a dot.
+        UsageError: the name is invalid, or one of its components begins with a dot.
     """
     if text.startswith(HUB_SCHEME):
         text = text.removeprefix(HUB_SCHEME)
@@ -66,12 +65,12 @@ def _main_spot(spot: Spot) -> Spot:
 
 
 class Subscription(Struct, frozen=True, kw_only=True):
-    """Somebody wants a name to be here.
+    """A request to keep a name on this machine.
 
     Attributes:
-        who: "" for the configuration and for people who give no other name: these follow the name.
-        until: seconds since 1970; None: until it is dropped.
-        oid: the version that a wish of somebody with a name stays on, once there is one.
+        who: the subscriber. It is "" for the configuration and for unnamed users, which both follow the name.
+        until: the expiry in seconds since 1970; None if the subscription lasts until it is dropped.
+        oid: the version to which a named subscriber is pinned, once a version is known.
     """
 
     name: str
@@ -82,18 +81,18 @@ class Subscription(Struct, frozen=True, kw_only=True):
 
     @property
     def spot(self) -> Spot:
-        """Where it is to be."""
+        """The directory and the subscribed name."""
         return self.directory, self.name
 
 
 class Version(Struct, frozen=True, kw_only=True):
-    """One version of a name that is here, or is to be.
+    """One version of a name, either on this machine or still to be fetched.
 
     Attributes:
-        key: who signed the name.
-        seq: of that record; it is also the second of signing.
-        size: of all its files in bytes; 0 when it is not known yet.
-        left_at: when its name went on to another version, in seconds since 1970.
+        key: the key that signed the name record.
+        seq: the record's sequence number, which is also its signing time in seconds.
+        size: the total size of its files in bytes; 0 if it is not known yet.
+        left_at: when the name switched to another version, in seconds since 1970.
     """
 
     name: str
@@ -108,23 +107,23 @@ class Version(Struct, frozen=True, kw_only=True):
 
     @property
     def spot(self) -> Spot:
-        """Which name leads to it."""
+        """The directory and the name of this version."""
         return self.directory, self.name
 
     @property
     def path(self) -> str:
-        """Where it lies: a file, or a directory."""
+        """The path of the version's file or directory."""
         return f"{self.directory}/{VERSIONS}/{self.name}/{self.oid[:ID_DIGITS]}"
 
 
 class Kept(Struct, frozen=True, kw_only=True):
-    """How far a name is on one machine; sizes in bytes, `rate` in bytes per second.
+    """The status of a name on one machine. Sizes are in bytes, and `rate` is in bytes per second.
 
     Attributes:
-        seq, have: the newest version that is known, and the one that the name leads to; 0 for none.
-        key: who signs what it follows; "" where only jobs wish it, which stay on a version.
-        why: what keeps it from being ready, or what is here from being the newest; `code` is the exit code of that.
-        since: since when what is here may not be the newest, in seconds since 1970; 0: it is.
+        seq, have: the newest known version, and the version that the name links to; 0 for none.
+        key: the key that signs the followed name; "" if only pinned jobs subscribe to it.
+        why: why the name is not ready, or the local version is not the newest. `code` is the matching exit code.
+        since: since when the local version may be outdated, in seconds since 1970; 0 if it is current.
         version: the first digits of the oid that belongs to `seq`.
         hook: the state of `keep_hook` after the last switch; "" if it succeeded or none is set.
     """
@@ -145,12 +144,12 @@ class Kept(Struct, frozen=True, kw_only=True):
     hook: HookState = ""
 
     def answers_to(self, name: str) -> bool:
-        """Whether this is that name, or the channel that programs find under it."""
+        """Whether this entry is `name`, or the channel that programs find under `name`."""
         return name == self.name or (name == without_channel(self.name) and self.path.endswith(f"/{name}"))
 
 
 class Disk(Struct, frozen=True, kw_only=True):
-    """Where a machine keeps its models, in bytes; `ours` is what they take there, each file counted once."""
+    """The disk that holds the models. Sizes are in bytes; `ours` counts each file of the models once."""
 
     path: str
     total: int
@@ -159,20 +158,20 @@ class Disk(Struct, frozen=True, kw_only=True):
 
 
 class Keeping(Struct, frozen=True, kw_only=True):
-    """What one machine keeps, and on which disk."""
+    """The names that one machine keeps, and their disk."""
 
     kept: tuple[Kept, ...] = ()
     disk: Disk | None = None
 
 
 class Plan(Struct, frozen=True):
-    """What is to be done.
+    """The actions that `decide` chose.
 
     Attributes:
-        fetch: wished, and not whole.
-        links: for each name what it is to lead to; None: the name goes.
-        drop: these go now, unless a program has them open.
-        spare: these go when room is needed, the first one first.
+        fetch: subscribed versions that are incomplete.
+        links: the version that each name must link to; None removes the name.
+        drop: versions to remove now, unless a program has them open.
+        spare: versions to remove in this order when space is needed.
     """
 
     fetch: tuple[Version, ...]
@@ -184,7 +183,7 @@ class Plan(Struct, frozen=True):
 def settle(
     subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName], *, now: float
 ) -> list[Subscription]:
-    """The wishes that still hold; those of somebody with a name stay on what is the newest version now."""
+    """Drops expired subscriptions, and pins each unpinned named subscriber to the newest version."""
     return [
         replace(subscription, oid=str(newest[subscription.name].record.oid))
         if subscription.who and subscription.oid is None and subscription.name in newest
@@ -197,7 +196,7 @@ def settle(
 def with_newest(
     versions: Iterable[Version], subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName]
 ) -> list[Version]:
-    """The versions, and the newest of each wished name among them: not that of a name which jobs keep as it was.
+    """Adds the newest version of each subscribed name, unless all its subscribers are pinned to others.
 
     The followed record gets the highest `seq`, even if another key or a withdrawn channel signed a later one.
     """
@@ -229,7 +228,7 @@ def with_newest(
 
 
 def by_spot(each: Iterable[Spotted]) -> dict[Spot, list[Spotted]]:
-    """Wishes or versions, by the name that they are of."""
+    """Groups subscriptions or versions by directory and name."""
     found: dict[Spot, list[Spotted]] = {}
     for one in each:
         found.setdefault(one.spot, []).append(one)
@@ -254,13 +253,13 @@ def decide(
     earlier_max: int = 0,
     withdrawn: Collection[str] = (),
 ) -> Plan:
-    """What follows from wishes that were settled, and from versions with the newest ones among them.
+    """Makes a plan from the results of `settle` and `with_newest`.
 
     Args:
         now: in seconds since 1970.
-        grace_s: how long the version before stays: a program that loads it has nothing open between two files.
-        earlier_max: so many earlier versions of each wished name stay as long as there is room.
-        withdrawn: these names stay on the whole version that is here.
+        grace_s: how long the previous version stays. A program that loads it has nothing open between two files.
+        earlier_max: how many earlier versions of each subscribed name stay while there is space.
+        withdrawn: names that stay on their complete local version.
     """
     fetch: list[Version] = []
     links: dict[Spot, Version | None] = {}
@@ -275,7 +274,7 @@ def decide(
         follows = any(not subscription.who for subscription in subscribed)
         if follows and here and spot[1] not in withdrawn:
             wanted.add(here[0].oid)
-        # While the newest arrives, the name leads to what is there.
+        # While the newest version arrives, the name links to a complete older one.
         target = next((each for each in here if each.is_whole and (follows or each.oid in wanted)), None)
         links[spot] = target
         fetch += [each for each in here if each.oid in wanted and not each.is_whole]
@@ -288,7 +287,7 @@ def decide(
             if each.is_whole and earlier_left:
                 earlier_left -= 1
                 is_recent = True
-            # What of an older version came is of use to the newest, whose files are mostly the same.
+            # An incomplete older version helps to fetch the newest, whose files are mostly the same.
             is_useful = is_recent if each.is_whole else not is_complete
             (spare if is_useful and (subscribed or _main_spot(spot) in followed) else drop).append(each)
     links |= _main_links(subscriptions, versions, links)

@@ -1,12 +1,12 @@
-"""A link names a blob and says who may have it:
+"""A link names a blob and its possible sources. `publish` prints links, and `pull` takes them.
 
     megalfs:<oid>,name=...,size=...,manifest=<id>,kind=tree,key=did:key:...,peer=host:port,tracker=URL,origin=URL
 
-What `publish` prints and `pull` takes. Only the oid must be there; peers, trackers and origins may repeat. No character
-in it means anything to a shell: people paste links without quotes. Links in the form of a URL's query (`?`, then `&`)
-are read as well.
-Unknown parameters are ignored, so that links can learn; a known single parameter given twice is refused,
-because two readers might take different ones. Links come from strangers: nothing in one may reach a shell, a
+Only the oid is required. Peers, trackers and origins may repeat. A link has no shell metacharacters, because people
+paste links without quotes. The form of a URL query (`?`, then `&`) is accepted too.
+
+Unknown parameters are ignored, so that later versions can add some. A known single parameter that occurs twice is
+refused, because two parsers might choose different values. Links are untrusted: nothing in a link may reach a shell, a
 header, a path or a scheme other than HTTP.
 """
 
@@ -30,9 +30,9 @@ from megalfs.formats.ids import SIZE_MAX, ManifestId, Oid
 
 LINK_SCHEME: Final = "megalfs:"
 S3_SCHEME: Final = "s3://"
-LINK_CHARS_MAX = 16 << 10  # what shells and chat programs still pass on
+LINK_CHARS_MAX = 16 << 10  # shells and chat programs still pass on this length
 URL_CHARS_MAX = 2048
-REPEATS_MAX = 64  # peers, trackers, origins: each
+REPEATS_MAX = 64  # applies separately to peers, trackers and origins
 
 Kind = Literal["blob", "tree"]
 T = TypeVar("T")
@@ -83,12 +83,12 @@ class Link(Struct, frozen=True, kw_only=True):
 
     @property
     def sources(self) -> Sources:
-        """Whom it says to ask, and whose word to take."""
+        """The peers, trackers, origins and trusted key that the link names."""
         keys = frozenset() if self.key is None else frozenset({self.key})
         return Sources(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=keys)
 
     def short(self) -> Link:
-        """Without what a puller learns as quickly from those it asks, and proves anyway."""
+        """Omits the size and manifest id. A pull learns both as quickly from peers, and proves them anyway."""
         return replace(self, size=None, manifest=None)
 
     def __str__(self) -> str:

@@ -1,12 +1,11 @@
-"""The manifest of a blob: its chunks in order, both digests of each, and the SHA-256 states on the way.
+"""The manifest of a blob: its chunks in order, two digests per chunk, and intermediate SHA-256 states.
 
-Everything per chunk is a numpy column, because a 140 GB blob has some 560,000 chunks: nothing here walks
-them one by one. A manifest is a value; it is checked when it is made, whoever made it, so that holding one
-means that its lengths add up, its counts fit its size, and its encoding is the only one it has. None of that
-means that it is *true*: that is for `core/proof.py` to find out.
+Per-chunk values are numpy columns and are never iterated here, because a 140 GB blob has some 560,000 chunks. A
+manifest is immutable and is always validated on creation: its lengths add up, its counts match its size, and its
+encoding is canonical. A valid manifest may still be false; `core/proof.py` checks that.
 
-State k, for every 0 < k * 2**20 < size, is the SHA-256 chaining state after k * 2**20 bytes, as eight
-big-endian words. A manifest may declare no states; then it can only be proven serially.
+State k, for every 0 < k * 2**20 < size, is the SHA-256 chaining state after k * 2**20 bytes, as eight big-endian words.
+A manifest without states can only be proven serially.
 """
 
 from __future__ import annotations
@@ -57,11 +56,11 @@ _JSON_FIELDS = _FIELDS | {"chunks", "states", "tensors", "version"}
 
 
 def segment_count(size: int) -> int:
-    """How many links its proof has; the empty blob has one, of no bytes."""
+    """The number of segments in a blob's proof. The empty blob has one empty segment."""
     return state_count(size) + 1
 
 
-class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict: where cached_property keeps
+class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict: for cached_property
     """The chunks of one blob. Arrays are read-only; `lengths` (n,) uint32, digests (n, 32), states (m, 32).
 
     Raises:
@@ -97,7 +96,7 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
 
     @property
     def chunk_count(self) -> int:
-        """Chunks are chunks, numbered from 0."""
+        """The number of chunks. They are numbered from 0."""
         return len(self.lengths)
 
     @property
@@ -112,7 +111,7 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
 
     @cached_property
     def offsets(self) -> NDArray[np.uint64]:
-        """Where each chunk starts, in bytes; one more entry, the size, at the end."""
+        """The byte offset of each chunk, followed by the blob's size."""
         offsets = np.zeros(len(self.lengths) + 1, np.uint64)
         np.cumsum(self.lengths, out=offsets[1:])
         offsets.setflags(write=False)
@@ -120,7 +119,7 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
 
     @cached_property
     def parts(self) -> Parts:
-        """What a swarm fetches this blob in."""
+        """The units in which a swarm fetches this blob."""
         return Parts(self.lengths, self.offsets)
 
     def run_extent(self, first: int, count: int) -> tuple[int, int]:
@@ -131,7 +130,7 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
         return start, int(self.offsets[first + count]) - start
 
     def chunks_covering(self, offset: int, length: int) -> tuple[int, int]:
-        """First and count of the chunks that overlap these bytes; no bytes, no chunks."""
+        """Returns first and count of the chunks that overlap a byte range. An empty range has no chunks."""
         if not 0 <= offset <= offset + length <= self.size:
             raise UsageError(f"bytes {offset}+{length} of {self.size}")
         first = int(np.searchsorted(self.offsets[1:], np.uint64(offset), "right"))
@@ -171,14 +170,14 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
 
     @classmethod
     def decode(cls, encoded: bytes, *, oid: Oid | None = None) -> Self:
-        """Reads what `encode` writes, and nothing else. Keeps `encoded` alive: the arrays are views of it.
+        """Accepts only the output of `encode`. Keeps `encoded` alive, since the arrays are views of it.
 
         Args:
-            oid: the blob asked for, where one was.
+            oid: the requested blob, if any.
 
         Raises:
-            IntegrityError: malformed, not canonical, beyond a limit, or of another blob.
-            PolicyError: another version, profile, column or header field: an upgrade is needed.
+            IntegrityError: the manifest is malformed, not canonical, beyond a limit, or describes another blob.
+            PolicyError: the version, profile, a column or a header field is unknown, so an upgrade is needed.
         """
         if len(encoded) > MANIFEST_BYTES_MAX:
             raise IntegrityError(f"a manifest of {len(encoded)} bytes; the limit is {MANIFEST_BYTES_MAX}")
@@ -195,15 +194,15 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
             sha256=arrays["sha256"].astype(np.uint8, copy=False),
             states=arrays["states"].astype(np.uint8, copy=False),
         )
-        manifest.__dict__["_encoded"] = encoded  # it is canonical: `unpack` and the checks above saw to that
+        manifest.__dict__["_encoded"] = encoded  # canonical, as `unpack` and the checks above ensure
         return manifest
 
     def to_json(self) -> bytes:
-        """The same content for people and other programs; its keys are promised."""
+        """The manifest as JSON, for people and other programs. Its keys are a stable interface."""
         return b"".join(self.json_blocks())
 
     def json_blocks(self) -> Iterator[bytes]:
-        """`to_json` a block at a time: of a large blob it has 100 MB, and making it in one go takes seconds."""
+        """Yields `to_json` in blocks. The JSON of a large blob has 100 MB and takes seconds to build."""
 
         def chunks(rows: slice) -> JsonValue:
             columns = ChunkColumns(self.lengths[rows], self.sha256[rows], self.blake3[rows])
@@ -279,7 +278,7 @@ class Manifest(Struct, frozen=True, eq=False, kw_only=True, dict=True):  # dict:
 
 
 def _list_blocks(count: int, encoded: Callable[[slice], JsonValue]) -> Iterator[bytes]:
-    """A JSON list of so many rows."""
+    """Yields a JSON list of `count` rows in blocks."""
     for start in range(0, count, JSON_ROWS):
         block = strict_json.encode(encoded(slice(start, start + JSON_ROWS)))
         yield (b"," if start else b"[") + block[1:-1]

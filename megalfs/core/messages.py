@@ -1,8 +1,8 @@
-"""What nodes say to each other, as values; `codec` turns them into bytes and back.
+"""The messages between nodes. `codec` encodes and decodes them.
 
-Piece numbers mean nothing without the manifest they count in, so every message about pieces names it. The
-control connection of a session carries all of these but `Data`; a lane carries, in one direction, `Data` headers each
-followed by the bytes of its pieces.
+Piece numbers are relative to a manifest, so every message about pieces names the manifest. The control connection of a
+session carries all messages except `Data`. A lane carries `Data` headers in one direction, each followed by the bytes
+of its pieces.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ class RejectReason(IntEnum):
 
     NOT_HELD = 1
     BUSY = 2
-    RECALLED = 4  # not a refusal: the requester cancelled it, and it had not begun
+    RECALLED = 4  # not a refusal: the requester cancelled it before sending began
 
 
 class Hello(Struct, frozen=True, gc=False):
-    """The first frame of a control connection, both ways. Whose it is TLS has proven, so it names no key.
+    """The first frame of a control connection in each direction. It has no key, since TLS proves the key.
 
     Attributes:
-        instance: tells the processes of one key apart, as a pull and the node of one root.
-        port, advertise: where others may dial the sender; 0 and nothing where they cannot.
+        instance: distinguishes processes that share a key, such as a pull and the node of the same root.
+        port, advertise: where peers can dial the sender; 0 and empty if they cannot.
         machine: shows on loopback that both ends are on one machine; random elsewhere.
-        path: the addresses of the sender and of the receiver, as the sender sees them, where it would send bulk in the
-            clear between the two; else nothing.
-        cluster: shows to nodes of our cluster that we are one too (`net/cluster.py`).
-        number, secret: of who answered: what the tickets of lanes are made from (`net/sealed.py`).
-        decodes: weights may come in fewer bytes (`net/encoded.py`).
+        path: the addresses of sender and receiver, as the sender sees them. It is empty unless the sender would send
+            bulk data unencrypted between them.
+        cluster: proves membership to the nodes of our cluster (`net/cluster.py`).
+        number, secret: set by the accepting node. Lane tickets are derived from them (`net/sealed.py`).
+        decodes: the sender accepts compressed weights (`net/encoded.py`).
     """
 
     instance: bytes
@@ -60,13 +60,13 @@ class Join(Struct, frozen=True, gc=False):
 
 
 class Leave(Struct, frozen=True, gc=False):
-    """The sender takes part no longer."""
+    """The sender leaves the swarm."""
 
     manifest: ManifestId
 
 
 class HaveRuns(Struct, frozen=True, gc=False):
-    """The sender holds these pieces, verified. Empty as first word of one who holds nothing."""
+    """The sender holds these verified pieces. A node without pieces starts with an empty list."""
 
     manifest: ManifestId
     runs: tuple[Run, ...]
@@ -79,36 +79,36 @@ class HaveAll(Struct, frozen=True, gc=False):
 
 
 class Granting(Struct, frozen=True, gc=False):
-    """The sender holds every piece but chooses itself what it sends: give it `Credit`, do not ask.
+    """The sender holds every piece but chooses which to send. It expects `Credit` instead of requests.
 
-    So does whoever reads a growing blob from its origin, which will hold every piece.
-    Ends with `HaveAll`. Requests sent before it was seen are still served.
+    A node that reads a growing blob from its origin also sends this, since it will hold every piece. `HaveAll` ends
+    granting. Requests that were sent before `Granting` arrived are still served.
     """
 
     manifest: ManifestId
 
 
 class Expecting(Struct, frozen=True, gc=False):
-    """The sender has asked a dear source for these pieces: wait for it rather than ask too."""
+    """The sender has requested these pieces from an expensive source. The receiver should wait for them."""
 
     manifest: ManifestId
     runs: tuple[Run, ...]
 
 
 class OriginState(IntEnum):
-    """What a node of a growing swarm has to do with the blob's origin."""
+    """A node's access to the origin of a growing blob."""
 
-    CLOSED = 0  # it knows none, or may not read it, or cannot just now
-    OPEN = 1  # it may read it
-    READS = 2  # it does, for all
+    CLOSED = 0  # the node knows no origin, may not read it, or cannot at present
+    OPEN = 1  # the node may read the origin
+    READS = 2  # the node reads the origin for the whole swarm
 
 
 class OriginReport(Struct, frozen=True, gc=False):
-    """Who may read the blob from its origin, and who does.
+    """Tells whether the sender may read the blob from its origin, and whether it is doing so.
 
     Attributes:
-        rate: what comes from there, in bytes per second.
-        turn: the last one that the sender had or wanted: whoever takes over from another has a later one.
+        rate: the download rate from the origin, in bytes per second.
+        turn: the last turn that the sender held or requested. A node that takes over uses a higher turn.
     """
 
     manifest: ManifestId
@@ -118,7 +118,7 @@ class OriginReport(Struct, frozen=True, gc=False):
 
 
 class Request(Struct, frozen=True, gc=False):
-    """Send me this run."""
+    """Requests a run."""
 
     manifest: ManifestId
     first: int
@@ -126,7 +126,7 @@ class Request(Struct, frozen=True, gc=False):
 
 
 class CancelRequest(Struct, frozen=True, gc=False):
-    """What of this run you have not begun to send is no longer wanted."""
+    """Cancels the pieces of this run that the receiver has not begun to send."""
 
     manifest: ManifestId
     first: int
@@ -143,14 +143,14 @@ class Reject(Struct, frozen=True, gc=False):
 
 
 class Credit(Struct, frozen=True, gc=False):
-    """You may send me `count` more runs of your choice."""
+    """Allows the receiver to send `count` more runs of its choice."""
 
     manifest: ManifestId
     count: int
 
 
 class OpenData(Struct, frozen=True, gc=False):
-    """Dial me `count` lanes on which you send: I cannot reach you."""
+    """Asks the receiver to dial `count` lanes and send on them, because the sender cannot reach it."""
 
     count: int
 
@@ -171,9 +171,9 @@ class Peers(Struct, frozen=True, gc=False):
 
 
 class HaveBases(Struct, frozen=True, gc=False):
-    """The sender has these other versions of the blob too: what it is sent may be the difference to one of them.
+    """The sender has these other versions of the blob, and accepts differences against them.
 
-    The last such word counts.
+    Each message replaces the previous list.
     """
 
     manifest: ManifestId
@@ -193,7 +193,7 @@ class Pong(Struct, frozen=True, gc=False):
 
 
 class Call(Struct, frozen=True, gc=False):
-    """A question to a service of the other node, which answers with `Answer` or `Refuse` of the same number."""
+    """A request to a service of the peer. The reply is an `Answer` or `Refuse` with the same number."""
 
     number: int
     service: str
@@ -208,7 +208,7 @@ class Answer(Struct, frozen=True, gc=False):
 
 
 class Refuse(Struct, frozen=True, gc=False):
-    """No answer to `Call`, and why not (`core/refusals.py`)."""
+    """Refuses a `Call`, with the reason (`core/refusals.py`)."""
 
     number: int
     kind: int
@@ -227,7 +227,7 @@ class Data(Struct, frozen=True, gc=False):
 SwarmMessage = (
     HaveRuns | HaveAll | Granting | Expecting | OriginReport | Request | CancelRequest | Reject | Credit
 )
-"""What `Swarm.received` takes and `Send` carries; the driver answers the rest itself."""
+"""The messages of `Swarm.received` and `Send`. The driver handles all others itself."""
 
 Message = (
     SwarmMessage

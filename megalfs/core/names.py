@@ -1,7 +1,7 @@
-"""A published name: which blob somebody's key says that it stands for, and since when.
+"""A published name: a signed, dated record that maps a key's name to a blob.
 
-The record is canonical JSON, signed as kind `name`. Records of one key and name are ordered by `seq`: a
-lower one is a rollback, the same one with other content is a key that says two things; both are refused.
+The record is canonical JSON, signed as kind `name`. Records of one key and name are ordered by `seq`. A lower `seq` is
+a rollback, and the same `seq` with other content is equivocation. Both are refused.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _LOOKS_LIKE_AN_OID = re.compile(r"[0-9a-fA-F]{64}\Z")
 
 
 def parse_name(text: str) -> str:
-    """Checks a name: a relative path of at most 255 bytes, without a colon, that no oid or link looks like.
+    """Checks a name: a relative path of at most 255 bytes, without a colon, and unlike an oid or a link.
 
     Raises:
-        UsageError: it is refused.
+        UsageError: the name is invalid.
     """
     fault = path_fault(text)
     if fault is None and ":" in text:
@@ -45,7 +45,7 @@ def parse_name(text: str) -> str:
 
 
 class NameRecord(Struct, frozen=True, kw_only=True):
-    """What a name stands for. `expires` in seconds since 1970; `manifest` where the publisher names one."""
+    """Maps a name to a blob. `expires` is in seconds since 1970. The publisher may omit `manifest`."""
 
     name: str
     oid: Oid
@@ -56,7 +56,7 @@ class NameRecord(Struct, frozen=True, kw_only=True):
     expires: int
 
     def encode(self) -> bytes:
-        """Canonical JSON: what is signed."""
+        """The canonical JSON that is signed."""
         return strict_json.encode(self.to_fields())
 
     def to_fields(self) -> dict[str, JsonValue]:
@@ -108,17 +108,17 @@ class NameRecord(Struct, frozen=True, kw_only=True):
                 )
 
     def is_expired(self, now: float) -> bool:
-        """Whether the publisher no longer stands by it; `now` in seconds since 1970."""
+        """Whether the record has expired. `now` is in seconds since 1970."""
         return now >= self.expires
 
     @property
     def is_withdrawn(self) -> bool:
-        """Whether the publisher took the name back: a record that had expired when it was signed."""
+        """Whether the publisher withdrew the name, by signing a record that had already expired."""
         return self.expires <= self.seq
 
 
 class SignedName(Struct, frozen=True):
-    """A record whose signature was checked: making one by `sign` or `parse` are the only ways."""
+    """A record with a verified signature. Create it only with `sign` or `parse`."""
 
     record: NameRecord
     key: NodeKey
@@ -141,15 +141,15 @@ class SignedName(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: bytes, *, key: NodeKey | None = None, name: str | None = None) -> SignedName:
-        """Reads and verifies; expiry and order are for the caller (`is_expired`, `check_successor`).
+        """Parses and verifies a record. The caller checks expiry and order (`is_expired`, `check_successor`).
 
         Args:
-            key: whose record was asked for.
-            name: which name was asked for.
+            key: the requested signer.
+            name: the requested name.
 
         Raises:
-            UsageError: malformed or too long.
-            PolicyError: the signature does not fit, another key or name than asked for, or an unknown field.
+            UsageError: the record is malformed or too long.
+            PolicyError: the signature is invalid, the key or name is not the requested one, or a field is unknown.
         """
         if len(text) > NAME_RECORD_BYTES_MAX:
             raise UsageError(f"a name record of {len(text)} bytes; the limit is {NAME_RECORD_BYTES_MAX}")
@@ -176,7 +176,7 @@ class SignedName(Struct, frozen=True):
 
 
 def check_successor(known: SignedName | None, offered: SignedName) -> None:
-    """Returns when `offered` may take the place of `known`, the newest record of that key and name seen here.
+    """Checks that `offered` may replace `known`, the newest record of that key and name seen here.
 
     Raises:
         PolicyError: a lower `seq` (rollback), or the same `seq` with other content (equivocation).

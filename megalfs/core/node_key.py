@@ -1,10 +1,10 @@
-"""Who somebody is: an Ed25519 public key, with two spellings of the same 32 bytes.
+"""A node's identity: an Ed25519 public key, with two spellings of the same 32 bytes.
 
     did:key:z6Mk...  multibase z, base58btc(0xed 0x01 + key)        https://w3c-ccg.github.io/did-key-spec/
     12D3KooW...      base58btc(0x00 0x24 0x08 0x01 0x12 0x20 + key)  https://github.com/libp2p/specs peer-ids
 
-Both are accepted wherever a key is; `did:key:` is written. The predecessor wrote `did:key:z2D...` (one byte
-0xed): read, never written.
+megalfs accepts both spellings everywhere, and writes `did:key:`. Its predecessor wrote `did:key:z2D...`, with the
+one-byte prefix 0xed. That form is accepted but never written.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class NodeKey(Struct, frozen=True, order=True, gc=False):
 
 
 def _strip(text: str) -> bytes:
-    """The key inside either spelling; of another length when it is neither."""
+    """Returns the key bytes of either spelling. Other text gives a result of the wrong length."""
     if not text.startswith(_DID):
         coded = base58.decode(text)
         return coded[len(_PEER_ID) :] if coded.startswith(_PEER_ID) else b""

@@ -19,7 +19,7 @@ class OneChunkManifest(EncodedManifest, frozen=True):
 
 
 def one_chunk_manifest(content: bytes, oid: Oid | None = None) -> OneChunkManifest:
-    """The manifest that the default profile gives at most 64 KiB. Pass `oid` if it is proven already."""
+    """Builds the default profile's manifest for at most 64 KiB. Pass `oid` if it is proven already."""
     size = len(content)
     assert size <= ONE_CHUNK_BYTES_MAX
     oid = oid or Oid(sha256(content).digest())

@@ -1,11 +1,12 @@
-"""How a blob is cut for its swarm: into its chunks, and long ones of a small blob into several parts.
+"""Cuts a blob into the pieces of its swarm: chunks, and in a small blob several parts per long chunk.
 
-A chunk is relayed only when all of it is verified, and one of the default profile has up to 1 MiB: in a blob of 256
-MiB the few largest set the pace. Shorter parts spread sooner and take more CPU (bench/NOTES.md). Parts end at
-multiples of 64 KiB of their chunk, so each is made of whole subtrees of the chunk's BLAKE3 and can be verified alone,
-given the chaining values of all groups of 64 KiB: the *proof* of its chunk.
+A node forwards a chunk only after verifying all of it. Chunks of the default profile have up to 1 MiB, so in a blob of
+256 MiB the few largest set the pace. Shorter parts spread sooner but take more CPU (bench/NOTES.md).
 
-Large blobs stay as they are cut: their chunks are small against them.
+Parts end at multiples of 64 KiB within their chunk, so each part consists of whole subtrees of the chunk's BLAKE3. A
+part can be verified alone with the chunk's *proof*: the chaining values of all its groups of 64 KiB.
+
+The chunks of a large blob are not split, since they are small relative to the blob.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ DIGEST_BYTES = 32
 
 
 class Stretch(Struct, frozen=True):
-    """Consecutive parts that are verified in one way: of whole chunks, or some of one chunk, by its proof.
+    """Consecutive parts that are verified the same way: as whole chunks, or by the proof of one chunk.
 
     Attributes:
         first: the first part.
-        count: how many parts.
+        count: the number of parts.
         chunk: the first chunk.
-        chunks: how many chunks, when they are whole; 0 for parts of `chunk`, by its proof.
+        chunks: the number of whole chunks; 0 if the parts are verified by the proof of `chunk`.
     """
 
     first: int
@@ -42,12 +43,12 @@ class Stretch(Struct, frozen=True):
 
 
 class Parts:
-    """The parts of one blob, numbered from 0 in its order. Immutable; safe from any thread.
+    """The parts of one blob, numbered from 0 in file order. Immutable and thread-safe.
 
     Attributes:
-        offsets: where each part starts, in bytes; one more entry, the size, at the end.
-        lengths: of each part, in bytes.
-        are_chunks: no chunk was cut, so that parts are numbered as chunks are.
+        offsets: the byte offset of each part, followed by the blob's size.
+        lengths: the length of each part, in bytes.
+        are_chunks: no chunk was split, so part numbers equal chunk numbers.
     """
 
     offsets: npt.NDArray[np.uint64]
@@ -66,11 +67,11 @@ class Parts:
             self.lengths, self.offsets = lengths, offsets
         else:
             self._cut(lengths.astype(np.int64), offsets.astype(np.int64))
-        # Indexes of views are Python ints, for a fifth of what numpy takes.
+        # Indexing a memoryview gives a Python int in a fifth of numpy's time.
         self._offset_at = self.offsets.data
 
     def _cut(self, lengths: npt.NDArray[np.int64], offsets: npt.NDArray[np.int64]) -> None:
-        """Chunks into as few parts as have at most PART_BYTES_MAX, of nearly as many groups each."""
+        """Splits each chunk into the fewest parts of at most PART_BYTES_MAX, with nearly equal group counts."""
         per_chunk = np.maximum(1, -(-lengths // PART_BYTES_MAX))
         firsts = np.concatenate(([0], np.cumsum(per_chunk)))
         chunk_of = np.repeat(np.arange(len(lengths)), per_chunk)
@@ -115,7 +116,7 @@ class Parts:
         return parts
 
     def whole_chunks(self, parts: Bitfield) -> Bitfield:
-        """The chunks of which every part is among these."""
+        """The chunks whose parts are all in `parts`."""
         if self.are_chunks:
             return parts
         chunks = Bitfield(len(self._chunk_lengths))
@@ -124,7 +125,7 @@ class Parts:
         return chunks
 
     def stretches(self, first: int, count: int) -> Iterator[Stretch]:
-        """A run of parts as it is verified: at most some parts of a chunk, whole chunks, and some parts of another."""
+        """Splits a run into at most three stretches: a partial chunk, whole chunks, and a partial chunk."""
         if self.are_chunks:
             yield Stretch(first, count, first, count)
             return
@@ -142,7 +143,7 @@ class Parts:
             first = stop
 
     def within_chunks(self, first: int, count: int) -> Iterator[Stretch]:
-        """A run of parts, one chunk at a time, to be verified by proofs."""
+        """Splits a run into one stretch per chunk, to be verified by proofs."""
         end = first + count
         while first < end:
             chunk = self._chunk_at[first]
@@ -151,7 +152,7 @@ class Parts:
             first = stop
 
     def group_count(self, chunk: int) -> int:
-        """Groups of 64 KiB of a chunk; the last one may be shorter."""
+        """The number of 64 KiB groups in a chunk. The last group may be shorter."""
         return -(-self._chunk_lengths[chunk] // GROUP_BYTES)
 
     def groups_of(self, stretch: Stretch) -> slice:

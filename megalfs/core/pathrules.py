@@ -1,8 +1,8 @@
-"""Which paths from outside may be created here.
+"""Rules for creating files at untrusted paths.
 
-A path is relative, its parts joined by `/`. The rules are the same on every system, so that a tree that was
-published can be pulled anywhere. Functions answer why a path is refused, or None; the caller knows whose
-fault it is. The file system's part of the rules (symbolic links, devices) is in `store`.
+A path is relative, with `/` between its components. The rules are the same on every system, so a published tree can be
+pulled anywhere. The functions return the reason for refusing a path, or None; the caller knows which side is at fault.
+The rules that need the file system (symbolic links, devices) are in `store`.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 # Most paths look like this, and no rule refuses one that does.
 _ORDINARY = re.compile(r"(?:[\w-][\w .,=+@()-]{0,254}/)*[\w-][\w .,=+@()-]{0,254}\Z", re.ASCII)
 _DRIVE = re.compile(r"[A-Za-z]:")
-# control, bidi and zero-width, surrogates, lines
+# Control, bidi and zero-width characters, surrogates, and line and paragraph separators.
 _HIDDEN_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
-# Of these, what languages and emoji are written with: joiners (Persian, families), Arabic number signs, flags' tags.
+# Exceptions that languages and emoji need: joiners (Persian, family emoji), Arabic number signs, and flag tags.
 _WRITTEN = frozenset(
     map(
         chr,
         (0x200C, 0x200D, *range(0x600, 0x606), 0x6DD, 0x70F, 0x890, 0x891, 0x8E2, *range(0xE0020, 0xE0080)),
     )
 )
-# Git reads these from a work tree and acts on them; a short name is what NTFS and FAT answer to as well.
+# Git reads these files from a work tree and acts on them. NTFS and FAT also open them by their short names.
 _GIT_READS = frozenset({".gitattributes", ".gitmodules", ".lfsconfig", ".megalfs.toml"})
 _SHORT_NAMES = re.compile(
     r"(?:gitatt|gi[0-9a-f]{4}|gitmod|lfscon|lf[0-9a-f]{4}|megalf|me[0-9a-f]{4})~[1-9]\Z"
@@ -76,13 +76,13 @@ def work_tree_fault(path: str) -> str | None:
 
 
 def paths_fault(paths: Iterable[str]) -> str | None:
-    """Why these files cannot stand side by side: names that are one to a file system, or a git repository of theirs."""
+    """Why these paths are refused together: they collide on some file system, or form a git repository."""
     return next(paths_faults(paths), None)
 
 
 def paths_faults(paths: Iterable[str]) -> Iterator[str]:
-    """As `paths_fault`, all that is wrong with them."""
-    # What is inside a name follows it. Each directory of each path by itself would fill the memory where they are deep.
+    """Like `paths_fault`, but yields every reason."""
+    # A directory's contents sort right after it. Listing all parents of deep paths would exhaust memory.
     ordered = sorted((f"{_fold(path)}/", path) for path in paths)
     for (above, upper), (below, lower) in pairwise(ordered):
         if above == below:
@@ -101,12 +101,12 @@ def paths_faults(paths: Iterable[str]) -> Iterator[str]:
         if inside == name or (inside and not inside.endswith("/")):
             continue
         has_objects = is_directory(f"{inside}objects/") and is_directory(f"{inside}refs/")
-        if has_objects or f"{inside}commondir/" in files:  # what git takes for a repository without work tree
+        if has_objects or f"{inside}commondir/" in files:  # git treats this as a bare repository
             yield f"git would run what is named beside {escape_for_terminal(path)}"
 
 
 def escape_for_terminal(text: str) -> str:
-    """The text with everything that a terminal or a log could obey as a backslash escape."""
+    """Backslash-escapes every character that a terminal or a log could interpret."""
     return "".join(char if char.isprintable() and char != "\\" else _escape(char) for char in text)
 
 
@@ -134,6 +134,6 @@ def parents_of(path: str) -> list[str]:
 
 
 def _as_git_folds(name: str) -> str:
-    """As the most lenient file system reads it: HFS+ skips invisible characters, NTFS final dots, streams."""
+    """Folds a name as file systems may: HFS+ ignores invisible characters, NTFS final dots and streams."""
     visible = "".join(char for char in name if unicodedata.category(char) not in _HIDDEN_CATEGORIES)
     return unicodedata.normalize("NFKC", visible).casefold().partition(":")[0].rstrip(". ")

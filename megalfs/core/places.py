@@ -1,7 +1,7 @@
-"""Where others may send us: the rule for addresses that a link, a tracker, a peer, a repository or a redirect names.
+"""Rules for untrusted addresses, which come from a link, tracker, peer, repository or redirect.
 
-Whoever calls from this machine is trusted by much that listens on it, and cloud hosts answer with passwords on an
-address of their own. So nobody but the user leads us there. Private networks stay open: that is where clusters live.
+Many local services trust connections from their own machine, and cloud metadata services return credentials. So only
+the user may name such addresses. Private networks are allowed, because clusters use them.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ T = TypeVar("T")
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 PORTS_BELOW_1024 = frozenset({80, 443})
-# Where clouds tell a machine its secrets, as far as that is no link-local address anyway.
+# The cloud metadata addresses that are not link-local.
 _METADATA = frozenset(
     map(
         ipaddress.ip_address,
         ("100.100.100.200", "168.63.129.16", "192.0.0.192", "fd00:ec2::254", "fd20:ce::254"),
     )
 )
-_THIS_NETWORK = ipaddress.IPv4Network("0.0.0.0/8")  # Linux takes 0.0.0.0 for this machine
-# The last 32 bits are an IPv4 address: translated (RFC 6052, RFC 8215), and the compatible ones of old.
+_THIS_NETWORK = ipaddress.IPv4Network("0.0.0.0/8")  # Linux treats 0.0.0.0 as this machine
+# Networks with an IPv4 address in the last 32 bits: translated (RFC 6052, RFC 8215), and legacy IPv4-compatible.
 _WITH_IPV4 = tuple(map(ipaddress.IPv6Network, ("64:ff9b::/96", "64:ff9b:1::/48", "::/96")))
 
 
 def place_fault(address: str, port: int) -> str | None:
-    """Why nobody but the user may name this address, which a name was resolved to; None when others may."""
+    """Returns why only the user may name this resolved address; None if any source may name it."""
     if port < 1024 and port not in PORTS_BELOW_1024:
         return f"port {port} is none that a node listens on"
     try:
@@ -47,9 +47,10 @@ def place_fault(address: str, port: int) -> str | None:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether an address is only for this machine: ::1 and 127.0.0.0/8, which IPv6 sockets show as ::ffff:127.0.0.1.
+    """Whether an address is ::1 or in 127.0.0.0/8, which IPv6 sockets show as ::ffff:127.0.0.1.
 
-    Who calls from 2002:7f00:1:: or ::127.0.0.1 is another machine, though to dial it may lead here (`place_fault`).
+    A client at 2002:7f00:1:: or ::127.0.0.1 is another machine, although dialling such an address may reach this one
+    (`place_fault`).
     """
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
@@ -59,7 +60,7 @@ def is_loopback(address: str) -> bool:
 
 
 def is_public(host: str) -> bool:
-    """Whether a host means the same machine everywhere; names do, but for those of a network."""
+    """Whether a host means the same machine everywhere: a global address, or a name that is not local."""
     try:
         return ipaddress.ip_address(host.partition("%")[0]).is_global
     except ValueError:
@@ -67,7 +68,7 @@ def is_public(host: str) -> bool:
 
 
 def network_of(address: str) -> str:
-    """Whom an address belongs to: of IPv6 everybody has 2**64 of them."""
+    """Returns an IPv4 address unchanged, or the /64 of an IPv6 address, since each user has a whole /64."""
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -76,13 +77,13 @@ def network_of(address: str) -> str:
 
 
 def crowd_of(taken: Iterable[str], newcomer: str) -> str | None:
-    """Where all places are taken: the network that has most of them, and gives one to a newcomer.
+    """Returns the network with the most slots, which must free one for a newcomer when all are taken.
 
     Args:
-        taken: the address behind each place.
+        taken: the address that holds each slot.
 
     Returns:
-        None when that is the newcomer's own, or has no more than it would have then.
+        None if that is the newcomer's network, or has no more slots than the newcomer's network would then have.
     """
     counts = Counter(map(network_of, taken))
     ((most, count),) = counts.most_common(1)
@@ -90,17 +91,17 @@ def crowd_of(taken: Iterable[str], newcomer: str) -> str | None:
 
 
 def place_for(newcomer: str, taken: Mapping[T, str]) -> T | None:
-    """Where all places are taken: the one that is to be given up, the oldest of whoever has most; None for nobody's.
+    """Returns the slot to evict when all are taken: the oldest of the busiest network, or None.
 
     Args:
-        taken: the address behind each place, in the order in which they came.
+        taken: the address that holds each slot, oldest first.
     """
     crowd = crowd_of(taken.values(), newcomer)
     return next((each for each, address in taken.items() if network_of(address) == crowd), None)
 
 
 def meanings(ip: _Address) -> list[_Address]:
-    """The address, and the IPv4 addresses that are packed in it."""
+    """The address, and the IPv4 addresses embedded in it."""
     if isinstance(ip, ipaddress.IPv4Address):
         return [ip]
     inner = [ip.ipv4_mapped, ip.sixtofour, *(ip.teredo or ())]

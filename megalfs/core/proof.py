@@ -1,14 +1,15 @@
-"""The proof that a file has its oid, kept as books: which segments can be checked, which links hold.
+"""Tracks the proof that a file has its oid: which segments can be checked, and which are verified.
 
-Segment k takes SHA-256 state k to state k + 1; the last takes its state to the oid. When all links hold, the
-file is proven with nothing trusted but the oid. Links that hold without a gap *from the end* prove their
-bytes at once, since anything else would be a second preimage of the compression function; links from the
-front prove nothing until all hold. So the last segment is always asked for first. A link that fails over
-bytes that fit their chunk ids condemns the manifest, never the peer that sent the bytes.
+Hashing segment k leads from SHA-256 state k to state k + 1, and the last segment leads to the oid. Each such step is a
+*link*. When all links hold, the file is proven from the oid alone.
 
-Nothing here hashes. The driver asks `take`, checks the segments against `states_of`
-(`megalfs_ext.verify_file_links`), and tells `settle`. A manifest without states is proven in
-order by `SerialProof`.
+An unbroken chain of links *from the end* proves its bytes at once, since other bytes would be a second preimage of the
+compression function. Links from the front prove nothing until all links hold. So the last segment is always requested
+first. If a link fails although the bytes match their chunk ids, the manifest is false (*condemned*). The peer that sent
+the bytes is never blamed.
+
+This module does no hashing. The driver calls `take`, checks the segments against `states_of`
+(`megalfs_ext.verify_file_links`), and calls `settle`. `SerialProof` proves a manifest without states in file order.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def segment_of(size: int, k: int) -> Segment:
 
 
 class _Coverage:
-    """Which segments have all their bytes on disk, kept from runs of chunks."""
+    """Tracks which segments are completely on disk as runs of chunks arrive."""
 
     __slots__ = ("_has", "_missing", "_offsets", "chunks_left")
 
@@ -49,9 +50,8 @@ class _Coverage:
         self._has = bytearray(manifest.chunk_count)
         self.chunks_left = manifest.chunk_count
         full = segment_count(manifest.size) - 1
-        self._missing = [SEGMENT_BYTES] * full + [
-            manifest.size - full * SEGMENT_BYTES
-        ]  # bytes of each segment
+        # The missing bytes of each segment.
+        self._missing = [SEGMENT_BYTES] * full + [manifest.size - full * SEGMENT_BYTES]
 
     def add(self, runs: Sequence[tuple[int, int]]) -> list[int]:
         """Records runs of chunks, known ones included; returns the segments that became complete."""
@@ -76,7 +76,7 @@ class _Coverage:
 
 
 class Proof:
-    """The books of a manifest with states. Tell it `on_disk` and `settle`; ask it `take`."""
+    """The proof of a manifest with states. `take` returns work; `on_disk` and `settle` record progress."""
 
     __slots__ = ("_coverage", "_holds", "_manifest", "_proven_from", "_ready", "condemned_by")
 
@@ -105,7 +105,7 @@ class Proof:
         return min(self._proven_from * SEGMENT_BYTES, self._manifest.size)
 
     def on_disk(self, runs: Sequence[tuple[int, int]]) -> None:
-        """Runs of chunks whose bytes fit their chunk ids and can be read back; saying it twice does no harm."""
+        """Records runs of chunks that match their chunk ids and can be read back. Repeats are harmless."""
         for k in self._coverage.add(runs):
             heapq.heappush(self._ready, -k)
 
@@ -120,9 +120,9 @@ class Proof:
         return self._coverage.chunks_left == 0
 
     def take(self, limit: int = 1) -> tuple[Segment, ...]:
-        """Up to `limit` segments to check now: the highest that is ready, then those just below it.
+        """Returns up to `limit` segments to check now: the highest ready segment, then those just below it.
 
-        They lie side by side, so `states_of` needs each state once. A taken segment must be settled or put back.
+        They are adjacent, so `states_of` needs each state once. A taken segment must be settled or put back.
         """
         taken: list[Segment] = []
         while self._ready and len(taken) < limit and not self.is_condemned:
@@ -134,16 +134,16 @@ class Proof:
         return tuple(taken)
 
     def states_of(self, segments: tuple[Segment, ...]) -> bytes:
-        """The states around these segments, ascending: one before each, and the one behind if there is one.
+        """Returns the state before each segment, ascending, and then the state after the highest segment.
 
-        Behind the last segment stands the oid, not a state.
+        The blob's last segment has no state after it, since it leads to the oid.
         """
         low, high = segments[-1].k, segments[0].k
         inner = self._manifest.states[max(low - 1, 0) : high + 1].tobytes()  # states[i] is state i + 1
         return INITIAL_STATE + inner if low == 0 else inner
 
     def settle(self, segment: Segment, *, holds: bool) -> None:
-        """The link of this segment was checked over bytes that fit their chunk ids."""
+        """Records the result of checking a segment's link. The bytes must match their chunk ids."""
         if not holds:
             self.condemned_by = self.condemned_by or segment
             return
@@ -153,7 +153,7 @@ class Proof:
 
 
 class SerialProof:
-    """The books of a manifest without states: one SHA-256 from the front, nothing proven before its end."""
+    """The proof of a manifest without states: one SHA-256 pass, which proves nothing until it ends."""
 
     __slots__ = ("_coverage", "_manifest", "_ready", "_taken", "condemned_by", "is_proven")
 
@@ -167,12 +167,12 @@ class SerialProof:
 
     @property
     def is_condemned(self) -> bool:
-        """The digest was another: which byte is wrong nobody knows."""
+        """Whether the digest differed from the oid. The wrong bytes cannot be located."""
         return self.condemned_by is not None
 
     @property
     def proven_from(self) -> int:
-        """0 once proven, the size before."""
+        """0 once the blob is proven; until then, its size."""
         return 0 if self.is_proven else self._manifest.size
 
     def on_disk(self, runs: Sequence[tuple[int, int]]) -> None:
@@ -207,7 +207,7 @@ class SerialProof:
         return self._taken == segment_count(self._manifest.size)
 
     def finish(self, digest: bytes) -> None:
-        """The SHA-256 of all bytes, in order."""
+        """Compares the SHA-256 of the whole file with the oid."""
         assert self.is_all_taken
         self.is_proven = digest == self._manifest.oid.raw
         if not self.is_proven:

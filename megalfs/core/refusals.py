@@ -1,4 +1,4 @@
-"""How one node tells another why it will not do something: the kind of an error, and a line for people."""
+"""Errors as they are sent between nodes: a numeric kind and a human-readable line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from megalfs.errors import (
 )
 
 REASON_BYTES_MAX = 250
-# By number; one that is unknown here is read as the first.
+# The index is the number on the wire. An unknown number is read as the first kind.
 _KINDS: tuple[type[MegalfsError], ...] = (
     TemporaryError,
     NotFoundError,
@@ -25,16 +25,16 @@ _KINDS: tuple[type[MegalfsError], ...] = (
 
 
 def refusal_of(error: MegalfsError) -> tuple[int, str]:
-    """What the other node is told of an error: its kind and its line."""
+    """Returns the kind and text of an error, to send to the peer."""
     kind = next((index for index, each in enumerate(_KINDS) if isinstance(error, each)), 0)
     return kind, shown(str(error)).encode()[:REASON_BYTES_MAX].decode(errors="ignore")
 
 
 def error_of(kind: int, reason: str) -> MegalfsError:
-    """The same error at the node that asked."""
+    """Rebuilds the error on the requesting node."""
     return _KINDS[kind if kind < len(_KINDS) else 0](shown(reason))
 
 
 def shown(text: str) -> str:
-    """A stranger's sentence, short and without what a terminal could obey."""
+    """Truncates untrusted text and replaces the characters that a terminal could interpret."""
     return "".join(char if char.isprintable() else "?" for char in text[:REASON_BYTES_MAX])

@@ -21,7 +21,7 @@ from megalfs.errors import UsageError
 SERVICE = "megalfs"
 AGE_BLOCKS_MIN, AGE_BLOCKS_MAX = 6, 1000
 CONFIRMATIONS_MIN = 6
-TEXT_BYTES_MAX = 80  # what Bitcoin Core relays before version 30
+TEXT_BYTES_MAX = 80  # the most that Bitcoin Core relays before version 30
 SALT_BYTES = 8  # 11 characters
 MAINNET_START = 975_000  # earlier blocks do not count; other chains start at 0
 

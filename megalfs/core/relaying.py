@@ -1,8 +1,8 @@
-"""What is said to a relay, and how an address says that a node waits at one.
+"""The relay's messages, and the address format of a node that waits at a relay.
 
-    RELAY.KEY.megalfs:PORT      the node KEY waits at RELAY:PORT: a host name like any other, wherever one may stand
+    RELAY.KEY.megalfs:PORT      the node KEY waits at RELAY:PORT; valid wherever a host name is
 
-Who calls a waiting node says its name to the relay: in the ClientHello of TLS, or in front of the ticket of a lane.
+A client tells the relay which node it wants, either in the TLS ClientHello or before the ticket of a lane.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from megalfs.formats.hostport import HostPort
 
 CALL_MAGIC = b"\0MLK"  # then 32 bytes of a key, then the ticket of a lane
 CALL_BYTES = len(CALL_MAGIC) + KEY_BYTES
-RING_MAGIC = b"\0MLR"  # then the token by which a waiting node takes a call
+RING_MAGIC = b"\0MLR"  # then the token with which a waiting node accepts a connection
 TOKEN_BYTES = 16
 RING_BYTES = len(RING_MAGIC) + TOKEN_BYTES
 PORT_MIN = 1024
@@ -29,12 +29,12 @@ _IPV6 = ".ipv6"  # after an address whose colons became dashes
 
 
 class ObservedAddress(Struct, frozen=True, array_like=True):
-    """The first answer to a node that asks to wait: from where it came, and what follows from that.
+    """The relay's first answer to a node that asks to wait there.
 
     Attributes:
-        address: its host as the relay sees it, with the port that it says it listens on.
-        is_reached: the relay could dial it there, so it needs no relay.
-        is_waiting: the relay will say when somebody calls.
+        address: the node's host as the relay sees it, with the listening port that the node reported.
+        is_reached: the relay could dial that address, so the node needs no relay.
+        is_waiting: the relay will notify the node of incoming connections.
     """
 
     address: str
@@ -43,14 +43,14 @@ class ObservedAddress(Struct, frozen=True, array_like=True):
 
 
 class Ends(Struct, frozen=True, array_like=True):
-    """From where both ends of a relayed connection came, as the relay sees them: `HOST:PORT` each."""
+    """The `HOST:PORT` of both ends of a relayed connection, as the relay sees them."""
 
     caller: str
     waiting: str
 
 
 def server_name(key: NodeKey) -> str:
-    """How TLS names a key that is called through a relay."""
+    """The TLS server name of a key that is dialled through a relay."""
     return base64.b32encode(key.raw).decode("ascii").rstrip("=").lower() + _SUFFIX
 
 
@@ -73,7 +73,7 @@ def at_relay(relay: HostPort, key: NodeKey) -> HostPort:
 
 
 def split_relayed(address: HostPort) -> tuple[HostPort, NodeKey] | None:
-    """The relay, and who waits there; None for the address of a node itself."""
+    """Returns the relay and the waiting node's key; None for a direct address."""
     host, _, label = address.host.removesuffix(_SUFFIX).rpartition(".")
     key = key_called(label + _SUFFIX) if address.host.endswith(_SUFFIX) and host else None
     if key is None:
@@ -84,10 +84,10 @@ def split_relayed(address: HostPort) -> tuple[HostPort, NodeKey] | None:
 
 
 def is_fit_to_meet(address: HostPort, relay: str) -> bool:
-    """Whether we knock where a relay says that the other end is: whoever runs one could send us to any door.
+    """Whether hole punching may use an address from a relay. A hostile relay could name any target.
 
     Args:
-        relay: its IP address. In a private network all three are in it.
+        relay: the relay's IP address. A private address is allowed only in the relay's own network.
     """
     try:
         ip, near = ipaddress.ip_address(address.host), ipaddress.ip_address(relay)

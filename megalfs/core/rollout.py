@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from megalfs.core.fleet import SILENT_S
 from megalfs.errors import NotFoundError, TemporaryError
 
-PATIENCE_S = 60.0  # for failures that pass: a restart, a lost peer, or a report about the previous version
+PATIENCE_S = 60.0  # for transient failures: a restart, a lost peer, or a report about the previous version
 
 
 class Rollout(Struct):

@@ -1,6 +1,6 @@
-"""Ed25519 signatures, each over `megalfs:<kind>:v1` NUL payload, so that one kind never passes for another.
+"""Ed25519 signatures over `megalfs:<kind>:v1` NUL payload, so that each is valid for only one kind.
 
-`cryptography` is imported where it is used: reading a key or a link must not cost the 50 ms.
+`cryptography` is imported lazily. The import takes 50 ms, and parsing a key or a link does not need it.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class SigningKey(Struct, frozen=True):
 
     @property
     def public(self) -> NodeKey:
-        """The key that others know."""
+        """The public key."""
         return _public_key(self.seed)
 
     def sign(self, kind: str, payload: bytes) -> bytes:
@@ -65,9 +65,8 @@ class SigningKey(Struct, frozen=True):
         return _private_key(self.seed).sign(message)
 
 
-@lru_cache(
-    maxsize=4
-)  # deriving the public half takes longer than signing, and 10,000 files are signed at once
+# Deriving the public half takes longer than signing, and 10,000 files are signed at once.
+@lru_cache(maxsize=4)
 def _private_key(seed: bytes) -> Ed25519PrivateKey:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -80,7 +79,7 @@ def _public_key(seed: bytes) -> NodeKey:
 
 
 def verify(key: NodeKey, kind: str, payload: bytes, signature: bytes) -> None:
-    """Returns when `key` signed this.
+    """Checks that `key` signed the payload.
 
     Raises:
         PolicyError: it did not.
@@ -98,13 +97,13 @@ def is_signed_by(key: NodeKey, message: bytes, signature: bytes) -> bool:
 
     try:
         Ed25519PublicKey.from_public_bytes(key.raw).verify(signature, message)
-    except (InvalidSignature, ValueError):  # ValueError: bytes that OpenSSL takes for no key at all
+    except (InvalidSignature, ValueError):  # ValueError: OpenSSL rejects the key's bytes
         return False
     return not is_anybodys(key)
 
 
 def is_anybodys(key: NodeKey) -> bool:
-    """Whether everybody can sign for this "key": it is a point of small order."""
+    """Whether the key is a point of small order, whose signatures need no private key."""
     return key.raw[:31] + bytes((key.raw[31] & 0x7F,)) in _SMALL_ORDER
 
 
@@ -141,7 +140,7 @@ class ManifestSignature(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> ManifestSignature:
-        """Reads the text form; says nothing about whom it convinces.
+        """Parses the text form without verifying the signature.
 
         Raises:
             UsageError: malformed.
@@ -150,7 +149,7 @@ class ManifestSignature(Struct, frozen=True):
         return cls(NodeKey.parse(key), decode_signature(signature))
 
     def verify(self, manifest: ManifestId) -> None:
-        """Returns when the key signed this manifest.
+        """Checks that the key signed this manifest.
 
         Raises:
             PolicyError: it did not.
@@ -180,10 +179,10 @@ def format_signatures(signatures: Iterable[ManifestSignature]) -> str:
 
 
 def parse_signatures(text: str) -> tuple[ManifestSignature, ...]:
-    """Reads `format_signatures`, line breaks allowed for commas; an empty text holds none.
+    """Reads `format_signatures`. Line breaks may replace commas, and the text may be empty.
 
     Raises:
-        UsageError: malformed, too long, or more than 32.
+        UsageError: the text is malformed, too long, or has more than 32 signatures.
     """
     if len(text) > SIGNATURES_CHARS_MAX:
         raise UsageError(f"signatures of {len(text)} characters; the limit is {SIGNATURES_CHARS_MAX}")

@@ -1,7 +1,7 @@
-"""Whom to ask for a blob or a name, and whose signatures count: one value, wherever it was said.
+"""The sources to ask for a blob or a name, and the keys to trust.
 
-The user's settings, flags, a link, a repository and a signed name all name peers, trackers, origins and keys. `|`
-puts together what two of them say.
+Settings, flags, links, repositories and signed names can all list peers, trackers, origins and keys. Each gives one
+`Sources` value, and `|` merges two values.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ if TYPE_CHECKING:
 
 
 class Sources(Struct, frozen=True, kw_only=True):
-    """Those who are named, in the order in which they are asked.
+    """Peers, trackers and origins, in the order in which they are asked.
 
     Attributes:
         trackers, origins: URLs.
-        keys: whose signed manifests and names are believed.
-        strangers: `host:port` of the peers and trackers among them that only a repository named. Their word
-            counts for nothing by itself.
+        keys: the keys that are trusted to sign manifests and names.
+        strangers: `host:port` of the peers and trackers that only a repository named. Their claims are untrusted.
     """
 
     peers: tuple[HostPort, ...] = ()
@@ -42,7 +41,7 @@ class Sources(Struct, frozen=True, kw_only=True):
         return cls(peers=found.peers, trackers=found.trackers, strangers=found._addresses())
 
     def __or__(self, other: Sources) -> Sources:
-        """All of both, these first; who is no stranger to one of the two is none."""
+        """Merges both, with `self` first. An address that either lists as a non-stranger is not a stranger."""
         known = (self._addresses() - self.strangers) | (other._addresses() - other.strangers)
         return Sources(
             peers=tuple(dict.fromkeys((*self.peers, *other.peers))),
@@ -54,11 +53,11 @@ class Sources(Struct, frozen=True, kw_only=True):
 
     @property
     def places(self) -> tuple[HostPort | str, ...]:
-        """Addresses and URLs of all of them."""
+        """The addresses and URLs of all sources."""
         return (*self.peers, *self.trackers, *self.origins)
 
     def __bool__(self) -> bool:
-        """Whether there is anybody to ask."""
+        """Whether there is any source."""
         return bool(self.peers or self.trackers or self.origins)
 
     def _addresses(self) -> frozenset[str]:
@@ -66,6 +65,6 @@ class Sources(Struct, frozen=True, kw_only=True):
 
 
 def place_of(tracker: str) -> HostPort:
-    """Where a tracker listens: it is written as the URL that people can open."""
+    """Returns a tracker's host and port. Trackers are written as URLs that people can open."""
     parts = urlsplit(tracker)
     return HostPort.parse(parts.netloc, default_port=443 if parts.scheme == "https" else 80)

@@ -1,4 +1,4 @@
-"""Bytes so far: what came from whom, what was here already, what was refused; and how far that is."""
+"""Transfer counters (fetched per source, reused, rejected) and progress snapshots."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ if TYPE_CHECKING:
 
 
 class Tally(Struct):
-    """Adds up verified bytes by where they came from, and refused pieces by who sent them.
+    """Counts verified bytes and rejected pieces by source.
 
     Attributes:
         by_peer: bytes that came over the network, by source; origins are sources too.
         rejected: pieces that came with wrong bytes, by source.
-        bytes_origin: those of `by_peer` that came from origins.
-        bytes_reused: were on this disk.
-        bytes_saved: how many fewer than those of `by_peer` came, since weights travel encoded.
-        bytes_sent_wire: how many bytes those of `bytes_sent` were on their way.
+        bytes_origin: the bytes in `by_peer` that came from origins.
+        bytes_reused: bytes that were already on this disk.
+        bytes_saved: the bytes in `by_peer` that compression of weights saved on the wire.
+        bytes_sent_wire: the size of `bytes_sent` on the wire.
     """
 
     by_peer: dict[str, int] = field(default_factory=dict)
@@ -37,22 +37,22 @@ class Tally(Struct):
 
     @property
     def bytes_wire(self) -> int:
-        """How many bytes they were on their way."""
+        """The size of `bytes_fetched` on the wire."""
         return self.bytes_fetched - self.bytes_saved
 
     def fetched(self, source: str, size: int, *, is_origin: bool = False) -> None:
-        """So many more verified bytes came from a source."""
+        """Adds verified bytes from a source."""
         self.by_peer[source] = self.by_peer.get(source, 0) + size
         if is_origin:
             self.bytes_origin += size
 
     def refused(self, source: str, count: int = 1) -> None:
-        """So many more pieces of a source were wrong."""
+        """Adds rejected pieces from a source."""
         self.rejected[source] = self.rejected.get(source, 0) + count
 
     @classmethod
     def sum(cls, tallies: Iterable[Tally]) -> Tally:
-        """All of them together."""
+        """Adds up several tallies."""
         total = cls()
         for each in tallies:
             for source, size in each.by_peer.items():
@@ -68,10 +68,10 @@ class Tally(Struct):
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
-    """How far a piece of work is, at one moment: a pull, or files being hashed.
+    """The progress of a pull, or of hashing files, at one moment.
 
     Attributes:
-        asked: whom the file is looked for at: `the LAN`, addresses, URLs.
+        asked: the sources that are asked for the file: `the LAN`, addresses, URLs.
     """
 
     name: str = ""

@@ -1,7 +1,7 @@
-"""How far a peer is: labels from the configuration, and the tier that follows from two sets of labels.
+"""The distance to a peer, as a tier that is computed from the configured labels of both nodes.
 
-Only the order of tiers counts: a piece that a cheaper tier offers is not asked from a dearer one, so each
-piece crosses a thin link about once.
+Only the order of tiers matters. A piece that a cheaper tier offers is not requested from a more expensive tier, so each
+piece crosses a slow link about once.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from msgspec import Struct
 
 
 class Tier(IntEnum):
-    """What lies between us and a source, cheapest first."""
+    """The distance to a source, cheapest first."""
 
     HOST = 0
     RACK = 1
@@ -22,7 +22,7 @@ class Tier(IntEnum):
 
 
 class Labels(Struct, frozen=True):
-    """Where a node stands, in the operator's words; empty means not told."""
+    """A node's location, as the operator labels it. An empty label is unknown."""
 
     host: str = ""
     rack: str = ""

@@ -1,9 +1,12 @@
-"""What a tracker was told: which node has which blob, and which names somebody signed, until it expires.
+"""A tracker's tables of expiring entries: which node has which blob, and signed name records.
 
-Soft state: nodes announce again every interval, so a tracker that restarts knows everything again after one.
-Announcements are free to fake, so nobody can push others out: an address may list a bounded number of nodes and
-names, a blob keeps a bounded number of peers, and when a table is full the address with the most entries loses some.
-A name that was told is nobody's word but the signer's: who asks for it has to know whose key he believes.
+The tables are soft state. Nodes announce at every interval, so a restarted tracker recovers within one interval.
+
+Announcements are easy to fake, so limits keep one sender from displacing the others. Each address may list a limited
+number of nodes and names, and each blob has a limited number of peers. A full table evicts entries of the address that
+has the most.
+
+The tracker does not vouch for names. A client must know which signing key it trusts.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class TrackedPeer(Struct, frozen=True):
     """One node as a tracker knows it. `source` is the address that the announcement came from.
 
     Attributes:
-        within: where it also is for those who come from the same address, as all behind one gateway do.
+        within: a second address for clients with the same source address, such as those behind the same gateway.
     """
 
     key: NodeKey
@@ -58,7 +61,7 @@ class TrackedPeer(Struct, frozen=True):
     within: HostPort | None = None
 
     def places(self, asker: str) -> list[HostPort]:
-        """Where somebody who comes from an address finds it."""
+        """The addresses at which a client from `asker` can reach this node."""
         near = [self.within] if self.within is not None and asker == self.source else []
         return [*near, HostPort(self.host, self.port)]
 
@@ -74,14 +77,14 @@ class TrackedPeer(Struct, frozen=True):
 
 
 class Listing(Struct, frozen=True):
-    """Blobs of one node: oids one after another, of what is all there and of what is not."""
+    """One node's complete and partial blobs, each as concatenated oids."""
 
     whole: bytes = b""
     partial: bytes = b""
 
     @classmethod
     def of(cls, blobs: Mapping[Oid, bool]) -> Listing:
-        """Of blobs, and whether all of each is there."""
+        """Builds a listing from a map of oids to whether the blob is complete."""
         whole, partial = (
             b"".join(oid.raw for oid, found in blobs.items() if found is is_whole)
             for is_whole in (True, False)
@@ -92,20 +95,20 @@ class Listing(Struct, frozen=True):
         return (len(self.whole) + len(self.partial)) // DIGEST_BYTES
 
     def blobs(self) -> Iterator[tuple[Oid, bool]]:
-        """Each blob, and whether all of it is there."""
+        """Yields each oid, and whether the blob is complete."""
         for octets, is_whole in ((self.partial, False), (self.whole, True)):
             yield from ((oid, is_whole) for oid in _oids(octets))
 
 
 class TrackerAnnouncement(Struct, frozen=True, kw_only=True):
-    """What one node says: where it listens, which blobs it has, and the names it signed.
+    """One node's announcement: its address, its blobs, and the names that it signed.
 
     Attributes:
         host: empty for the address that the tracker sees.
-        within: `HOST:PORT` in the sender's own network, where others cannot dial it.
-        whole, partial: oids one after another, of what is all there and of what is not.
-        is_private: of what only our cluster may read, so that the tracker tells nobody else.
-        part, parts: this is the part of that number, from 0 on, of so many. Only for trackers that take parts.
+        within: `HOST:PORT` in the sender's own network, which outside peers cannot dial.
+        whole, partial: the concatenated oids of complete and of partial blobs.
+        is_private: only our cluster may read these entries, so the tracker reveals them only to members.
+        part, parts: this part's index from 0, and the number of parts. Only for trackers that accept parts.
     """
 
     host: str
@@ -121,10 +124,10 @@ class TrackerAnnouncement(Struct, frozen=True, kw_only=True):
     parts: Annotated[int, Meta(ge=1, le=PARTS_MAX)] = 1
 
     def peer(self, key: NodeKey, instance: bytes, *, source: str) -> TrackedPeer:
-        """Who says so, by what the connection has proven.
+        """Returns the announcing peer, with the identity that its connection has proven.
 
         Raises:
-            UsageError: others may not be sent there, or the labels are none.
+            UsageError: peers may not be sent to the address, or a label is invalid.
         """
         labels = self.labels
         if not all(_LABEL.match(label) for label in (labels.host, labels.rack, labels.zone)):
@@ -151,7 +154,7 @@ def _oids(octets: bytes) -> Iterator[Oid]:
 
 
 def is_dialable(address: HostPort, remote: str) -> bool:
-    """Whether others may be sent there: no privileged port, nothing local unless it came from there itself."""
+    """Whether peers may be sent there. The port must be unprivileged, and loopback needs a local sender."""
     if address.port < 1024:
         return False
     try:
@@ -172,16 +175,16 @@ class _Node(Struct):
         return sum(map(len, self.parts.values()))
 
 
-_Id = tuple[NodeKey, bytes]  # a process of a key: nobody else can speak for it
+_Id = tuple[NodeKey, bytes]  # key and instance: no other key can announce for this process
 
 
 class TrackerTable:
-    """Everything one tracker knows. `now` in seconds on any steady clock."""
+    """The peers and blobs that one tracker knows. `now` is in seconds on any monotonic clock."""
 
     def __init__(self, *, rng: Random) -> None:
         self._rng = rng
         self._nodes: dict[_Id, _Node] = {}
-        # Who has a blob: in which part he said so, times two, and one more where he has all of it.
+        # The holders of each blob. The value is 2 * the announcement's part, plus 1 if the blob is complete.
         self._holders: dict[Oid, dict[_Id, int]] = {}
         self._of_source: dict[str, dict[_Id, None]] = {}
         self._entry_count = 0
@@ -190,7 +193,7 @@ class TrackerTable:
 
     @property
     def oid_count(self) -> int:
-        """Blobs that somebody announced."""
+        """The number of announced blobs."""
         return len(self._holders)
 
     def announce(
@@ -203,10 +206,10 @@ class TrackerTable:
         part: int = 0,
         parts: int = 1,
     ) -> bool:
-        """Takes what a node says in place of what it said before; whether there was room for it.
+        """Replaces a node's previous announcement; returns whether there was room for the new one.
 
         Args:
-            part: which part of the node's blobs this is, of so many `parts`.
+            part: the index of this part of the node's blobs, out of `parts`.
         """
         self._sweep(now)
         node = (peer.key, peer.instance)
@@ -244,9 +247,9 @@ class TrackerTable:
     def peers(
         self, oid: Oid, *, now: float, labels: Labels | None = None, limit: int = 50
     ) -> list[tuple[TrackedPeer, bool]]:
-        """Some of the peers of a blob, and whether each has all of it.
+        """Returns some peers of a blob, and whether each has all of it.
 
-        Near ones come first, whole ones are mixed with partial ones, else they come at random.
+        Near peers come first, and ties are in random order. The result has both seeders and leechers.
         """
         self._sweep(now)
         known = [(self._nodes[node], how) for node, how in self._holders.get(oid, {}).items()]
@@ -267,9 +270,9 @@ class TrackerTable:
             self._forget(node)
 
     def _make_room(self, *, besides: _Id) -> bool:
-        """Somebody loses a later part of his blobs; where nobody has one, the address that told most its fullest node.
+        """Evicts the last part of a multi-part listing, or else the largest node of the busiest address.
 
-        Returns False when there is nobody but `besides`.
+        Returns False if `besides` is the only node.
         """
         extended = {node: max(known.parts) for node, known in self._nodes.items() if len(known.parts) > 1}
         if extended:
@@ -287,13 +290,13 @@ class TrackerTable:
         return True
 
     def _make_room_for(self, oid: Oid) -> None:
-        """Of one blob: whom the address with most holders of it loses."""
+        """Evicts one holder of a blob, from the address that has the most holders."""
         holders = self._holders[oid]
         networks = {node: network_of(self._nodes[node].peer.source) for node in holders}
         counts = Counter(networks.values())
         most = max(counts.values())
         crowd = [node for node in holders if counts[networks[node]] == most]
-        # Of ten thousand honest nodes the first to go would be the first that came: the only seeder.
+        # Prefer a leecher: among ten thousand honest nodes, the oldest holder would be the only seeder.
         del holders[next((node for node in crowd if not holders[node] & 1), crowd[0])]
 
     def _forget(self, node: _Id) -> None:
@@ -316,7 +319,7 @@ class TrackerTable:
         self._entry_count -= len(blobs)
         for oid, _ in blobs.blobs():
             holders = self._holders.get(oid, {})
-            if holders.get(node, -1) // 2 == part:  # he may have said it again in another part
+            if holders.get(node, -1) // 2 == part:  # the node may have moved the blob to another part
                 del holders[node]
                 if not holders:
                     del self._holders[oid]
@@ -329,7 +332,7 @@ class _ToldName(Struct):
 
 
 class NameTable:
-    """Names that nodes told a tracker, each by its signed record. `now` in seconds on any steady clock."""
+    """The signed name records announced to a tracker. `now` is in seconds on any monotonic clock."""
 
     def __init__(self) -> None:
         self._told: dict[bytes, _ToldName] = {}  # by the record, oldest first
@@ -341,7 +344,7 @@ class NameTable:
         return len(self._told)
 
     def renew(self, records: Iterable[bytes], *, now: float) -> list[bytes]:
-        """Keeps those that are known for another while; returns the others, whose signatures are to be checked."""
+        """Extends the expiry of known records; returns the unknown ones, which need a signature check."""
         if now >= self._sweep_at:
             self._sweep_at = now + INTERVAL_S
             for record in [record for record, told in self._told.items() if told.expires <= now]:
@@ -355,9 +358,9 @@ class NameTable:
         return unknown
 
     def put(self, names: Iterable[SignedName], *, source: str, now: float) -> int:
-        """Takes names that an address told; an older record than is known of the same key is left out.
+        """Stores names announced from an address. Skips a record that is older than its key's known record.
 
-        Returns how many there was no room for.
+        Returns the number of names that did not fit.
         """
         sender, left = network_of(source), 0
         for signed in names:
@@ -378,7 +381,7 @@ class NameTable:
         return left
 
     def find(self, name: str, *, keys: Set[NodeKey], is_any: bool, now: float) -> list[SignedName]:
-        """The records of a name by these keys, then with `is_any` some by others."""
+        """Returns a name's records signed by `keys`. With `is_any`, some records of other keys follow."""
         known = self._by_name.get(name, {})
         chosen = [known[key] for key in keys if key in known]
         if is_any:
@@ -387,7 +390,7 @@ class NameTable:
         return [each.signed for each in told if each.expires > now]
 
     def _make_room(self) -> None:
-        """The address that told most loses its oldest tenth: so this is rare however many there are."""
+        """Evicts the oldest tenth of the busiest address's names, so that eviction is rare at any size."""
         ((most, count),) = self._counts.most_common(1)
         oldest = [record for record, told in self._told.items() if told.sender == most]
         for record in oldest[: count // 10 + 1]:

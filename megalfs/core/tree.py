@@ -1,11 +1,11 @@
-"""A tree: the files of a published directory, itself a blob, so that many files are one name and one link.
+"""A tree is a blob that lists the files of a published directory, so they share one name and one link.
 
     megalfs tree 1
     <oid> <size> x|- <path>
     ...
 
-UTF-8, one line a file, sorted by the bytes of the path, a newline behind each line. Paths obey `pathrules`,
-so no line holds a control character. One set of files has exactly one encoding.
+The text is UTF-8, with one newline-terminated line per file, sorted by the bytes of the path. Paths obey `pathrules`,
+so no line has a control character. One set of files has exactly one encoding.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Tree(Struct, frozen=True):
 
     @classmethod
     def of(cls, entries: list[TreeEntry]) -> Tree:
-        """A tree of files in any order."""
+        """Builds a tree from unsorted entries."""
         return cls(tuple(sorted(entries, key=lambda entry: entry.path.encode("utf-8", "replace"))))
 
     @property

@@ -19,7 +19,7 @@ from megalfs.formats.ids import ManifestId
 
 
 class PeerAnswer(Enum):
-    """What became of asking one peer."""
+    """The result of asking one peer."""
 
     ASKING = "asking"
     OFFERS = "offers"
@@ -29,7 +29,7 @@ class PeerAnswer(Enum):
 
 
 class Offer(Struct, frozen=True):
-    """One manifest at one peer; `size` and `is_complete` are only its word."""
+    """One manifest at one peer. `size` and `is_complete` are the peer's unverified claims."""
 
     manifest_id: ManifestId
     peer: HostPort
@@ -37,11 +37,11 @@ class Offer(Struct, frozen=True):
     signatures: tuple[ManifestSignature, ...]
     has_states: bool
     is_complete: bool
-    key: NodeKey | None = None  # of the peer, proven by its session
+    key: NodeKey | None = None  # the peer's key, proven by its session
 
 
 class Candidate(Struct, frozen=True):
-    """One manifest, who offers it, and the trusted key that signed it, if one did."""
+    """One manifest, the peers that offer it, and the trusted key that signed it, if any."""
 
     manifest_id: ManifestId
     peers: tuple[HostPort, ...]
@@ -60,7 +60,7 @@ def rank(
     size: int | None,
     is_member: Callable[[NodeKey | None], bool] = lambda _: False,
 ) -> list[Candidate]:
-    """The manifests worth trying, best first; offers of another size than the pointer says are left out."""
+    """Returns the manifests worth trying, best first. Skips offers whose size differs from the pointer's."""
     by_id: dict[ManifestId, list[Offer]] = {}
     for offer in offers:
         if size is None or offer.size == size:
@@ -99,7 +99,7 @@ def _candidate(
 
 
 def _signer(offer: Offer, trusted: frozenset[NodeKey]) -> NodeKey | None:
-    """The trusted key that really signed; a signature by a key that nobody named adds nothing."""
+    """Returns a trusted key with a valid signature. Signatures of other keys are ignored."""
     for signature in offer.signatures:
         if signature.key in trusted and signature.is_genuine(offer.manifest_id):
             return signature.key
