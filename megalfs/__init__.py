@@ -8,8 +8,8 @@
         ...
     megalfs.snapshot_download("org/model")    # as `huggingface_hub.snapshot_download`
 
-`pull_async` and `publish_async` are for programs with an event loop. Errors are of `MegalfsError` and below. What does
-not stand in `__all__` may change in any release.
+`pull_async` and `publish_async` are for programs with an event loop. Errors derive from `MegalfsError`. Names that are
+not in `__all__` may change in any release.
 """
 
 from megalfs.errors import (
@@ -31,7 +31,7 @@ from megalfs.errors import (
 )
 from megalfs.version import __version__
 
-TYPE_CHECKING = False  # as in `typing`, which takes longer to import than all of this
+TYPE_CHECKING = False  # as in `typing`, which takes longer to import than this module
 if TYPE_CHECKING:
     from megalfs.library import (
         Node,
@@ -91,7 +91,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """What needs more than a millisecond to import waits until it is named."""
+    """Imports the slow modules (over a millisecond) on first use."""
     if name in __all__:
         from megalfs import library, models
 

@@ -69,7 +69,7 @@ def parse_bytes(text: str) -> int:
 
 
 def parse_rate(text: str) -> int:
-    """Bytes per second: `200M` is 200 million of them.
+    """Parses a rate: `200M` is 200 million bytes per second.
 
     Raises:
         ConfigError: not a size, or zero.
@@ -103,9 +103,9 @@ def parse_duration(text: str) -> float:
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """What can be set; `KEYS` says what each means. Rates in bytes per second, durations in seconds; None: not set."""
+    """All settings; `KEYS` describes each. Rates are bytes per second, durations seconds. None means not set."""
 
-    # Where we are found, and whom we ask.
+    # Addresses and sources.
     listen: HostPort | None = None
     advertise: HostPort | None = None
     tls_cert: str = ""
@@ -143,7 +143,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     bitcoin_cookie: str = ""
     names_from: NodeAddress | None = None
 
-    # Whom we believe, and who may ask us.
+    # Trust and access.
     trusted_keys: frozenset[NodeKey] = frozenset()
     cluster_secret: str = ""
     plain_networks: tuple[str, ...] = ()
@@ -152,12 +152,12 @@ class Settings(Struct, frozen=True, kw_only=True):
     host_names: tuple[str, ...] = ()
     proof: Proof = "auto"
 
-    # Where we stand.
+    # Location.
     host: str = ""
     rack: str = ""
     zone: str = ""
 
-    # How much.
+    # Limits.
     limit_up: int | None = None
     limit_down: int | None = None
     limit_up_rack: int | None = None
@@ -172,7 +172,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     manifest_switch_s: float = 30.0
     congestion: str = ""
 
-    # Models that are to be here.
+    # Subscriptions.
     keep: tuple[str, ...] = ()
     keep_dir: str = ""
     keep_quota: int | None = None
@@ -180,7 +180,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     keep_versions: int = 0
     keep_hook: str = ""
 
-    # What is told.
+    # Logging.
     log: LogFormat = "text"
 
     # On disk.
@@ -189,14 +189,14 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     @property
     def sources(self) -> Sources:
-        """Whom every pull asks."""
+        """The sources that every pull asks."""
         from megalfs.core.sources import Sources
 
         return Sources(peers=self.peers, trackers=self.trackers, origins=self.origins, keys=self.trusted_keys)
 
 
-# One reader per kind of value: each takes what TOML or the environment gave, and raises ConfigError.
-# And the other way round: a value as TOML has it.
+# One reader per kind of value. Each takes a value from TOML or the environment, and raises ConfigError if it is bad.
+# The writers after them format a value as TOML.
 
 
 def _text(value: object) -> str:
@@ -290,7 +290,7 @@ def _host_port(text: str) -> HostPort:
 
 
 def parse_peer(text: str) -> HostPort:
-    """`HOST:PORT` of somebody who listens; `HOST` is at port 7427.
+    """`HOST:PORT` of a listening peer. The port defaults to 7427.
 
     Raises:
         UsageError: anything else.
@@ -304,7 +304,7 @@ def parse_peer(text: str) -> HostPort:
 
 
 def parse_url(text: str) -> str:
-    """An http or https URL without credentials; of `HOST:PORT`, the one that leads there.
+    """An http or https URL without credentials. `HOST:PORT` becomes `http://HOST:PORT`.
 
     Raises:
         UsageError: anything else.
@@ -363,7 +363,7 @@ def _kept_name(text: str) -> str:
 
 
 def _path(value: object) -> str:
-    """A file or directory, whatever directory a command is typed in; `~` is the user's home."""
+    """An absolute path, so that the current directory does not matter. `~` is the user's home."""
     text = _text(value)
     if text.startswith("~"):
         with suppress(RuntimeError):  # this user has no home: refused below
@@ -431,9 +431,9 @@ def _entries(about: str, read: Callable[[str], Any], collect: Callable[[list[Any
     return Key(about, _list(read, collect), _listed)
 
 
-# In the order in which people read them, under headings.
+# The settings by heading, in display order.
 _SECTIONS: dict[str, dict[str, Key]] = {
-    "where we are found, and whom we ask": {
+    "addresses and sources": {
         "listen": _addresses(
             """HOST:PORT where `seed`, `node start` and `tracker` answer peers and HTTP. "": all interfaces, port
             7427. `pull` shares on the same interface, on the first free port from 7427 on."""
@@ -444,38 +444,39 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _optional(parse_peer),
         ),
         "tls_cert": Key(
-            'The certificate chain that https shows, a PEM file. "": one of its own making.', _path
+            'The certificate chain for https, a PEM file. "": the node generates a certificate.', _path
         ),
-        "tls_key": Key('Its private key, a PEM file. "": it stands in tls_cert.', _path),
+        "tls_key": Key('The certificate\'s private key, a PEM file. "": the key is in tls_cert.', _path),
         "socks": Key(
             """HOST:PORT of a SOCKS5 server, such as Tor's "127.0.0.1:9050". Every connection goes through it, and it
             resolves all names. The node listens on loopback only, and uses no QUIC, multicast or DHT.""",
             _optional(_server),
         ),
-        "share": _switch("Serve what is verified while pulling."),
-        "discover": _switch("Find peers that nobody named: on the local network, and from other peers."),
+        "share": _switch("Serve verified pieces while pulling."),
+        "discover": _switch("Discover peers on the local network and through other peers."),
         "trackers": _entries(
-            "URLs of the trackers that every node tells what it has, and every pull asks.", parse_url
+            "URLs of trackers. Every node announces its files to them, and every pull asks them.", parse_url
         ),
         "peers": _entries("HOST:PORT of nodes that every pull asks.", parse_peer),
         "origins": _entries(
-            """URLs of HTTP servers, which a pull asks for what no peer has. One that ends in "/" is a base; {oid}
-            and {name} are filled in. Or buckets, s3://BUCKET/PREFIX, which `publish --to` fills.""",
+            """URLs of HTTP servers. A pull asks them for pieces that no peer has. A URL that ends in "/" is a base
+            URL; {oid} and {name} are filled in. An origin can also be a bucket, s3://BUCKET/PREFIX, which `publish
+            --to` fills.""",
             parse_origin,
         ),
         "hub_upstream": Key(
-            """The Hugging Face Hub that this node reads for the programs of its machine. They find models here with
+            """The Hugging Face Hub that this node proxies for clients on its machine. Clients use the node with
             HF_ENDPOINT=http://127.0.0.1:7427 in their environment. "": none.""",
             _optional(parse_url),
         ),
         "hub_clients": _entries(
-            """Networks whose programs find models here as well, such as "10.42.0.0/16", that of the pods. Each program
-            gets what the Hub lets its own token read.""",
+            """Networks whose clients may also use this node as their Hub, such as the pod network "10.42.0.0/16".
+            Each client gets what the Hub lets its own token read.""",
             _network,
         ),
         "hub_caches": _entries(
-            """Directories with models that are here already, such as "/srv/hf": caches of the Hub's clients, or what
-            `hf download --local-dir` filled. The cache of the node's own user is always looked into.""",
+            """Directories that already contain models, such as "/srv/hf": caches of the Hub's clients, or targets of
+            `hf download --local-dir`. The cache of the node's own user is always searched.""",
             _path,
         ),
     },
@@ -484,13 +485,14 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             """HOST:PORT where `node start` answers other nodes, over TLS on TCP and over QUIC on UDP. "": all
             interfaces, port 9000, or any when that is taken."""
         ),
-        "alias": _words("What this node calls itself: letters, digits, '.', '_' and '-'."),
+        "alias": _words("This node's display name: letters, digits, '.', '_' and '-'."),
         "bootstrap_nodes": _entries(
-            "KEY@HOST:PORT of nodes to join by. Their repositories are kept in step.", _node_address
+            "KEY@HOST:PORT of nodes through which to join the network. Their repositories are synced.",
+            _node_address,
         ),
         "relay": _switch(
-            """Let any node wait here that nobody can dial, such as one at home, and connect its callers with it: up to
-            10 GB a day for each. Our cluster and owners of repositories that this node follows may always do so."""
+            """Relay connections to any node that cannot be dialled, such as one at home: up to 10 GB a day for each.
+            Our cluster and the owners of repositories that this node follows may always use it as a relay."""
         ),
         "dht": _entries(
             """HOST:PORT of any nodes of a BitTorrent DHT. Keys, commits and mirrors are looked up there.
@@ -504,25 +506,25 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             str.lower,
         ),
         "gossip_interval_s": _time(
-            "How often a node says that it is there, and neighbours compare what they know."
+            "How often a node announces itself, and neighbours compare what they know."
         ),
         "gossip_ttl": Key(
-            """Over how many nodes an announcement travels at once. Who is farther away hears it later, from
-            neighbours: one node farther every gossip_interval_s.""",
+            """How many hops an announcement travels immediately. More distant nodes get it later from their
+            neighbours: one more hop every gossip_interval_s.""",
             _count(1, 64),
             str,
         ),
         "gossip_seen_s": _time("How long an announcement is remembered, so that it is relayed once."),
         "sync_interval_s": _time(
-            "How often repositories are looked at: ours for new commits, followed ones for new states."
+            "How often the node checks its own repositories for new commits, and followed ones for new states."
         ),
         "sync_bytes_max": Key(
-            "A followed repository of more bytes is fetched only when asked for.", _bytes, _size_text
+            "A followed repository above this size is fetched only on request.", _bytes, _size_text
         ),
         "sync_lfs_bytes_max": Key(
-            """A copy of a followed repository keeps the large files (git-lfs) that its branches name, so that they
-            can be had when the owner is away: up to so many bytes in all, and never the last twentieth of the disk.
-            More only when asked for: megalfs repo sync REPO --lfs. "0" for none.""",
+            """A copy of a followed repository keeps the large files (git-lfs) of its branches, so that they stay
+            available while the owner is offline. This setting limits their total size; "0" keeps none. They never
+            use the last 5% of the disk. To fetch more: megalfs repo sync REPO --lfs.""",
             _bytes,
             _size_text,
         ),
@@ -556,102 +558,107 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _optional(_node_address),
         ),
     },
-    "whom we believe, and who may ask us": {
+    "trust and access": {
         "trusted_keys": _entries(
-            "did:key:... or 12D3KooW...: the names they publish are followed, their manifests believed (see proof).",
+            """Keys (did:key:... or 12D3KooW...) whose published names are followed, and whose manifests are trusted
+            (see proof).""",
             _key,
             frozenset,
         ),
         "cluster_secret": Key(
-            """A file with the secret of a cluster, the same on each of its machines: `megalfs auth new-cluster FILE`
-            writes it. Machines that have it trust each other: what is private on one of them, each of them may read.
-            When the file has several lines, the first is shown and all are accepted. "": this machine is alone.""",
+            """A file with the cluster's secret, the same on each machine. `megalfs auth new-cluster FILE` writes it.
+            Machines with the secret trust each other, and may read each other's private data. If the file has
+            several lines, the node authenticates with the first and accepts all. "": no cluster.""",
             _path,
         ),
         "plain_networks": _entries(
-            """Networks with nobody but us on the wire, such as "10.1.0.0/16". Between two machines that both name the
-            other's, files that everybody may read travel unencrypted, which is faster beyond 5 Gbit/s.""",
+            """Networks that only trusted machines can access, such as "10.1.0.0/16". If two machines list each
+            other's network, public files travel between them unencrypted. This is faster above 5 Gbit/s.""",
             _network,
         ),
         "allow_keys": _entries(
-            "When not empty, only these keys and our cluster are answered; everybody else gets /healthz and /readyz.",
+            """If not empty, the node answers only these keys and our cluster. Other clients get only /healthz and
+            /readyz.""",
             _key,
             frozenset,
         ),
         "read_token": Key(
-            """A file with a word that lets others see how things stand, and read no file: the page at /, /metrics,
-            /v1/fleet and /v1/status, as a Bearer token or the password of a browser. "": only this machine may.""",
+            """A file with a token for monitoring: the page at /, /metrics, /v1/fleet and /v1/status. It gives no
+            access to files. Clients send it as a Bearer token, or as the password in a browser. "": only this
+            machine has access.""",
             _path,
         ),
         "host_names": _entries(
-            """Names of this machine that HTTP clients use and that it does not know itself, such as
-            gpu-12.example.org. Requests for other names with a dot are refused: a web page may have sent them.""",
+            """Host names that HTTP clients use for this machine and that it cannot detect, such as
+            gpu-12.example.org. Requests for other names with a dot are refused, because a web page may have sent
+            them.""",
             str,
         ),
         "proof": Key(
-            """"auto" omits the SHA-256 of a whole file only when a trusted key signed its manifest; every chunk is
-            hashed with BLAKE3 all the same. "always" proves it always, at some 0.3 CPU seconds per GiB.""",
+            """With "auto", a pull skips the SHA-256 of a whole file only if a trusted key signed its manifest. Every
+            chunk is still hashed with BLAKE3. With "always" it checks every SHA-256, at about 0.3 CPU seconds per
+            GiB.""",
             _one_of(*get_args(Proof)),
         ),
     },
-    "where this machine stands: equal words mean a short way": {
-        "host": _words("Equal for nodes of one machine."),
-        "rack": _words("Equal for machines of one rack, or one switch."),
-        "zone": _words("Equal for machines of one building, or one region."),
+    "location: machines with equal labels are close": {
+        "host": _words("A label shared by the nodes of one machine."),
+        "rack": _words("A label shared by the machines of one rack, or one switch."),
+        "zone": _words("A label shared by the machines of one building, or one region."),
     },
-    "how much": {
+    "limits": {
         "limit_up": _rate('Bytes per second sent to all peers together, such as "200M". "": no limit.'),
         "limit_down": _rate("Bytes per second received from all peers and origins together."),
         **{
-            f"limit_{way}_{place}": _rate(f"Of these, {what}.")
+            f"limit_{way}_{place}": _rate(f"Bytes per second {what}, within limit_{way}.")
             for way, verb in (("up", "to"), ("down", "from"))
             for place, what in (
-                ("rack", f"{verb} peers of our rack"),
-                ("zone", f"{verb} peers of our zone, but of another rack"),
-                ("far", f"{verb} peers of other zones"),
+                ("rack", f"{verb} peers in our rack"),
+                ("zone", f"{verb} peers in other racks of our zone"),
+                ("far", f"{verb} peers in other zones"),
             )
         },
-        "limit_down_origin": _rate("Of these, from HTTP servers."),
+        "limit_down_origin": _rate("Bytes per second from HTTP servers, within limit_down."),
         "connections_max": Key(
             "Peers connected at one time. Each costs a thread or two and some 300 KB of socket buffers.",
             _count(1, 65536),
             str,
         ),
         "upload_slots": Key(
-            """Peers served at one time, of each file. 2, 4 and 8 do equally well with few peers, 8 better from 16
-            on; 1 is worse.""",
+            """Peers served at one time, per file. With few peers, 2, 4 and 8 slots do equally well. With 16 or more
+            peers, 8 slots do better. 1 slot is worse.""",
             _count(0, 1024),
             str,
         ),
         "manifest_switch_s": _time(
-            """A file may be cut into chunks in several ways (manifests). When nobody offers the rest of one for so
-            long, and another is offered, the pull goes on with that."""
+            """A file may be cut into chunks in several ways (manifests). If no peer offers the rest of the current
+            manifest for this long, the pull switches to another manifest that is offered."""
         ),
         "congestion": _words(
             'TCP congestion control between peers, such as "cubic" or "bbr". "": the system\'s.'
         ),
     },
-    "what this machine keeps": {
+    "subscriptions": {
         "keep": _entries(
-            """Names that `node start` has here, whole and in their newest version, which a key of trusted_keys signed.
-            They take the place of the version before at once when they are whole. "hf://org/model" is a model of the
-            Hugging Face Hub. `megalfs keep` adds others. "llama@canary" follows that channel while it is published and
-            `llama` otherwise, at the path `llama`.""",
+            """Names that `node start` keeps on this machine, in the newest version signed by a key of trusted_keys. A
+            new version replaces the previous one at once when it is complete. "hf://org/model" is a model of the
+            Hugging Face Hub. `megalfs keep` adds more names. "llama@canary" follows that channel while it is
+            published and `llama` otherwise, at the path `llama`.""",
             _kept_name,
         ),
         "keep_dir": Key(
-            """Where they lie, such as "/srv/models": the name `llama` is /srv/models/llama. "": `models` in the
-            root.""",
+            """The directory for kept names, such as "/srv/models": the name `llama` is /srv/models/llama. "":
+            `models` in the root.""",
             _path,
         ),
         "keep_quota": Key(
-            """Bytes that they may take there. "": all of the disk but the last twentieth, which is never taken.""",
+            'Bytes that kept names may use in keep_dir. "": no quota. The last 5% of the disk is never used.',
             _optional(parse_bytes),
             _size_text,
         ),
         "keep_grace": _time(
-            """How long the version before stays, for programs that are loading it. It goes sooner when room is
-            needed, and later when a program has it open."""
+            """How long the previous version stays, for programs that are loading it. It is removed sooner if space is
+            needed, and later if a program has it open."""
         ),
         "keep_versions": Key(
             """How many earlier versions of each name stay as long as there is room, so that going back to one fetches
@@ -666,22 +673,22 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _text,
         ),
     },
-    "what it tells": {
+    "logging": {
         "log": Key(
-            """How servers write their log, which is stderr where that is no terminal: "text" has time, level, event and
-            facts, "json" the same as one object a line.""",
+            """The format of a server's log. Without a terminal, servers log to stderr. "text" has time, level, event
+            and facts; "json" has the same as one object per line.""",
             _one_of(*get_args(LogFormat)),
         ),
     },
     "on disk": {
         "link": Key(
-            """How `pull` gives a second name to a file that is on this disk already. "auto": a reflink where the
-            file system has them, else a copy. "hard" and "sym" share one file, which becomes read-only: whoever
-            wrote to it would damage what is served.""",
+            """How `pull` places a file that is already on this disk. "auto": a reflink if the file system supports
+            it, else a copy. "hard" and "sym" link to the same file. It becomes read-only, because a write would
+            damage the served data.""",
             _one_of(*get_args(LinkMode)),
         ),
         "durable": _switch(
-            """A finished file survives a power cut. false is faster, where files can be pulled again."""
+            "Make finished files survive a power cut. false is faster, and suits files that can be pulled again."
         ),
     },
 }
@@ -693,12 +700,12 @@ $XDG_CONFIG_HOME/megalfs/config.toml), which beats /etc/megalfs/config.toml. A m
 other unknown key is ignored with a warning, since a newer version may know it. "" and [] mean: not set.
 
 Rates are bytes per second: "200M" is 200 million, "1GiB" is 2^30. Durations: "250ms", "30s", "5m", "2h", "7d". In the
-environment, the entries of a list stand apart by commas or spaces: MEGALFS_PEERS="alice:7427 bob:7427".
+environment, the entries of a list are separated by commas or spaces: MEGALFS_PEERS="alice:7427 bob:7427".
 """
 
 
 def written(settings: Settings, sources: Mapping[str, str] | None = None) -> str:
-    """A file of settings that shows every key with what it means, and where it came from when `sources` says so."""
+    """Formats a settings file with every key and its description. `sources` adds where each value came from."""
     lines = _comment(HEADER)
     for title, keys in _SECTIONS.items():
         lines += ["", f"# --- {title}"]
@@ -736,7 +743,7 @@ def root_path(environ: Mapping[str, str]) -> Path:
 
 
 def proxies(environ: Mapping[str, str]) -> dict[str, str]:
-    """`HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, in either case; for origins only."""
+    """`HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, in upper or lower case; for origins only."""
     found = {
         scheme: environ.get(f"{scheme}_proxy") or environ.get(f"{scheme.upper()}_PROXY")
         for scheme in ("http", "https", "all", "no")
@@ -770,7 +777,7 @@ def load(
 
     Args:
         flags: parsed values by key; None means that the flag was not given.
-        files: the strongest first; the user's and the system's when None.
+        files: highest precedence first; the user's and the system's when None.
 
     Raises:
         ConfigError: a mistyped key or a bad value; the line names the file or the variable.

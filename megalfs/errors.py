@@ -1,8 +1,8 @@
-"""The error tree: whose fault, whether a retry makes sense, and the exit code.
+"""The error classes. Each gives the cause, whether a retry makes sense, and the exit code.
 
-An error's text is one line that says what, where and what to do; `cli/ui.py` prints it and nothing else.
-Missing is not corrupt: they are different classes because the reactions differ (ask the next source, or
-ban the one that lied).
+An error's text is one line that says what failed, where, and what to do. `cli/ui.py` prints it and nothing else.
+Missing data and corrupt data have different classes because the reactions differ: ask the next source, or ban the
+source that sent wrong bytes.
 """
 
 
@@ -11,9 +11,9 @@ class MegalfsError(Exception):
 
     Attributes:
         hint: what the user can do about it; a traceback shows it too.
-        rejected: of a pull, pieces that came with wrong bytes, by source.
-        files: of a pull of several, what is done all the same: oid, path and size of each.
-        bytes_kept: of a pull, what is on the disk and need not be fetched again: the same command goes on.
+        rejected: the number of corrupt pieces that a pull received, by source.
+        files: the oid, path and size of each file that a pull completed despite the error.
+        bytes_kept: the bytes that a pull left on the disk. The same command resumes without fetching them again.
     """
 
     exit_code = 1
@@ -48,7 +48,7 @@ class MegalfsError(Exception):
 
 
 def _unpickled(cls: type[MegalfsError], args: tuple[object, ...], state: dict[str, object]) -> MegalfsError:
-    """An error from another process: some classes take more than its text, which `state` has."""
+    """Rebuilds an error from another process. Some classes take extra arguments; `state` has their values."""
     error = cls.__new__(cls, *args)
     error.args = args
     error.__dict__.update(state)
@@ -56,7 +56,7 @@ def _unpickled(cls: type[MegalfsError], args: tuple[object, ...], state: dict[st
 
 
 class UsageError(MegalfsError):
-    """The caller asked for nonsense."""
+    """The caller's request is invalid."""
 
     exit_code = 2
 
@@ -66,7 +66,7 @@ class ConfigError(UsageError):
 
 
 class NotFoundError(MegalfsError):
-    """Every source that could be reached says that it does not exist."""
+    """Every reachable source reports that the item does not exist."""
 
     exit_code = 3
 
@@ -78,7 +78,7 @@ class IntegrityError(MegalfsError):
 
 
 class ProtocolError(MegalfsError):
-    """Somebody broke a protocol; raise one of the two subclasses."""
+    """A protocol violation; raise one of the two subclasses."""
 
 
 class LocalProtocolError(ProtocolError):
@@ -86,7 +86,7 @@ class LocalProtocolError(ProtocolError):
 
 
 class RemoteProtocolError(ProtocolError):
-    """The other side sent what the protocol forbids: drop it."""
+    """The peer sent what the protocol forbids: disconnect it."""
 
     exit_code = 5
 
@@ -111,7 +111,7 @@ class NotAuthorisedError(MegalfsError):
 
 
 class BusyError(MegalfsError):
-    """Somebody else holds what we need: a port, a root, a target."""
+    """A needed resource is in use: a port, a root, a target."""
 
     exit_code = 8
     is_retryable = True
@@ -124,7 +124,7 @@ class PartialError(MegalfsError):
 
 
 class PolicyError(MegalfsError):
-    """A signature, a sequence number or a policy says no."""
+    """A check of a signature, a sequence number or a policy failed."""
 
     exit_code = 10
 
@@ -136,7 +136,7 @@ class OriginRefusedError(MegalfsError):
 
 
 class StoreError(MegalfsError):
-    """The disk did what it should not: an I/O error, a changed file, a damaged index."""
+    """A storage failure: an I/O error, a changed file, a damaged index."""
 
 
 class CancelledByUserError(MegalfsError):

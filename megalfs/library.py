@@ -1,8 +1,8 @@
-"""What `import megalfs` gives to programs and notebooks: the commands `pull`, `publish` and `seed` as functions.
+"""The Python API for programs and notebooks: the commands `pull`, `publish` and `seed` as functions.
 
-Keyword arguments are named as the commands' options and take the same texts; settings that are not given come from the
-environment and the files, as `megalfs config show` says. Nothing here prints, and nothing touches signals. A function
-may be called from any thread, also where an event loop runs: it has one of its own, in a thread.
+Keyword arguments have the names of the commands' options and accept the same strings. Other settings come from the
+environment and the settings files, as `megalfs config show` lists them. This module never prints or touches signals. A
+function may be called from any thread, even one with a running event loop: it runs its own loop in another thread.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ PullTarget = str | os.PathLike[str] | Link | PublishedLink
 Progress = Callable[[Snapshot], None]
 
 log = logging.getLogger(__name__)
-# or Python prints warnings that nobody handles
+# Without a handler, Python would print the warnings.
 logging.getLogger("megalfs").addHandler(logging.NullHandler())
 
 
@@ -71,13 +71,13 @@ def listed(*given: Texts) -> tuple[str, ...]:
 
 
 def settings_with(**given: object) -> Settings:
-    """The settings of this user, where nothing else is given."""
+    """This user's settings, overridden by the given values."""
     flags = {name: _read(name, value) for name, value in given.items() if value is not None}
     return load(flags=flags, environ=os.environ)
 
 
 def _read(name: str, value: object) -> Any:
-    """A value of a setting, in any form that a file of settings may have."""
+    """Parses a setting's value, in any form that a settings file accepts."""
     try:
         return KEYS[name].read(value)
     except UsageError as error:
@@ -111,7 +111,7 @@ def _root_path(root: str | os.PathLike[str] | None) -> Path:
 
 
 def _post(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
-    """Calls on a loop of another thread, if it still runs."""
+    """Schedules the call on another thread's loop, if that loop still runs."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(call)
 
@@ -119,7 +119,7 @@ def _post(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
 async def _stoppable(
     work: Callable[[asyncio.Event, Progress], Coroutine[Any, Any, T]], on_progress: Progress | None
 ) -> T:
-    """Runs `work`, which ends in its own time once its event is set: by who cancels us, or by who raises when told."""
+    """Runs `work`. Cancellation or an exception from `on_progress` sets its event, and it stops gracefully."""
     stop = asyncio.Event()
     raised: list[BaseException] = []
 
@@ -145,7 +145,7 @@ async def _stoppable(
 
 
 def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
-    """The same for who has no event loop. `on_progress` is called in the caller's thread."""
+    """Wraps a coroutine function as a blocking one. `on_progress` is called in the caller's thread."""
 
     @wraps(work)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -157,7 +157,7 @@ def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
         def tell(now: Snapshot) -> None:
             nonlocal latest
             latest = now
-            if news.empty():  # who is slow to show it hears of the latest only
+            if news.empty():  # a slow callback gets only the latest snapshot
                 news.put(True)
 
         async def main() -> T:
@@ -216,21 +216,21 @@ async def pull_async(
     """Fetches files from every source at once, verified, and shares them meanwhile; as `megalfs pull`.
 
     Args:
-        target: one or more of what the command takes: a link, an oid, a published name, a pointer file, a directory,
+        target: one or more targets of the command: a link, an oid, a published name, a pointer file, a directory,
             `hf://org/model`; or the result of `publish`.
         dest: a file, or a directory that exists; None: the target's name, in the current directory.
-        peer, tracker, origin, key: whom to ask besides those in the settings: `HOST:PORT`, URLs, `did:key:...`.
-            The plurals mean the same.
-        wait_peers, linger: seconds, or a text such as "5m".
-        limit_up, limit_down: bytes per second, or a text such as "200M".
-        layers, experts: what is needed of a model at `hf://`, such as "0-39".
-        on_progress: called some ten times a second. What it raises ends the pull.
+        peer, tracker, origin, key: sources besides those in the settings: `HOST:PORT`, URLs, `did:key:...`. The plurals
+            mean the same.
+        wait_peers, linger: seconds, or a string such as "5m".
+        limit_up, limit_down: bytes per second, or a string such as "200M".
+        layers, experts: the parts to fetch of a model at `hf://`, such as "0-39".
+        on_progress: called about ten times a second. An exception from it stops the pull.
 
     Returns:
-        The files with their places, and how many bytes came from whom.
+        The files with their paths, and the bytes received from each source.
 
     Raises:
-        MegalfsError: as `megalfs.errors` says. What arrived is kept: the same call goes on from there.
+        MegalfsError: see `megalfs.errors`. Received bytes are kept, and the same call resumes.
     """
     tracker = listed(tracker, trackers)
     settings = settings_with(
@@ -293,7 +293,7 @@ async def pull_here(
     root: str | os.PathLike[str] | None = None,
     on_progress: Progress | None = None,
 ) -> PullSummary:
-    """One pull in this process, which ends well when it is cancelled or `on_progress` raises."""
+    """Runs one pull in this process. It stops cleanly when it is cancelled or `on_progress` raises."""
     from megalfs.git.lfs.pull import pull_targets
 
     assert options.hf is not None
@@ -323,20 +323,21 @@ def publish(
     root: str | os.PathLike[str] | None = None,
     on_progress: Progress | None = None,
 ) -> PublishedLink:
-    """Hashes a file or a directory where it lies, and signs what others need to pull it; as `megalfs publish`.
+    """Hashes a file or a directory in place, and signs what peers need to pull it; as `megalfs publish`.
 
-    Others can pull while a node of this root runs: `Node` here, or `megalfs node start`.
+    Peers can pull while a node of this root runs: `Node` here, or `megalfs node start`.
 
     Args:
-        name: sign this name for it, so that others can pull by name.
-        chunk_size: the average, such as "1M"; see `megalfs publish --help`.
-        reader: only these keys get it from now on, `did:key:...`; "all": everybody does again. None given: as before.
+        name: sign this name for it, so that peers can pull by name.
+        chunk_size: the average chunk size, such as "1M"; see `megalfs publish --help`.
+        reader: the only keys (`did:key:...`) that may read it from now on. "all" makes it public again. By default the
+            access list is unchanged.
         readers: the same as `reader`.
         exclude: gitignore patterns for files of a directory.
-        on_progress: called now and then. What it raises ends the work.
+        on_progress: called periodically. An exception from it stops the work.
 
     Returns:
-        A `PublishedLink`. `pull` takes it as it is, and `str(result.link)` is the text for others.
+        A `PublishedLink`. `pull` accepts it directly, and `str(result.link)` is the link to share.
 
     Raises:
         MegalfsError: there is nothing to publish, or it cannot be read.
@@ -431,13 +432,13 @@ class Node:
         with megalfs.Node("weights/") as node:
             print(node.links[0])
 
-    Where no `with` can stand, as over several cells of a notebook, `start` and `close` do the same.
+    Use `start` and `close` where `with` is impossible, such as across several cells of a notebook.
 
     If another process runs a node on this root, that node serves the files, and `close` leaves it running.
 
     Attributes:
-        links: what others pull, one for each path.
-        address: the `HOST:PORT` that others dial.
+        links: the link to pull, for each path.
+        address: the `HOST:PORT` that peers dial.
         key: `did:key:...` of this node.
     """
 
@@ -535,7 +536,7 @@ class Node:
                 ready.set_exception(error)
 
     def close(self) -> None:
-        """Ends what is being sent, and returns when the node is gone; does nothing the second time."""
+        """Ends the running uploads, and returns when the node has stopped. A second call does nothing."""
         atexit.unregister(self.close)
         if self._thread is not None:
             self._stop()

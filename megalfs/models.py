@@ -1,8 +1,8 @@
-"""Models of the Hugging Face Hub, by functions that are called as the Hub's own are: `import megalfs` has them.
+"""Drop-in replacements for the Hugging Face Hub's download functions. `import megalfs` provides them.
 
     from megalfs import snapshot_download           # instead of: from huggingface_hub import snapshot_download
 
-The files come from neighbours and the Hub together, into the same cache, so that all other programs find them.
+Files come from peers and the Hub together. They go into the Hub's usual cache, where all other programs find them.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ def _directory(local_dir: str | os.PathLike[str] | None) -> Path | None:
 
 
 class _RevisionFile(Struct, frozen=True):
-    """A file of a revision, or with the path "" all that `access` names of it.
+    """A file of a revision. The path "" means all files that `access` selects.
 
     Attributes:
         directory: the destination; None for the cache.
@@ -212,7 +212,7 @@ class _RevisionFile(Struct, frozen=True):
 
     @property
     def target(self) -> str:
-        """As a command takes it."""
+        """The `hf://` TARGET, as on the command line."""
         return f"{HF_SCHEME}{self.repo.path}@{quote(self.revision, safe='')}/{glob.escape(self.path)}"
 
     def plan(self, *, is_forced: bool) -> list[DryRunFileInfo]:

@@ -36,7 +36,7 @@ MODULES = {
 class Tensors:
     """The tensors of a model, with the interface of `safetensors.safe_open`.
 
-    From any thread. Nothing is kept on the disk.
+    Any thread may call the methods. Nothing is kept on the disk.
     """
 
     def __init__(self, shards: Iterable[Shard], framework: str, device: str, opened: ExitStack) -> None:
@@ -72,10 +72,10 @@ class Tensors:
         return self._read(name, self._tensor(name))
 
     def get_slice(self, name: str) -> TensorSlice:
-        """One tensor, of which only the rows are fetched that are asked for.
+        """A lazy tensor that fetches only the requested rows.
 
         Raises:
-            KeyError: there is none of this name.
+            KeyError: no tensor has this name.
         """
         return TensorSlice(self._tensor(name), lambda part: self._read(name, part))
 
@@ -106,7 +106,7 @@ class Tensors:
 
 
 class TensorSlice:
-    """One tensor that is read in parts, as `safetensors` has it: `part[:1024]`, `part[:, 512:]`."""
+    """One tensor that is read in parts, as in `safetensors`: `part[:1024]`, `part[:, 512:]`."""
 
     def __init__(self, tensor: Tensor, read: Callable[[Tensor], Any]) -> None:
         """
@@ -125,7 +125,7 @@ class TensorSlice:
         return self._tensor.dtype
 
     def __getitem__(self, index: Any) -> Any:
-        """A part of it, as its framework cuts tensors; only the outermost dimension spares bytes on the network."""
+        """Slices the tensor as its framework does. Only slicing the outermost dimension saves network traffic."""
         tensor, chosen = self._tensor, index if isinstance(index, tuple) else (index,)
         if not tensor.shape or not chosen or not isinstance(chosen[0], slice | int):
             return self._read(tensor)[index]

@@ -29,7 +29,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-# One line that works, for the help of each command.
+# A working example for each command's help.
 EXAMPLES = {
     "auth export": "megalfs auth export --ssh ~/.ssh/megalfs",
     "auth import-nostr": "megalfs auth import-nostr < nsec",
@@ -119,7 +119,7 @@ EXAMPLES = {
     "verify": "megalfs verify model.safetensors",
     "versions": "megalfs versions minilm",
 }
-# What people type who know another program.
+# Command names from other programs, and their megalfs equivalents.
 SYNONYMS = {
     **dict.fromkeys(("add", "upload", "push", "put"), "publish"),
     **dict.fromkeys(("clone", "download", "fetch", "get"), "pull"),
@@ -133,9 +133,9 @@ COMMON = ("--root", "--persona", "--json", "--quiet", "--verbose", "--debug", "-
 
 
 def add_common(parser: argparse.ArgumentParser, *, is_main: bool = False) -> None:
-    """The flags that may stand before or after the command's name; the main help shows them.
+    """Adds the flags that may come before or after the command's name. The main help shows them.
 
-    Those of the commands have no default, so that they do not undo what stood before the name.
+    On a subcommand they have no default, so that they do not override a flag given before its name.
     """
 
     def default(value: object) -> object:
@@ -176,12 +176,13 @@ def add_command(
     aliases: Sequence[str] = (),
     is_internal: bool = False,
 ) -> argparse.ArgumentParser:
-    """One command with the flags of all; `text` is its line in the list, and its description.
+    """Adds a command with the common flags. `text` is its line in the command list, and its description.
 
     Args:
-        is_internal: other programs start it; it is in no list.
+        is_internal: the command is started by other programs, and is not listed.
     """
-    listed: dict[str, Any] = {} if is_internal else {"help": text}  # argparse lists what has a help
+    # argparse lists only commands that have a help text
+    listed: dict[str, Any] = {} if is_internal else {"help": text}
     parser: argparse.ArgumentParser = commands.add_parser(
         name,
         aliases=aliases,
@@ -189,7 +190,7 @@ def add_command(
         formatter_class=argparse.RawDescriptionHelpFormatter,
         **listed,
     )
-    parser.allow_abbrev = False  # what is short for one flag today may be short for two tomorrow
+    parser.allow_abbrev = False  # a future flag could make an abbreviation ambiguous
     parser.set_defaults(run=run, parser=parser)
     if not is_internal:
         example = EXAMPLES[parser.prog.partition(" ")[2]]
@@ -203,7 +204,7 @@ def add_command(
 def add_group(
     commands: Commands, name: str, text: str, *, run: Callable[[Context], int] | None = None
 ) -> Commands:
-    """A command that has commands of its own, such as `node`; alone it shows them, or does `run`."""
+    """Adds a command with subcommands, such as `node`. Without a subcommand it lists them, or calls `run`."""
     parser: argparse.ArgumentParser = commands.add_parser(name, help=text, description=text)
     parser.allow_abbrev = False
     parser.set_defaults(run=run or show_help, parser=parser)
@@ -212,13 +213,13 @@ def add_group(
 
 
 def show_help(context: Context) -> int:
-    """What a command does that needs another one after it."""
+    """Prints the help of a command that was given without its subcommand."""
     context.args.parser.print_help()
     return 0
 
 
 def near(word: str, known: Iterable[str]) -> str | None:
-    """What somebody may have meant who typed `word`: a hint."""
+    """A "did you mean" hint for `word`, or None."""
     from difflib import get_close_matches
 
     known = list(known)
@@ -229,7 +230,7 @@ def near(word: str, known: Iterable[str]) -> str | None:
 def add_many(
     parser: argparse.ArgumentParser, flag: str, read: Callable[[str], object], metavar: str, text: str
 ) -> None:
-    """A flag that may repeat; `read` makes each value of it."""
+    """Adds a flag that may repeat. `read` parses each value."""
     parser.add_argument(
         flag, type=read, action="append", default=[], metavar=metavar, help=f"{text}; may repeat"
     )
@@ -255,21 +256,21 @@ def add_sharing(parser: argparse.ArgumentParser, *, listen_help: str) -> None:
 
 
 def host_port(text: str) -> HostPort:
-    """`HOST:PORT`; port 0 is any."""
+    """`HOST:PORT`; port 0 means any free port."""
     from megalfs.formats.hostport import HostPort
 
     return _parsed(HostPort.parse, text)
 
 
 def peer(text: str) -> HostPort:
-    """`HOST:PORT` of somebody who listens."""
+    """`HOST:PORT` of a listening peer."""
     from megalfs.config import parse_peer
 
     return _parsed(parse_peer, text)
 
 
 def http_url(text: str) -> str:
-    """An http or https URL without credentials; of `HOST:PORT`, the one that leads there."""
+    """An http or https URL without credentials. `HOST:PORT` becomes `http://HOST:PORT`."""
     from megalfs.config import parse_url
 
     return _parsed(parse_url, text)
@@ -290,7 +291,7 @@ def bucket(text: str) -> str:
 
 
 class KeyName(str):
-    """A name of `megalfs name set` in place of a key. `names.resolve_key_names` replaces it before a command runs."""
+    """A key's name from `megalfs name set`. `petnames.resolve_key_names` replaces it before a command runs."""
 
     __slots__ = ()
 
@@ -310,7 +311,7 @@ def reader(text: str) -> NodeKey | KeyName | None:
 
 
 def readers(given: Sequence[NodeKey | None]) -> list[NodeKey] | None:
-    """What `--reader` was given: None when it was not, no keys for `all`; raises UsageError."""
+    """The keys of `--reader`: None without the flag, empty for `all`. Raises UsageError for `all` with keys."""
     keys = [key for key in given if key is not None]
     if keys and None in given:
         raise UsageError("--reader all is everybody; leave the keys out")
@@ -360,14 +361,14 @@ def seconds(text: str) -> float:
 
 
 def chunk_size(text: str) -> Profile:
-    """`128K` or `1M`, binary: the profile with that average chunk."""
+    """The profile with this average chunk size, in binary units: `128K` or `1M`."""
     from megalfs.formats.profile import Profile
 
     return _parsed(Profile.sized, text)
 
 
 def _parsed(parse: Callable[[S], T], text: S) -> T:
-    """argparse names the flag when the type raises its own error."""
+    """Converts UsageError to argparse's own error, so that the message names the flag."""
     try:
         return parse(text)
     except UsageError as error:

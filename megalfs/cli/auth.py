@@ -107,7 +107,7 @@ def _export(context: Context) -> int:
 
 
 def _import_nostr(context: Context) -> int:
-    """Read from the terminal or stdin: everybody on a machine sees the arguments of its programs."""
+    """Reads the key from the terminal or stdin, because all users of a machine can see arguments."""
     from megalfs.formats import bech32
     from megalfs.store.note_authors import keep_nostr_key
 

@@ -1,6 +1,6 @@
-"""What `megalfs issue` and `megalfs patch` have in common: which repository is meant, the editor, and how items look.
+"""Code shared by `megalfs issue` and `megalfs patch`: choosing the repository, the editor, and output.
 
-Every command reads and writes the local table and returns: the node of this root tells others, and is told by them.
+Each command only reads and writes the local table. The node of this root exchanges the notes with peers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from megalfs.store.notes import RepoNotes
     from megalfs.store.repos import Repo, Repos
 
-WAKE_S_MAX = 0.1  # the node looks by itself soon; nobody waits for one that is busy
+WAKE_S_MAX = 0.1  # do not wait for a busy node: it soon checks the table anyway
 _HELP = """
 
 # The first line says what it is about; the rest is the text. Lines that begin with '#' are left out, and an
@@ -37,7 +37,7 @@ _HELP = """
 
 
 class Desk:
-    """The notes of the repository that a command is about, and who writes here."""
+    """The repository that a command works on, its notes, and the local author."""
 
     def __init__(self, context: Context, repos: Repos) -> None:
         from megalfs.git.repos.origin import CurrentRepo, origin_of
@@ -94,7 +94,7 @@ class Desk:
         return self.tree is not None and self.repo.path == str(self.tree.git_dir)
 
     def write(self, draft: Draft) -> Note:
-        """Signs and keeps a note, and has the node tell others."""
+        """Signs and stores a note, and asks the node to announce it."""
         from megalfs.store.note_authors import load_note_author
 
         root = self._context.root(create=True)
@@ -105,13 +105,13 @@ class Desk:
         return note
 
     def look(self) -> Board:
-        """The board, for who only reads: at the first look at somebody's repository its notes are asked for."""
+        """The board, for read-only commands. The first use of an external repository requests its notes."""
         if self._is_new:
             self.wake()
         return self.board
 
     def wake(self) -> None:
-        """Has the node of this root tell others, and ask them."""
+        """Asks the node of this root to exchange notes with its peers."""
         from megalfs.node.local_node import wake_node
 
         if not wake_node(self._context.root(create=True), timeout_s=WAKE_S_MAX):
@@ -120,7 +120,7 @@ class Desk:
             self.ui.note(f"what others said about {self.repo.name} is on its way: look again in a moment")
 
     def check(self, author: Author | None) -> None:
-        """Raises NotAuthorisedError unless the user may push to the repository, or is the author that may do this."""
+        """Raises NotAuthorisedError unless the user may push to the repository, or is `author`."""
         own = self._context.root(create=True).public_key()
         if own not in self.notes.maintainers and (author is None or author.node != own):
             raise NotAuthorisedError(
@@ -133,23 +133,23 @@ class Desk:
         return {key: name for name, key in self.repos.nodes.names().items()}
 
     def who(self, author: Author) -> str:
-        """The user's name for a key; else what its owner calls himself, with enough of the key to tell two apart."""
+        """The user's name for the author's key, or else the author's own name and a distinguishing key prefix."""
         if author.node is not None and author.node in self._petnames:
             return self._petnames[author.node]
         key = author.node.did.removeprefix("did:key:") if author.node else author.pubkey
         return f"{author.name} ({key[:12]})" if author.name else key[:12]
 
 
-# --- what is typed ------------------------------------------------------------------------------------------
+# --- input --------------------------------------------------------------------------------------------------
 
 
 def add_family(
     commands: Commands, name: str, text: str, run: Callable[[Context], int], nouns: str
 ) -> Commands:
-    """`megalfs issue` or `megalfs patch`: alone, and with `list`, it lists the open ones."""
+    """Adds `megalfs issue` or `megalfs patch`. Without an action, or with `list`, it lists the open items."""
     actions = add_group(commands, name, f"{text}; alone: the open ones", run=run)
     alone: argparse.ArgumentParser = commands.choices[name]
-    # what stands before the action is not undone by its own defaults
+    # Defaults on the action would override flags given before it.
     alone.set_defaults(all=False, repo=None)
     for parser in (alone, add_command(actions, "list", run, f"the open {nouns}")):
         parser.add_argument(
@@ -163,7 +163,7 @@ def add_family(
 
 
 def add_repo(parser: argparse.ArgumentParser) -> None:
-    """`--repo`, for who is not in a work tree."""
+    """Adds `--repo`, for use outside a work tree."""
     parser.add_argument(
         "--repo",
         metavar="REPO",
@@ -181,7 +181,7 @@ def add_item(parser: argparse.ArgumentParser) -> None:
 
 
 def add_message(parser: argparse.ArgumentParser) -> None:
-    """`-m`, as git has it."""
+    """Adds `-m`, which works as in git."""
     parser.add_argument(
         "-m",
         "--message",
@@ -211,11 +211,11 @@ def message_of(context: Context) -> str:
     return text
 
 
-# --- what is shown ------------------------------------------------------------------------------------------
+# --- output -------------------------------------------------------------------------------------------------
 
 
 def list_items(context: Context, *, is_patch: bool) -> int:
-    """The open ones, or all with `--all`."""
+    """Lists the open items, or all items with `--all`."""
     with Desk.opened(context) as desk:
         board = desk.look()
         ours = [item for item in board.items if item.is_patch is is_patch]
@@ -310,7 +310,7 @@ def _time(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-# --- what is done to issues and patches alike -------------------------------------------------------------------
+# --- actions on both issues and patches ---------------------------------------------------------------------
 
 
 def add_verbs(actions: Commands) -> None:
@@ -331,10 +331,10 @@ def add_verbs(actions: Commands) -> None:
 
 
 def _say(context: Context, make: Callable[[Item], Draft], *, author_may: bool = True) -> int:
-    """Writes what `make` says of the item that is named.
+    """Writes the note that `make` drafts for the item on the command line.
 
     Raises:
-        NotAuthorisedError: nobody would heed it.
+        NotAuthorisedError: the user lacks the right, so all nodes would ignore the note.
     """
     with Desk.opened(context) as desk:
         item = desk.board.find(context.args.id)
@@ -345,7 +345,7 @@ def _say(context: Context, make: Callable[[Item], Draft], *, author_may: bool = 
 
 
 def show_line(context: Context, desk: Desk, identity: str) -> None:
-    """What has become of an item."""
+    """Prints the current state of an item."""
     item = desk.board.find(identity)
     context.ui.answer(_fields(item), _line(desk, item))
 

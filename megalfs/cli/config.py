@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
 
-# Variables that are no settings.
+# Environment variables that are not settings.
 OTHERS = frozenset({"MEGALFS_ROOT", "MEGALFS_PURE"})
 
 
@@ -38,7 +38,7 @@ def _show(context: Context) -> int:
     if context.ui.is_json:
         for name, key in KEYS.items():
             source = "default" if sources is None else sources[name]
-            value = json.loads(key.write(getattr(settings, name)))  # what we write as TOML is JSON too
+            value = json.loads(key.write(getattr(settings, name)))  # our TOML values are also valid JSON
             context.ui.record(
                 {"key": name, "value": value, "source": source, "about": " ".join(key.about.split())}
             )

@@ -1,4 +1,4 @@
-"""What a command is given: its arguments, the printer, and the root and settings they lead to."""
+"""The context of a command: its arguments, the printer, and the resulting root and settings."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ class Context(Struct, frozen=True):
         return Store(self.root(create=create))
 
     def ask_node(self, path: str) -> dict[str, object]:
-        """What the node of this root answers; where there is none, that which another user runs for the whole machine.
+        """Queries the node of this root. Falls back to the machine-wide node that another user runs.
 
         Raises:
-            NotFoundError: there is none either.
+            NotFoundError: neither node runs.
         """
         from megalfs.errors import NotFoundError
         from megalfs.node.local_node import ask_machine, ask_node, running_node
@@ -67,13 +67,13 @@ class Context(Struct, frozen=True):
             return ask_machine(self.settings(), path)
 
     def proxies(self) -> dict[str, str]:
-        """`HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, in either case; for origins only."""
+        """`HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, in upper or lower case; for origins only."""
         from megalfs.config import proxies
 
         return proxies(self.environ)
 
     def hub_caches(self) -> list[Path]:
-        """Where this user has models of the Hub: the cache of its clients, and what the settings name."""
+        """This user's directories of Hub models: the cache of the Hub's clients, and the setting `hub_caches`."""
         from megalfs.store.hf_cache import HfCache
 
         return [HfCache.of(self.environ).directory, *map(Path, self.settings().hub_caches)]
@@ -83,7 +83,7 @@ class Context(Struct, frozen=True):
         return self.settings_with_sources()[0]
 
     def warn_of_unanswered(self, keys: Iterable[NodeKey]) -> None:
-        """Says whom the node will not answer, whatever he may read or push."""
+        """Warns of keys that `allow_keys` shuts out, even if they have the right to read or push."""
         allowed = self.settings().allow_keys
         for key in keys if allowed else ():
             if key not in allowed:

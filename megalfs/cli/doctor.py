@@ -1,6 +1,6 @@
-"""`megalfs doctor`: looks at this machine and this root, and says what would make megalfs slow or fail.
+"""`megalfs doctor`: checks this machine and this root for anything that would make megalfs slow or fail.
 
-Each finding has an id that scripts may rely on, what was seen, and what to do about it when that is not well.
+Each finding has an observation, and an id that scripts may rely on. A problem also has a suggested fix.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ FREE_BYTES_MIN = 1 << 30
 FILES_MIN = 1024
 TOOL_S_MAX = 5.0
 DEFAULT_PORT = 7427
-# Two connections that write a WAL database can corrupt it before this one; the index does not use WAL.
+# Before this version, two writing connections can corrupt a WAL database. The index does not use WAL.
 SQLITE_WAL_FIXED = (3, 51, 3)
 
 
 def run_doctor(context: Context) -> int:
-    """Prints every finding; 0 unless one is bad."""
+    """Prints every finding. Returns 0 unless a finding is bad."""
     findings = list(_examine(context))
     for finding in findings:
         if context.ui.is_json:
@@ -137,7 +137,7 @@ def _root(context: Context, path: Path) -> Iterator[Finding]:
 
 
 def _index(root: Root) -> Finding:
-    """Opens it, which tries what SQLite needs of a file system: locks, links, sync."""
+    """Opens the index. This tests the file system features that SQLite needs: locks, links, sync."""
     from megalfs.store.blobs import Store
 
     with Store(root) as store:
@@ -163,7 +163,7 @@ def _nearest_parent(path: Path) -> Path:
 
 
 def _reflink(path: Path) -> Finding:
-    """Tries it: a file of the root's file system, given a second name in this directory."""
+    """Tries to reflink a file from the root's file system into the current directory."""
     from megalfs.store.link_file import link_file
 
     root, here = _nearest_parent(path), Path.cwd()

@@ -1,4 +1,4 @@
-"""`megalfs fleet`: which machines have what they are to keep, and which need somebody."""
+"""`megalfs fleet`: shows which machines have their subscribed names, and which need attention."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def _fleet(context: Context) -> int:
 
 
 def _wait(context: Context, names: set[str]) -> tuple[dict[str, Any], list[str]]:
-    """What the cluster has when nothing is lacking any more or the time is over, and what lacks then."""
+    """Waits until nothing is missing or the time is over. Returns the fleet's document and `_lacking` of it."""
     lacking: list[str] = []
     for document in watch_fleet(context):
         lacking = _lacking(document, names)
@@ -113,7 +113,7 @@ def watch_fleet(context: Context) -> Iterator[dict[str, Any]]:
 
 
 def _lacking(document: dict[str, Any], names: set[str]) -> list[str]:
-    """Machines that lack something; a name that nobody keeps yet is lacked by the cluster."""
+    """The machines that lack something, followed by the requested names that no machine keeps yet."""
     from megalfs.core.keep import without_channel
 
     bad = {each["node"] for each in document["findings"] if each["level"] == "bad"}
@@ -144,7 +144,7 @@ def _model_line(model: dict[str, Any], states: list[str]) -> str:
 
 
 def _ask(context: Context) -> dict[str, Any]:
-    """What a tracker knows: told by the node of this machine, or by the tracker for the word of `read_token`."""
+    """Gets a tracker's fleet document: through this machine's node, or directly with `read_token`."""
     settings, error = context.settings(), None
     if not context.args.tracker:
         try:
@@ -167,7 +167,7 @@ def _ask(context: Context) -> dict[str, Any]:
 
 
 def _look(tracker: str, read_token: str) -> dict[str, Any]:
-    """Asks as a browser does."""
+    """Requests the document from the tracker over HTTP, as a browser would."""
     from pathlib import Path
 
     from megalfs.net import reach

@@ -1,4 +1,4 @@
-"""What is in the root, and keeping it in order: `ls`, `info`, `verify`, `repair`, `gc`, `pin`, `doctor`."""
+"""Commands that inspect and maintain the root: `ls`, `info`, `verify`, `repair`, `gc`, `pin`, `doctor`."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _ls(context: Context) -> int:
     except NotFoundError:
         if not models or context.ui.is_json:
             raise
-        for model in models:  # who has no root yet has these all the same
+        for model in models:  # a user without a root can still have cached models
             context.ui.result(_model_line(model, is_served=False))
         return 0
     with context.store(create=False) as store, _readers(store) as readers_of:
@@ -95,7 +95,7 @@ def _ls(context: Context) -> int:
                 context.ui.result(_model_line(model, is_served=is_served))
             for held in holdings(store):
                 if held.paths and all(map(is_in_cache, held.paths)):
-                    continue  # of a model, which has a line
+                    continue  # part of a model that is listed above
                 tags = [f"named {name}" for name in names.get(str(held.oid), [])]
                 tags += ["private"] if readers_of(held.oid) else []
                 context.ui.result(_line(held, tags, is_served=is_served))
@@ -122,7 +122,7 @@ def _show_half_done(context: Context, begun: HalfDone) -> None:
 
 @contextmanager
 def _readers(store: Store) -> Iterator[Callable[[Oid], list[str]]]:
-    """Tells which keys get a blob; none where everybody does."""
+    """Yields a function that returns a blob's access list. The list is empty for a public blob."""
     from megalfs.store.repos import REPOS_NAME, Repos
 
     if not (store.root.host / REPOS_NAME).exists():
@@ -161,7 +161,7 @@ def _model_line(model: Model, *, is_served: bool) -> str:
 
 
 def _found_row(model: Model, oid: Oid) -> dict[str, object]:
-    """As `_row`, for a file of a model that nobody has wanted yet: it is hashed then."""
+    """As `_row`, for a model's file that is not hashed yet. It is hashed on the first request."""
     path = model.files[oid]
     return {
         "oid": str(oid),
@@ -223,7 +223,7 @@ def _info(context: Context) -> int:
         return 0
     size = tree.total_size if tree is not None else blob.size
     facts["size"] = f"{size} ({size_text(size)})"
-    if tree is not None:  # where the list of its files lies is nobody's business
+    if tree is not None:  # the path of the tree blob is internal
         facts["paths"] = [f"{path}/" for path in blob.directories]
         del facts["directories"], facts["bytes"]
     facts["added"] = datetime.fromtimestamp(blob.added_s, UTC).isoformat(sep=" ", timespec="seconds")
@@ -234,7 +234,7 @@ def _info(context: Context) -> int:
 
 
 def _texts(value: object) -> list[str]:
-    """One line per value of a list; yes and no for people."""
+    """Formats a value as lines: one for each list entry, and "yes" or "no" for a boolean."""
     match value:
         case bool():
             return ["yes" if value else "no"]
@@ -266,7 +266,7 @@ def _manifest_facts(store: Store, manifest: Manifest) -> dict[str, object]:
 
 
 def _chosen(store: Store, targets: Iterable[str]) -> tuple[list[Blob], list[tuple[Oid, Path]]]:
-    """The files that TARGETs mean, and those that a directory of theirs has lost; everything when there is none."""
+    """The blobs that the TARGETs name, and the files that are missing from their directories."""
     from megalfs.node.pull.targets import find_blob
     from megalfs.store.holdings import tree_of
 

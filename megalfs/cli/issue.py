@@ -1,4 +1,4 @@
-"""`megalfs issue`: what people report about a shared repository, with or without a network."""
+"""`megalfs issue`: the issues of a shared repository. It also works offline."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _new(context: Context) -> int:
 
 
 def _export(context: Context) -> int:
-    """A file for each note, named by its id and written once: two exports never conflict."""
+    """Writes each note once, to a file named by its id. So two exports never conflict."""
     from megalfs.store.files import map_os_errors, write_atomic
 
     directory: Path = context.args.directory

@@ -1,4 +1,4 @@
-"""`megalfs keep` and `megalfs drop`: what the node of this machine has here, in its newest version."""
+"""`megalfs keep` and `megalfs drop`: subscriptions, which the local node holds in their newest version."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
 
-Post: TypeAlias = "Callable[..., dict[str, object]]"  # as `post_node`, of the node that was found
+Post: TypeAlias = "Callable[..., dict[str, object]]"  # `post_node`, bound to one node
 ASK_S_MAX = 60.0
 RETRY_S = 1.0
 _ERRORS: dict[int, type[MegalfsError]] = {
@@ -88,7 +88,7 @@ def _keep(context: Context) -> int:
 
 
 def find_node(context: Context) -> Post:
-    """Asks the node of this root; where there is none, the one that another user runs for the whole machine."""
+    """A function that posts to this root's node, or else to the machine-wide node that another user runs."""
     from megalfs.node.local_node import post_machine, post_node, running_node
 
     try:
@@ -101,7 +101,7 @@ def find_node(context: Context) -> Post:
 
 
 def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list[dict[str, object]]:
-    """Asks until every name is here or cannot be, or the time is over."""
+    """Polls until every name is ready or has failed, or the time is over."""
     ui, wait_s = context.ui, context.args.wait
     deadline = None if wait_s is None else time.monotonic() + wait_s
     names = list(dict.fromkeys(context.args.names))
@@ -118,7 +118,7 @@ def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list
             continue
         again = False
         is_over = deadline is not None and time.monotonic() >= deadline
-        # Whoever said how long to wait waits for a tracker that is not up yet, too.
+        # With `--wait`, the command also waits for a tracker that is not up yet.
         patient = TemporaryError.exit_code if deadline is not None else None
         left = [each for each in found if each["state"] == "fetching" or (each["code"] == patient)]
         # A job needs all of its names, so it does not wait for the rest once one has failed.
@@ -132,7 +132,7 @@ def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list
 
 
 def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, object]], count: int) -> None:
-    """One error for all; what nobody knows or signed is not wished any more, since it may be a typing error."""
+    """Raises one error for all failures. Unsubscribes from unknown or unsigned names, which may be typos."""
     if not failed or context.args.wait == 0:
         return
     refusals = {NotFoundError.exit_code, PolicyError.exit_code}

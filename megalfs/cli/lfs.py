@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 PRUNE_S_MAX = 600.0
 TRACKERS_S_MAX = 10.0
-IDLE_S_MAX = 7 * 86400.0  # who pushed on Friday is pulled from on Monday
+IDLE_S_MAX = 7 * 86400.0  # files pushed on Friday must still be served on Monday
 
 
 def add_commands(commands: Commands) -> None:
@@ -94,7 +94,7 @@ def _install(context: Context) -> int:
 
     is_new = install(_scope(context))
     tree = WorkTree.find(Path.cwd())
-    if tree is not None:  # its locks need no first transfer
+    if tree is not None:  # so that locks work before the first transfer
         tree.offer_agent(context.settings(), context.root_path)
     context.ui.note(
         "git-lfs uses megalfs for repositories that ask for it" if is_new else "installed already"
@@ -152,7 +152,7 @@ def _init_repo(context: Context) -> int:
 
 
 def _tell_trackers(context: Context, trackers: Sequence[str], urls: Sequence[str]) -> None:
-    """New trackers hear of the files that were pushed before, if a node runs that has them."""
+    """Announces previously pushed files to new trackers, if a running node has them."""
     from megalfs.errors import MegalfsError
     from megalfs.node.local_node import post_node, running_node
 
@@ -160,7 +160,7 @@ def _tell_trackers(context: Context, trackers: Sequence[str], urls: Sequence[str
         root = context.root(create=False)
         body = {"urls": list(urls), "trackers": list(trackers)}
         post_node(root, running_node(root), "/v1/local/lfs/trackers", body=body, timeout_s=TRACKERS_S_MAX)
-    except MegalfsError:  # whoever starts one has something to push, or says so
+    except MegalfsError:  # only a push or an explicit command starts a node
         context.ui.note("to tell the new tracker about older files: git lfs push --all origin")
 
 
@@ -235,7 +235,7 @@ def _agent(context: Context) -> int:
 
 
 def _node(context: Context) -> int:
-    """Serves like `node start`; nobody waits for it, so a port that is taken is no reason to fail."""
+    """Serves like `node start`. It runs unattended, so it moves on from a busy port instead of failing."""
     settings = context.settings()
     from megalfs.cli.running import run_until_signal
     from megalfs.formats.hostport import HostPort
@@ -243,7 +243,7 @@ def _node(context: Context) -> int:
     from megalfs.git.lfs.service import git_services
     from megalfs.node.api import PULL_PORTS, run_node
 
-    # Who pulls shares, on all interfaces, unless told otherwise.
+    # By default a node that pulls also shares, on all interfaces.
     host = settings.listen.host if settings.listen else "0.0.0.0" if settings.share else "127.0.0.1"  # noqa: S104
     port = settings.listen.port if settings.listen else 0
     with context.store(create=True) as store:

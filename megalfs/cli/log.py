@@ -1,7 +1,7 @@
-"""The lines that a server writes to its log: time, level, event and facts; or one JSON object each.
+"""A server's log lines: time, level, event and facts, as text or as one JSON object each.
 
-Under systemd the journal knows the time, and reads the level from the front of the line. Values may come from others:
-what is no plain word is quoted, so that nobody writes a line of his own.
+Under systemd the journal adds the time, and reads the level from the start of the line. Values may come from peers. Any
+value that is not a plain word is quoted, so that a peer cannot forge a log line.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from msgspec import Struct
 
 Facts: TypeAlias = Mapping[str, str | float]
 
-_LEVELS = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}  # as syslog numbers them
+_LEVELS = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}  # syslog priorities
 _WORD = re.compile(r"[^\s\"=\\]+\Z")
 SENT_S = 60.0
 
@@ -30,7 +30,7 @@ class Lines(Struct, frozen=True):
     is_journal: bool = False
 
     def line(self, level: str, event: str, facts: Facts | None = None) -> str:
-        """One line, without its end."""
+        """Formats one line, without the newline."""
         facts = facts or {}
         if self.as_json:
             at = round(time.time(), 3)  # noqa: TID251 - a date for people and for other machines' logs

@@ -46,10 +46,11 @@ from megalfs.version import __version__
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
 
-GC_THRESHOLD = 20_000  # new objects: a pull imports 5 % faster, and a cycle that waits is 2 MB of small ones
+# New objects between collections. A pull imports 5 % faster; uncollected cycles take 2 MB of small objects.
+GC_THRESHOLD = 20_000
 EXIT_UNEXPECTED = 1
 EXIT_INTERRUPTED = 130  # 128 + SIGINT
-EXIT_PIPE = 141  # 128 + SIGPIPE: the reader of stdout left
+EXIT_PIPE = 141  # 128 + SIGPIPE: broken pipe on stdout
 EXIT_TERMINATED = 143  # 128 + SIGTERM
 
 EPILOG = """\
@@ -65,7 +66,7 @@ class _Terminated(KeyboardInterrupt):
 
 
 class _Parser(argparse.ArgumentParser):
-    """Says what is wrong as every other error is said."""
+    """Reports argument errors in the same format as all other errors."""
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(message, hint=f"{self.prog} --help")
@@ -77,7 +78,7 @@ class _Parser(argparse.ArgumentParser):
         super()._check_value(action, value)
 
     def _get_value(self, action: argparse.Action, arg_string: str) -> object:
-        """An empty text is a variable that a script forgot to set; as a path it would be the directory here."""
+        """Rejects an empty argument, such as a script's unset variable. As a path it would mean `.`."""
         is_place = not action.option_strings or action.type in (Path, str)
         if not arg_string and is_place and action.nargs != argparse.PARSER:
             raise argparse.ArgumentError(action, "it is empty")
@@ -89,16 +90,16 @@ def entry() -> NoReturn:
     if sys.getfilesystemencoding() != "utf-8":
         # A file has the same name on all machines, whatever the locale of this one.
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 - ourselves
-    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):  # closed by whoever started us
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):  # the parent may have closed them
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123 - for the life of the process
-    # a name that the terminal has no letters for is no reason to fail
+    # A name that the terminal cannot encode must not cause an error.
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    # numpy's OpenBLAS would start a thread a core, each with 30 MB of address space, for algebra we never do.
+    # numpy's OpenBLAS would start one thread per core, each with 30 MB of address space. megalfs never uses it.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    # What imports make stays; at the default of 700 new objects the collector looks at it hundreds of times.
+    # Imported objects stay alive. At the default threshold of 700 the collector scans them hundreds of times.
     gc.set_threshold(GC_THRESHOLD, 10, 10)
     code = main(sys.argv[1:], os.environ)
     gc.freeze()  # the exit then skips collecting and freeing the objects of all modules
@@ -107,7 +108,7 @@ def entry() -> NoReturn:
 
 def main(argv: Sequence[str], environ: Mapping[str, str]) -> int:
     """Runs one command and returns its exit code."""
-    # Until the arguments are parsed, those that say how errors look are looked for by hand.
+    # Parsing can fail, so the flags that affect error output are first read directly from argv.
     ui = Ui(
         is_json="--json" in argv, is_quiet=not {"-q", "--quiet"}.isdisjoint(argv), is_debug="--debug" in argv
     )
@@ -148,7 +149,7 @@ def _unrecognised(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> Us
 
 
 def _unexpected(ui: Ui, error: Exception) -> int:
-    """A path that cannot be used, too long or not ours to look at, is the user's; the rest is a bug."""
+    """Reports an unusable path (too long, or no permission) as a user error, and anything else as a bug."""
     if not isinstance(error, OSError) or error.filename is None:
         ui.unexpected(error)
         return EXIT_UNEXPECTED
@@ -166,7 +167,7 @@ def _run(run: Callable[[Context], int], context: Context) -> int:
     signal.signal(signal.SIGTERM, _raise_terminated)
     petnames.resolve_key_names(context)
     code = run(context)
-    sys.stdout.flush()  # here, where a reader that left is still handled
+    sys.stdout.flush()  # a broken pipe is still handled here
     return code
 
 

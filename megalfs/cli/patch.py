@@ -63,7 +63,7 @@ def _open(context: Context) -> int:
 
 
 def _clone_url(desk: Desk, own: NodeKey) -> str:
-    """Where programs for Nostr are told to fetch the commits."""
+    """The URL from which Nostr clients fetch the commits."""
     return f"p2p://{own.peer_id}/{desk.repo.id}"
 
 
@@ -114,13 +114,13 @@ def _version(context: Context, desk: Desk) -> PatchVersion:
 
 
 def _main_branch(desk: Desk) -> str:
-    """What the repository's HEAD is on; that of the work tree as long as no state is known."""
+    """The branch of the repository's HEAD, or the work tree's branch while no state is known."""
     states = desk.repos.states.newest(desk.repo.id)
     return states[0].state.branch.removeprefix("refs/heads/") if states else _head()[1]
 
 
 def _message(version: PatchVersion) -> str:
-    """That of a single commit; of several what the first one says, and a list."""
+    """The message of a single commit. For several commits: the first subject, then a list of all subjects."""
     from megalfs.git.gitcmd import git_as_user
 
     commits = f"{version.base}..{version.tip}"
@@ -139,7 +139,7 @@ def _checkout(context: Context) -> int:
     with Desk.opened(context) as desk:
         item = desk.patch(context.args.id)
         tip = _fetch(desk, item)
-        if desk.is_at_home:  # whose branches everybody gets
+        if desk.is_at_home:  # a new branch here would be shared with all peers
             git_as_user("checkout", "--quiet", "--detach", tip)
             context.ui.answer({"branch": None, "tip": tip}, tip)
             context.ui.note("on no branch, since those of this repository are shared; back: git switch -")
@@ -151,7 +151,7 @@ def _checkout(context: Context) -> int:
 
 
 def _merge(context: Context) -> int:
-    """What a maintainer would type; where the repository is not this one, its node notes that the patch is merged."""
+    """Merges and pushes as a maintainer would. After a push, the receiving node marks the patch as merged."""
     from megalfs.core.repos.drafts import merged
     from megalfs.errors import StoreError
     from megalfs.git.gitcmd import git_as_user
@@ -171,14 +171,14 @@ def _merge(context: Context) -> int:
         else:
             git_as_user("push", "--quiet", "origin", "HEAD")
         commit, branch = _head()
-        if branch == _main_branch(desk):  # on another one it is settled once that is merged
+        if branch == _main_branch(desk):  # otherwise the patch stays open until this branch is merged
             desk.write(merged(item, commit))
         show_line(context, desk, item.id)
     return 0
 
 
 def _fetch(desk: Desk, item: Item) -> str:
-    """Has the newest commits of a patch in the work tree; returns their tip."""
+    """Fetches the newest commits of a patch into the work tree, and returns their tip."""
     from megalfs.errors import IntegrityError, StoreError, TemporaryError
     from megalfs.git.gitcmd import git_as_user
 
@@ -199,16 +199,17 @@ def _fetch(desk: Desk, item: Item) -> str:
 
 
 def _fetch_elsewhere(desk: Desk, version: PatchVersion) -> None:
-    """From where the author of another program says that his commits are."""
+    """Fetches a patch that was made with another program, from the URLs that its author gave."""
     from megalfs.errors import MegalfsError, TemporaryError
     from megalfs.git.gitcmd import git_as_user
     from megalfs.net.reach import check_unresolved
 
     failure: MegalfsError = TemporaryError("its author does not say where its commits are")
-    # `megalfs lfs install` has git spell p2p://... as megalfs::p2p://..., which it takes for another protocol.
+    # After `megalfs lfs install`, git rewrites p2p://... to megalfs::p2p://..., which counts as another protocol.
     allowed = [f"protocol.{name}.allow=always" for name in ("https", "p2p", "megalfs")]
     settings = [word for each in ("protocol.allow=never", *allowed) for word in ("-c", each)]
-    for url in (each.partition("?")[0] for each in version.urls):  # where a key is, nobody else says
+    # The query is dropped: the author must not choose the address of a key.
+    for url in (each.partition("?")[0] for each in version.urls):
         try:
             check_unresolved(url)
             desk.ui.note(f"asks {url}, where its author says that the commits are")

@@ -69,7 +69,7 @@ def _open(context: Context) -> closing[Repos]:
 
 
 def _set(context: Context) -> int:
-    """A name that silently stood for another key tomorrow would be worth nothing."""
+    """Names a key. Changing the key needs `--yes`, since a name that changes silently cannot be trusted."""
     from megalfs.core.node_key import NodeKey
     from megalfs.formats.hostport import HostPort
 

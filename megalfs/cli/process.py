@@ -1,4 +1,4 @@
-"""What a server needs of its process: many open files, and to be told that its settings changed."""
+"""Process setup for servers: the limit on open files, and reloading the settings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FILES_MAX = 65536
 
 
 def allow_many_files() -> None:
-    """Shells begin with 1,024 open files, which is a tracker of some 500 machines; a program may have more."""
+    """Raises the limit on open files. A shell's default of 1,024 limits a tracker to about 500 machines."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, FILES_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:

@@ -1,9 +1,9 @@
-"""Progress of a transfer: a bar on a terminal, a line every 10 s elsewhere, JSON for programs. All say the same.
+"""Progress of a transfer: a bar on a terminal, a line every 10 s elsewhere, JSON for programs.
 
-The transfer only leaves its latest snapshot here. A thread shows it, because promised rhythms (JSON at least
-twice a second) must hold while the event loop is busy.
+All three show the same facts. The transfer only stores its latest snapshot here. A thread displays it, because the
+promised intervals (JSON at least twice a second) must hold while the event loop is busy.
 
-Progress of work that only reads and hashes: publish, verify, repair.
+`HashProgress` is for commands that only read and hash: publish, verify, repair.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ BAR_COLUMNS_MIN = 12
 
 
 class View(Protocol):
-    """One way to show progress, asked every `interval_s`."""
+    """One way to show progress. `show` is called every `interval_s`."""
 
     interval_s: float
 
@@ -60,7 +60,7 @@ class ProgressBar:
         self.close()
 
     def close(self) -> None:
-        """Shows no more; calling it again does nothing."""
+        """Stops the display. A second call does nothing."""
         if self._view is not None and not self._is_closed.is_set():
             self._is_closed.set()
             self._thread.join()
@@ -74,7 +74,7 @@ class ProgressBar:
 
 
 def make_view(ui: Ui, verb: str) -> View | None:
-    """How progress is shown here; None with `--quiet`."""
+    """The view that suits the output; None with `--quiet`."""
     if ui.is_json:
         return _JsonView(ui)
     if ui.is_quiet:
@@ -106,7 +106,7 @@ class _JsonView:
         )
 
     def close(self) -> None:
-        """Nothing to take back."""
+        """There is nothing to erase."""
 
 
 class _LineView:
@@ -128,11 +128,11 @@ class _LineView:
         self._ui.note(" ".join([self._verb, share, *_figures(now, rate), *_facts(now, rate)]))
 
     def close(self) -> None:
-        """Nothing to take back."""
+        """There is nothing to erase."""
 
 
 class _BarView:
-    """`model 41% |=====>     | 812/1980 MiB 6.2 GiB/s eta 3m12s peers=14`, in letters that every terminal has."""
+    """`model 41% |=====>     | 812/1980 MiB 6.2 GiB/s eta 3m12s peers=14`, in ASCII to suit every terminal."""
 
     interval_s = BAR_INTERVAL_S
 
@@ -141,15 +141,14 @@ class _BarView:
         self._pace = _Pace()
 
     def show(self, now: Snapshot, seconds: float) -> None:
-        columns = self._ui.columns - 1  # a character in the last one would begin a new line
+        columns = self._ui.columns - 1  # a character in the last column would wrap the line
         if _is_looking(now):
             self._ui.show_below(fit(_looking(now, seconds), columns))
             return
         from tqdm import tqdm
 
-        name = _shortened(
-            now.directory or now.name, min(NAME_COLUMNS_MAX, columns // 4)
-        )  # how far it is matters more
+        # The progress matters more than the name.
+        name = _shortened(now.directory or now.name, min(NAME_COLUMNS_MAX, columns // 4))
         rate = self._pace.rate(now.bytes_verified, seconds)
         figures, facts = _figures(now, rate), _facts(now, rate)
         room = columns - len(f"{name}: 100%|| ") - BAR_COLUMNS_MIN
@@ -172,7 +171,7 @@ class _BarView:
 
 
 class _Pace:
-    """Bytes per second over the last seconds, or since the last look when that is longer ago."""
+    """Bytes per second over the last `PACE_S` seconds, or since the previous sample if that is older."""
 
     def __init__(self) -> None:
         self._seen = deque([(0.0, 0)])
@@ -195,12 +194,12 @@ def _shortened(name: str, columns: int) -> str:
 
 
 def _is_looking(now: Snapshot) -> bool:
-    # Small files that are here already tell nothing of when the others will be.
+    # A few small files that are already here give no ETA for the rest.
     return now.phase == "finding" and now.bytes_verified <= now.bytes_total // 1000
 
 
 def _looking(now: Snapshot, seconds: float) -> str:
-    """Who waits wants to know whom for."""
+    """Tells the waiting user which sources are being asked."""
     what = f"looking for {fit(now.name, NAME_COLUMNS_MAX)}" if now.name else "looking"
     sources = f" at {', '.join(now.asked)}" if now.asked else ""
     return f"{what}{sources} ({_clock(seconds)})"
@@ -218,7 +217,7 @@ def _figures(now: Snapshot, rate: float) -> list[str]:
 
 
 def _in_unit_of(now: Snapshot) -> str:
-    """The verified bytes in the unit that the total is written in, without it."""
+    """The verified bytes as a bare number, in the unit of the total."""
     unit = size_text(now.bytes_total).split()[1]
     scale = {"B": 0, "KiB": 1, "MiB": 2, "GiB": 3, "TiB": 4}[unit]
     found = now.bytes_verified / 1024**scale
@@ -226,15 +225,15 @@ def _in_unit_of(now: Snapshot) -> str:
 
 
 def _facts(now: Snapshot, rate: float) -> list[str]:
-    """Peers, and shares of what is verified; a pull without an origin or reuse does not speak of them."""
+    """The peer count, and the shares of origin and reused bytes. Zero values are omitted."""
     facts = [f"peers={now.peer_count}"] if now.peer_count else []
     if now.phase == "fetching" and not facts and not rate:
-        facts.append("waiting for a source")  # the last one left
+        facts.append("waiting for a source")  # the last source left
     if now.bytes_origin:
         facts.append(f"origin={share_text(now.bytes_origin, now.bytes_total)}")
     if now.bytes_reused:
         facts.append(f"reused={share_text(now.bytes_reused, now.bytes_total)}")
-    if now.phase == "proving":  # the others are seen from the bytes
+    if now.phase == "proving":  # the byte counts show the other phases
         facts.append("phase=proving")
     return facts
 
@@ -246,17 +245,17 @@ class HashProgress:
         self._name = name
         self._total = total
         self._done = 0
-        # Programs were promised one object a result here, and nothing else.
+        # With `--json` these commands promise one object per result, and nothing else.
         self._progress = None if ui.is_json or not total else ProgressBar(ui, verb)
         self.add(0)
 
     def set_name(self, name: str) -> None:
-        """Says which file is read now."""
+        """Sets the name of the file that is being read."""
         self._name = name
         self.add(0)
 
     def close(self) -> None:
-        """Shows no more."""
+        """Stops the display."""
         if self._progress is not None:
             self._progress.close()
 

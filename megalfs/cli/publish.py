@@ -1,4 +1,4 @@
-"""`megalfs publish`: chunk, hash, index and sign files where they lie; print the links that pull takes."""
+"""`megalfs publish`: chunk, hash, index and sign files in place; print the links that pull takes."""
 
 from __future__ import annotations
 
@@ -141,10 +141,10 @@ def publish_paths(
     readers: Sequence[NodeKey] | None = None,
     before_last_link: Callable[[], None] = lambda: None,
 ) -> int:
-    """Publishes each, and says how others get it.
+    """Publishes each path, and prints how to pull it.
 
     Args:
-        to: the bucket that it is sent to as well.
+        to: a bucket to which the files are also uploaded.
         before_last_link: prints notes once everything is published.
     """
     from megalfs.cli.progress import HashProgress
@@ -200,7 +200,7 @@ def _send(
     name: str | None,
     progress: HashProgress,
 ) -> None:
-    """Brings to a bucket what it lacks."""
+    """Uploads the files that the bucket lacks."""
     from megalfs.node.filling import fill
 
     signed = None if name is None or link.key is None else store.name(link.key, name)
@@ -212,11 +212,11 @@ def _send(
 
 
 def show_link(ui: Ui, link: Link, *, name: str | None = None, origin: str | None = None) -> None:
-    """What to type on another machine. Where scripts read, stdout has the link alone.
+    """Prints the command to type on another machine. Without a terminal, stdout has only the link.
 
     Args:
-        name: it was signed: whoever asks us for the name gets what it means then.
-        origin: a bucket that has it, whether we are up or not.
+        name: a signed name. A pull by name gets the version that is current at that time.
+        origin: a bucket that serves the files even while this node is down.
     """
     called = None if name is None else shlex.quote(name)
     target = str(link.short()) if called is None or not link.peers else f"{called} --peer {link.peers[-1]}"
@@ -226,7 +226,7 @@ def show_link(ui: Ui, link: Link, *, name: str | None = None, origin: str | None
 
 
 def record_of(blob: PublishedLink) -> dict[str, object]:
-    """What `--json` says of a PATH that is published."""
+    """The `--json` record of a published PATH."""
     return {
         "path": str(blob.path),
         "oid": str(blob.oid),
@@ -245,7 +245,7 @@ def _summary(entry: PublishedPath, seconds: float) -> str:
     what = count_text(*((entry.files, "file") if entry.kind == "tree" else (entry.blob.chunks, "chunk")))
     pace = f"{time_text(seconds)}, {rate_text(entry.bytes_total, seconds)}"
     sources = ""
-    if entry.readers:  # we are one of them
+    if entry.readers:  # the list includes our own key
         others = len(entry.readers) - 1
         sources = f", for {count_text(others, 'other key')} only" if others else ", for nobody else"
     return f"published {entry.path}: {size_text(entry.bytes_total)}, {what}, {pace}{sources}"

@@ -222,7 +222,7 @@ def _totals(summary: PullSummary) -> str:
 
 
 def _dry_run(context: Context) -> int:
-    """Says what each TARGET is, as far as this machine knows; asks nobody."""
+    """Describes each TARGET from local information, without any request."""
     from megalfs.node.pull.targets import describe
 
     with context.store(create=True) as store:

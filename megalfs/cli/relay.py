@@ -108,7 +108,7 @@ def _bridge(context: Context, desk: Desk, url: str) -> Bridge:
 
 
 def _read_token() -> str:
-    """Never an argument, since other users can read those."""
+    """Reads the token from the terminal or stdin, because other users can see arguments."""
     from getpass import getpass
 
     from megalfs.formats.text import decode_text
@@ -124,7 +124,7 @@ def _read_token() -> str:
 
 
 def _shared_here(context: Context, desk: Desk) -> Repo:
-    """The repository that the DHT is about. In a fork that is the fork, while issues and patches go to its origin."""
+    """The repository to publish in the DHT. In a fork it is the fork, while issues and patches go to its origin."""
     is_named = bool(getattr(context.args, "repo", None))
     return (desk.repos.at(desk.tree.git_dir) if desk.tree and not is_named else None) or desk.repo
 
@@ -152,7 +152,7 @@ def _list(context: Context) -> int:
 
 
 def _problems(context: Context, repo: RepoId) -> dict[str, str]:
-    """What the node of this root has against relays, by URL; nothing when none runs."""
+    """The problems that this root's node has with relays, by URL. Empty if no node runs."""
     from megalfs.node.local_node import ask_node, running_node
 
     root = context.root(create=True)

@@ -1,6 +1,6 @@
-"""`megalfs repo`: share repositories, see those of others, clone and update them by id.
+"""`megalfs repo`: share repositories, list those of peers, clone and update them by id.
 
-How repositories and pushes are shown: as fields for machines, as lines for people.
+This module also formats repositories and pushes, as JSON fields and as lines of text.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ UPDATES = "⚠️ HAS UPDATES"
 
 
 def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[PushRecord]) -> dict[str, object]:
-    """What is known of a repository; `pushes` are those to it, the oldest first."""
+    """The JSON fields of a repository. `pushes` are the pushes to it, oldest first."""
     from megalfs.git.repos.shared import has_updates
 
     is_behind = has_updates(repos, repo)  # first: the node may write a state between the two reads
@@ -75,7 +75,7 @@ def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[PushRecord]) -> dict[
 
 
 def repo_lines(fields: dict[str, object]) -> list[str]:
-    """The same for people."""
+    """Formats the result of `repo_fields` as text."""
     words = ["external" if fields["external"] else "own", f"state {fields['seq']}"]
     words += (
         ["no longer shared by its owner"] if fields["removed"] else ["followed"] if fields["followed"] else []
@@ -103,7 +103,7 @@ def repo_lines(fields: dict[str, object]) -> list[str]:
 
 
 def push_fields(push: PushRecord) -> dict[str, object]:
-    """One push."""
+    """The JSON fields of one push."""
     return {
         "time": push.time,
         "ref": push.ref,
@@ -115,7 +115,7 @@ def push_fields(push: PushRecord) -> dict[str, object]:
 
 
 def push_line(push: PushRecord, aliases: Mapping[NodeKey, str]) -> str:
-    """The same for people; `aliases` are what nodes call themselves, which proves nothing: the key does."""
+    """Formats one push as text. Nodes choose their own `aliases`, so only the key proves an identity."""
     alias = f" ({aliases[push.key]})" if aliases.get(push.key) else ""
     signed = f", signed by {push.signer}" if push.signer else ""
     return f"{push.time} {push.ref} {push.change} by {push.key}{alias}{signed}"
@@ -203,7 +203,7 @@ def _add_sharing(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_repo(parser: argparse.ArgumentParser, *, default: str = "") -> None:
-    """REPO as people type it; `--repo-id` is the same for scripts of before."""
+    """Adds the REPO argument. `--repo-id` is its equivalent for older scripts."""
     more = f" ({default})" if default else ""
     parser.add_argument(
         "repo", nargs="?", metavar="REPO", help=f"a name that only one has, did:repo:z... or p2p://...{more}"
@@ -235,7 +235,7 @@ def _add(context: Context) -> int:
 
 
 def _fork(context: Context) -> int:
-    """The same history under another key. `origin` stays, so that issues and patches go there."""
+    """Shares the same history under our key. `origin` stays, so that issues and patches go there."""
     from megalfs.git.gitcmd import git_as_user
 
     if not context.args.repo:
@@ -266,7 +266,7 @@ def _share(context: Context, path: Path) -> int:
             description=args.description,
             name=args.name,
             writers=args.allow,
-            # Else those that this node answers would hand it on to everybody.
+            # Without an access list, the peers in `allow_keys` would serve the repository publicly.
             readers=readers(args.reader) if args.reader else sorted(context.settings().allow_keys) or None,
         )
         if repos.access.readers(repo.id) and not args.reader:
@@ -301,9 +301,8 @@ def _check_persona(context: Context, path: Path) -> None:
         from megalfs.git.personas import Persona
 
         persona = Persona(context.root_path)
-        persona.bind(
-            tree.git_dir
-        )  # first, so that the rebase which a refusal suggests has the persona's name
+        # Bind first: a refusal suggests a rebase, which must use the persona's name.
+        persona.bind(tree.git_dir)
         with _open(context, create=True) as repos:
             states = [signed.state for repo in repos.all() for signed in repos.states.newest(repo.id)]
         public = [oid for state in states for oid in state.refs.values()]
@@ -316,7 +315,7 @@ def _note_private(context: Context, repo: Repo) -> None:
 
 
 def _invite(context: Context) -> int:
-    """One URL for one guest: he types `git clone` and nothing else."""
+    """Prints a URL for one guest, who then needs only `git clone`."""
     import secrets
 
     from megalfs.git.repos.shared import add_repository, find_repository
@@ -328,7 +327,7 @@ def _invite(context: Context) -> int:
             hint="add his key there (he types megalfs auth show), then: megalfs repo add --reader KEY",
         )
     place = _place(context)
-    if place is None:  # the URL says where the guest finds us
+    if place is None:  # the URL must contain the node's address
         raise NotFoundError("no node runs here that a guest could reach", hint="megalfs node start")
     named, token = context.args.repo or context.args.repo_id, secrets.token_bytes(SECRET_BYTES)
     if not named:
@@ -362,7 +361,7 @@ def _invite(context: Context) -> int:
 
 
 def _note_reach(context: Context, place: dict[str, Any]) -> None:
-    """Says what is missing where not everybody reaches the node."""
+    """If the node is not publicly reachable, tells the user how to change that."""
     if not place["public"]:
         context.ui.note(
             f"only this network reaches {' and '.join(place['addresses'])}; for everybody, join by a node that has"
@@ -371,7 +370,7 @@ def _note_reach(context: Context, place: dict[str, Any]) -> None:
 
 
 def _place(context: Context) -> dict[str, Any] | None:
-    """Where others reach the node of this root; None when none runs."""
+    """The addresses at which peers reach this root's node. None if no node runs."""
     from megalfs.node.local_node import ask_node, running_node
 
     root = context.root(create=False)
@@ -381,7 +380,7 @@ def _place(context: Context) -> dict[str, Any] | None:
 
 
 def _url(repo: Repo, place: dict[str, Any] | None) -> str:
-    """What others clone."""
+    """The clone URL."""
     address = "?" + "&".join(f"addr={each}" for each in place["addresses"]) if place else ""
     return f"p2p://{repo.creator.peer_id}/{repo.name}.git{address}"
 
@@ -522,7 +521,7 @@ def _clone(context: Context) -> int:
 
 
 def _count_pointers(output: Path) -> int:
-    """Files that git-lfs keeps, in a clone that was made without it."""
+    """Counts the pointer files in a clone that was made without git-lfs."""
     from megalfs.git.lfs.patterns import Filter
     from megalfs.git.lfs.worktree import WorkTree
 
@@ -588,20 +587,20 @@ def _kept(answer: dict[str, object]) -> str:
 
 
 class _Failures:
-    """What failed of several: each is said once, and the last one decides how the command ends."""
+    """Collects the failures of several operations. Each is reported once; the last sets the exit code."""
 
     def __init__(self, ui: Ui) -> None:
         self._ui = ui
         self._last: MegalfsError | None = None
 
     def add(self, name: str, error: MegalfsError) -> None:
-        """One more."""
+        """Records a failure, and prints the previous one."""
         if self._last is not None:
             self._ui.warn(str(self._last))
         self._last = type(error)(f"{name}: {error}", hint=error.hint)
 
     def finish(self) -> None:
-        """Raises the last one."""
+        """Raises the last failure, if any."""
         if self._last is not None:
             raise self._last
 
@@ -629,7 +628,7 @@ def _find(context: Context, repos: Repos) -> Repo:
 
 
 def _repository_here(repos: Repos) -> Repo:
-    """The shared repository around the current directory. A fork counts before its origin."""
+    """The shared repository that contains the current directory. A fork takes precedence over its origin."""
     from megalfs.git.repos.origin import CurrentRepo, origin_of
 
     if (tree := CurrentRepo.find(Path())) is not None:
@@ -640,7 +639,7 @@ def _repository_here(repos: Repos) -> Repo:
 
 
 def _bring(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = False) -> None:
-    """The newest state through the node; when nobody can be reached, what is here is good enough."""
+    """Fetches the newest state through the node. Falls back to the local copy if no peer is reachable."""
     try:
         _ask_sync(context, repo, lfs=lfs)
     except (TemporaryError, NotFoundError) as error:

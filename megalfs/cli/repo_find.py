@@ -80,7 +80,7 @@ def dht_fields(left_out: Mapping[str, int], repo: RepoId) -> dict[str, object]:
 
 
 def dht_words(fields: Mapping[str, object]) -> list[str]:
-    """The same for people."""
+    """Formats the result of `dht_fields` as text."""
     if count := fields.get("dht_left_out"):
         return [f"in the DHT without {count} of its commits (a node announces at most 2,000)"]
     return ["in the DHT"] if fields.get("dht") else []

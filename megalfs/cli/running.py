@@ -23,30 +23,31 @@ T = TypeVar("T")
 
 
 class RunResult(Struct, Generic[T], frozen=True):
-    """What came out, and the signal that ended it early, if one did."""
+    """The result of the coroutine, and the signal that ended it early, if any."""
 
     value: T
     signal: signal.Signals | None
 
     @property
     def exit_code(self) -> int:
-        """0, or 128 and the signal's number."""
+        """0, or 128 plus the signal's number."""
         return 0 if self.signal is None else 128 + self.signal
 
 
 def run_until_signal(
     ui: Ui, work: Callable[[asyncio.Event], Awaitable[T]], *, is_server: bool = False
 ) -> RunResult[T]:
-    """Runs `work`, whose event is set by SIGINT or SIGTERM; it then ends in its own time.
+    """Runs `work`. SIGINT or SIGTERM sets its event, and `work` then shuts down gracefully.
 
     Args:
-        is_server: what it does for others is told too.
+        is_server: also log the events of serving peers.
     """
     _send_logs_to(ui)
     if is_server:
         logging.getLogger(EVENTS).setLevel(logging.INFO)
     threading.excepthook = lambda args: ui.unexpected(args.exc_value or args.exc_type())
-    gc.freeze()  # what was imported stays: the collector need not walk it while lanes wait for the GIL
+    # Imported objects stay alive, so the collector need not scan them while lanes wait for the GIL.
+    gc.freeze()
     return asyncio.run(_run(work))
 
 
@@ -58,7 +59,7 @@ async def _run(work: Callable[[asyncio.Event], Awaitable[T]]) -> RunResult[T]:
     def receive(number: signal.Signals) -> None:
         received.append(number)
         stop.set()
-        for each in (signal.SIGINT, signal.SIGTERM):  # whoever asks twice is in a hurry
+        for each in (signal.SIGINT, signal.SIGTERM):  # a second signal kills at once
             loop.remove_signal_handler(each)
             signal.signal(each, signal.SIG_DFL)
 
@@ -80,7 +81,7 @@ def _word(number: signal.Signals) -> str:
 
 
 class _Messages(logging.Handler):
-    """Warnings are for people, what servers do is theirs who run them, the rest is for `--verbose`."""
+    """Prints log records: warnings always, a server's events for its operator, the rest with `--verbose`."""
 
     def __init__(self, ui: Ui) -> None:
         super().__init__()
@@ -107,6 +108,6 @@ def _send_logs_to(ui: Ui) -> None:
     root = logging.getLogger()
     root.addHandler(_Messages(ui))
     logging.getLogger("megalfs").setLevel(logging.DEBUG if ui.is_verbose else logging.WARNING)
-    # strangers' malformed requests, and networks that went, are not our news
+    # Malformed requests from strangers and vanished networks are not worth logging.
     for library in ("aiohttp", "zeroconf"):
         logging.getLogger(library).setLevel(logging.CRITICAL)

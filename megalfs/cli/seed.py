@@ -54,14 +54,14 @@ def seed_by_node(context: Context, store: Store, running: RunningNode, paths: Se
 
 
 def show_others(context: Context, store: Store, paths: Sequence[Path]) -> None:
-    """A node serves its whole root. Names what the user did not name."""
+    """Lists what is served besides `paths`, since a node serves its whole root."""
     if not context.ui.is_quiet and (others := served_besides(store, list(map(one_spelling, paths)))):
         context.ui.note(f"also served: {list_text(others)}")
         context.ui.note("megalfs ls lists everything; megalfs unpublish PATH stops serving one")
 
 
 def watchers(context: Context, store: Store, paths: Sequence[Path]) -> list[Republisher]:
-    """One for each path with `--watch`, else none."""
+    """One `Republisher` for each path with `--watch`, else none."""
     return [Republisher(store, path, context.args.exclude) for path in paths if context.args.watch]
 
 
@@ -81,7 +81,8 @@ async def watch(context: Context, store: Store, watched: Sequence[Republisher], 
                 await asyncio.to_thread(_poll, context, store, each, go_on)
         except CancelledByUserError:
             return
-        pause_s = min(STILL_S, max(POLL_S, 10 * (time.monotonic() - started)))  # large directories less often
+        # Large directories are polled less often.
+        pause_s = min(STILL_S, max(POLL_S, 10 * (time.monotonic() - started)))
 
 
 def _poll(context: Context, store: Store, watched: Republisher, progress: Callable[[int], None]) -> None:
@@ -90,7 +91,7 @@ def _poll(context: Context, store: Store, watched: Republisher, progress: Callab
         return
     ui, name = context.ui, context.args.name
     link = link_of(store, entry, name=name, peers=own_addresses(store.root, context.settings()))
-    if name is None:  # a name's history needs them
+    if name is None:  # a name's history needs the old versions
         watched.forget_old_versions()
     for note in entry.notes:
         ui.warn(note)

@@ -122,7 +122,7 @@ def _prepare(context: Context) -> None:
     allow_many_files()
     if megalfs_ext.kernels("sha256").default == "reference":
         context.ui.warn("files are hashed in Python, a thousand times slower: megalfs doctor says what to do")
-    read_secrets(settings.cluster_secret)  # a server without it would be a stranger to its own cluster
+    read_secrets(settings.cluster_secret)  # without the secret, its own cluster would not trust the server
 
 
 def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_links: bool = False) -> int:
@@ -168,7 +168,7 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
                 settings=settings,
                 paths=paths,
                 listen=listen,
-                # Others find a node by what it tells them; a tracker only where they expect it.
+                # A node announces its port, so the port may vary. A tracker must use the port that peers expect.
                 ports=range(DEFAULT_PORT, DEFAULT_PORT + 21) if chosen is None and not is_tracker else None,
                 opened=_handed_over(context),
                 on_ready=lambda info: show(stop, info),
@@ -187,11 +187,11 @@ def _serve(context: Context, paths: Sequence[Path], *, is_tracker: bool, has_lin
 
         run_until_signal(context.ui, work, is_server=True)
     context.ui.note("stopped")
-    return 0  # to be stopped is how a server ends well
+    return 0  # a signal is the normal way to end a server
 
 
 def _handed_over(context: Context) -> socket.socket | None:
-    """The socket that systemd listens on for us (LISTEN_FDS), so that nobody is refused while we start."""
+    """The listening socket from systemd (LISTEN_FDS). With it no connection is refused during startup."""
     import socket
 
     environ = context.environ
@@ -203,9 +203,9 @@ def _handed_over(context: Context) -> socket.socket | None:
 
 
 def _begin_log(context: Context, *, serves: bool) -> None:
-    """From here on stderr is a log, where nobody sits before it.
+    """Switches stderr to the log format, unless a user reads it on a terminal.
 
-    Until it serves, only where a program reads the log: a server that cannot begin says so as any command does.
+    During startup this happens only for JSON or the journal. Otherwise startup errors look like those of any command.
     """
     from megalfs.cli.log import Lines, is_journal
 
@@ -216,7 +216,7 @@ def _begin_log(context: Context, *, serves: bool) -> None:
 
 
 def _links(context: Context) -> list[ServiceFactory]:
-    """Links, gossip and repositories, as the flags and settings say; and what this machine keeps."""
+    """The services for links, gossip, repositories and subscriptions, set up from flags and settings."""
     from megalfs.git.repos.service import repo_layer
     from megalfs.net.hf import Hub
     from megalfs.node.hf.kept_models import HubNames
@@ -238,7 +238,7 @@ def _links(context: Context) -> list[ServiceFactory]:
 
 
 def _hub(context: Context) -> ServiceFactory:
-    """The Hugging Face Hub for programs of this machine, in the cache that this user's have."""
+    """The Hugging Face Hub gateway for clients on this machine. It uses this user's Hub cache."""
     from megalfs.node.hf.gateway import HubGateway
     from megalfs.store.hf_cache import HfCache
 
@@ -279,7 +279,7 @@ def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: 
 
 
 def _what(blobs: Sequence[PublishedLink]) -> str:
-    """` weights (2 files, 6.7 MiB)`; of several PATHs only how many; nothing where none was given."""
+    """` weights (2 files, 6.7 MiB)`. Several PATHs are counted instead of named. Empty without a PATH."""
     if not blobs:
         return ""
     name = blobs[0].path.absolute().name if len(blobs) == 1 else f"{len(blobs)} paths"

@@ -1,4 +1,4 @@
-"""`megalfs status` and `megalfs node list`: what the node of this root says about itself."""
+"""`megalfs status` and `megalfs node list`: the state of this root's node."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ def _gossiped(root: Root, running: RunningNode) -> list[Fields]:
 
 
 def _state(context: Context) -> Fields:
-    """What the node answers, or what can be read without one; and the pulls that run on this root."""
+    """The node's status, or the store's counts if no node runs. Includes the pulls that run on this root."""
     try:
         root = context.root(create=False)
     except NotFoundError as error:
-        with suppress(NotFoundError):  # who has no root asks of the machine's node
+        with suppress(NotFoundError):  # without a root, ask the machine-wide node
             return {"running": True, **context.ask_node("/v1/status"), "pulls": []}
         raise error from None
     pulls = _pulls(root)
@@ -98,7 +98,7 @@ def _state(context: Context) -> Fields:
 
 
 def _pulls(root: Root) -> list[Fields]:
-    """What is being pulled: how far it is from the disk, and from the process that pulls how fast it goes."""
+    """The running pulls. Progress is read from the disk, and rates come from the pulling process."""
     from megalfs.store.gc import half_done
 
     swarms: dict[str, Fields] = {}
@@ -120,7 +120,7 @@ def _pulls(root: Root) -> list[Fields]:
 
 
 def _moved(state: Fields, name: str) -> str:
-    """Bytes of files, and in how many they travelled where these were fewer."""
+    """The file bytes transferred, and the bytes on the wire if those were fewer."""
     size, wire = _number(state, name), _number(state, f"{name}_wire")
     return f"{size_text(size)} in {size_text(wire)}" if 0 < wire < size else size_text(size)
 
@@ -149,7 +149,7 @@ def _lines(state: Fields) -> list[str]:
     lines += [f"no answer from {each['place']}: {each['why']}" for each in asked if each["why"]]
     names = _names(state)
     for swarm in _each(state, "swarms"):
-        if "oid" not in swarm:  # not for this user to know
+        if "oid" not in swarm:  # hidden from this user
             continue
         lines.append(_swarm_line(swarm, names.get(str(swarm.get("oid")), str(swarm.get("oid", ""))[:12])))
         lines += [_peer_line(peer) for peer in _each(swarm, "peers")]
@@ -167,7 +167,7 @@ def _pull_lines(pull: Fields) -> list[str]:
 
 
 def _names(state: Fields) -> dict[str, str]:
-    """Of each blob the name of a file, as people know it."""
+    """Maps each oid to a file name for display."""
     files = [(str(file["oid"]), cast("list[str]", file["paths"])) for file in _each(state, "files")]
     return {oid: paths[0].rpartition("/")[2] for oid, paths in files if paths}
 

@@ -1,10 +1,10 @@
-"""The only place that prints. Results go to stdout, what people read meanwhile to stderr.
+"""The only place that prints. Results go to stdout; messages and progress go to stderr.
 
-On a terminal one more line may stay below all others: progress. Both streams end there, so whatever is printed, on
-either of them, first takes that line away and then draws it again.
+On a terminal a progress line may stay below all other lines. Both streams share the terminal, so every write to either
+one erases that line and then redraws it.
 
-Lower case, no full stop, `megalfs:` in front of every message. Names come from strangers: whatever a terminal
-could obey (escape codes, newlines, direction marks) is written as an escape, in every line, here.
+Messages are lower case, start with `megalfs:` and have no full stop. Names are untrusted input. So this module escapes
+everything that a terminal could interpret (escape codes, newlines, direction marks), in every line.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 class Ui:
-    """Where one command prints; the four questions are the flags of the same names."""
+    """The output of one command. The four `is_*` arguments are the flags of the same names."""
 
     def __init__(
         self,
@@ -47,14 +47,14 @@ class Ui:
         self.is_verbose = is_verbose
         self.is_debug = is_debug
         self._lock = threading.Lock()
-        self.lines: Lines | None = None  # of a server's log: instead of messages for people
+        self.lines: Lines | None = None  # a server's log format, which replaces plain messages
         self._below = ""  # the line that stays at the bottom of the terminal
         self.out = out or sys.stdout
         self.err = err or sys.stderr
 
     @property
     def has_bars(self) -> bool:
-        """Whether progress is drawn: a terminal, and nobody asked for silence or JSON."""
+        """Whether progress is drawn: stderr is a terminal, and neither `--quiet` nor `--json` is given."""
         return self.err.isatty() and not self.is_quiet and not self.is_json
 
     @property
@@ -64,15 +64,15 @@ class Ui:
 
     @property
     def columns(self) -> int:
-        """How wide the terminal is; one that does not say, such as a serial console, has 80."""
+        """The width of the terminal; 80 if it reports none, as on a serial console."""
         with suppress(OSError, ValueError):
             return os.get_terminal_size(self.err.fileno()).columns or COLUMNS
         return COLUMNS
 
     def show_below(self, text: str) -> None:
-        """Draws the line that stays below all others, instead of the last one; an empty one takes it away.
+        """Replaces the line that stays below all others. An empty text erases it.
 
-        It must fit on one line of the terminal.
+        The text must fit on one line of the terminal.
         """
         with self._lock, suppress(OSError):
             text = plain(text)
@@ -104,26 +104,26 @@ class Ui:
             self.note(f"on the other machine, type: {command}")
 
     def clear_screen(self) -> None:
-        """Starts a fresh page, where stdout is a terminal."""
+        """Clears the screen if stdout is a terminal."""
         if self.out.isatty():
             self.out.write("\x1b[H\x1b[2J")
 
     def note(self, line: str) -> None:
-        """Something nice to know, on stderr; not with `--quiet`."""
+        """Prints information on stderr, except with `--quiet`."""
         if not self.is_quiet:
             self._message(line)
 
     def detail(self, line: str) -> None:
-        """Something that only `--verbose` wants to know."""
+        """Prints a message only with `--verbose`."""
         if self.is_verbose:
             self._message(line)
 
     def warn(self, line: str) -> None:
-        """Something that must be known, on stderr, `--quiet` or not."""
+        """Prints a warning on stderr, even with `--quiet`."""
         self._message(line, "warning")
 
     def event(self, event: str, text: str, facts: Facts, *, is_warning: bool = False) -> None:
-        """Something that a server has done, not with `--quiet`: the facts in a log, else the sentence, if any."""
+        """Reports a server event: `facts` in a log, else `text` if any. `--quiet` leaves only a log's warnings."""
         if self.lines is not None and (is_warning or not self.is_quiet):
             with suppress(OSError):
                 self._write(self.err, self.lines.line("warning" if is_warning else "info", event, facts))
@@ -131,7 +131,7 @@ class Ui:
             self.note(text)
 
     def error(self, error: MegalfsError) -> None:
-        """The line of an error, and its hint on a second one; one JSON object too, with `--json`."""
+        """Prints an error, and its hint on a second line. With `--json` it also prints a JSON object."""
         kept = f"; {size_text(error.bytes_kept)} are kept, the same command goes on from there"
         self._message(f"{error}{kept if error.bytes_kept else ''}", "error")
         if error.hint and not self.is_quiet:
@@ -144,19 +144,19 @@ class Ui:
                 facts["files"] = error.files
             if error.bytes_kept:
                 facts["bytes_kept"] = error.bytes_kept
-            # The reader of stdout may be what failed: the exit code still says it.
+            # stdout may be a broken pipe. The exit code still reports the error.
             with suppress(OSError):
                 self.record({"event": "error", **facts})
 
     def unexpected(self, error: BaseException) -> None:
-        """The line of a bug."""
+        """Reports a bug in one line."""
         self._message(f"unexpected {type(error).__name__}: {error}", "error")
         if not self.is_debug:
             self._message("hint: --debug shows where")
         self._trace(error)
 
     def _trace(self, error: BaseException) -> None:
-        """A traceback, as it is, for whoever asked for one."""
+        """Prints the unescaped traceback with `--debug`."""
         if self.is_debug:
             import traceback
 
@@ -169,7 +169,7 @@ class Ui:
             self._write(self.err, PREFIX + line if self.lines is None else self.lines.line(level, line))
 
     def _write(self, stream: TextIO, line: str) -> None:
-        """One line, whole: a progress thread and the main one print to the same terminal."""
+        """Writes one line atomically: the progress thread and the main thread print to the same terminal."""
         with self._lock:
             self._draw("", over=self._below)
             stream.write(line + "\n")
@@ -177,7 +177,7 @@ class Ui:
             self._draw(self._below)
 
     def _draw(self, text: str, *, over: str = "") -> None:
-        """The cursor goes back to the beginning: who writes past this class overwrites progress, not the reverse."""
+        """Leaves the cursor in column 0. Output that bypasses this class then overwrites progress, not the reverse."""
         if text or over:
             blanks = " " * (_columns(over) - _columns(text))
             if _columns(over) >= self.columns:  # the window became narrower, and the old line wrapped
@@ -187,7 +187,7 @@ class Ui:
 
 
 def plain(text: str) -> str:
-    """The text with everything a terminal could obey written as an escape."""
+    """Escapes every character that a terminal could interpret."""
     if text.isprintable():
         return text
     return "".join(
@@ -203,7 +203,7 @@ def _columns(text: str) -> int:
 
 
 def fit(text: str, columns: int) -> str:
-    """The beginning of the text that takes at most so many cells of a terminal, escaped as `plain`."""
+    """Escapes the text as `plain` does, and truncates it to `columns` terminal cells."""
     text = plain(text)[:columns]
     while _columns(text) > columns:
         text = text[:-1]
@@ -211,7 +211,7 @@ def fit(text: str, columns: int) -> str:
 
 
 def count_text(count: int, noun: str, nouns: str = "") -> str:
-    """`1 file`, `2 files`; `nouns` where an s is not enough."""
+    """`1 file`, `2 files`. `nouns` is an irregular plural."""
     return f"{count} {noun}" if count == 1 else f"{count} {nouns or noun + 's'}"
 
 
@@ -235,12 +235,12 @@ def _three_digits(size: float, unit: str) -> str:
 
 
 def rate_text(size: float, seconds: float) -> str:
-    """`6.2 GiB/s`; nothing measurable took no time."""
+    """`6.2 GiB/s`. A duration of zero counts as a microsecond."""
     return f"{size_text(size / max(seconds, 1e-6))}/s"
 
 
 def share_text(part: int, whole: int) -> str:
-    """`22%`; 0 of 0 is 0 %. Rounded down: 100 % is said only of all."""
+    """`22%`; 0 of 0 is 0 %. Rounds down, so 100 % means complete."""
     return f"{100 * part // whole if whole else 0}%"
 
 

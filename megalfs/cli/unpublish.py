@@ -44,7 +44,7 @@ def _unpublish(context: Context) -> int:
                 _unpublish_files(context, store, target)
                 continue
             withdraw_published(context, store, target)
-            if not context.args.name and Path(target).exists():  # the word means both
+            if not context.args.name and Path(target).exists():  # both a name and a path
                 with suppress(NotFoundError):
                     _unpublish_files(context, store, f"./{target}")
     if not context.args.name:

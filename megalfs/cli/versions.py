@@ -79,10 +79,10 @@ def _line(version: dict[str, Any]) -> str:
 
 
 def publish_version(context: Context, name: str, version: str) -> int:
-    """Has a name mean one of its earlier versions again.
+    """Points a name back to one of its earlier versions.
 
     Raises:
-        NotFoundError: there is no such version, or nobody has it whole any more.
+        NotFoundError: there is no such version, or no machine has a complete copy any more.
     """
     from megalfs.core.keep import HUB_NAMES
     from megalfs.store.naming import known_records, sign_name
