@@ -1,8 +1,8 @@
-"""Who we are to S3, and where it is: as the AWS tools find it, since boto3 does it.
+"""Finds the credentials, region and endpoint for S3. boto3 does this, in the same way as the AWS tools.
 
-Keys and their session token come from one place: AWS_* variables, a profile of `~/.aws` (also `credential_process`,
-single sign-on, and roles), a web identity token, a container's or an EC2 instance's role. boto3 renews what ends.
-Only this module imports boto3, which takes a third of a second.
+Keys and their session token come from one source: AWS_* variables, a profile of `~/.aws` (also `credential_process`,
+single sign-on, and roles), a web identity token, or the role of a container or EC2 instance. boto3 renews credentials
+that expire. Only this module imports boto3, which takes a third of a second.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from botocore.exceptions import ClientError  # type: ignore[import-untyped]
 
 Client: TypeAlias = Any  # boto3 makes its methods at run time, from Amazon's description of S3
 
-REGION = "us-east-1"  # what servers that know no regions call theirs
+REGION = "us-east-1"  # the name used by servers without regions
 CONNECT_S_MAX, READ_S_MAX = 3, 30
 TRIES_MAX = 4
 CONNECTIONS_MAX = 32  # eight objects at once, each in four parts
-# Where an EC2 instance says that it is one: the first of Nitro, the second of Xen. Elsewhere the address at which
-# instances are told their role answers nobody, or somebody else.
+# The DMI files that identify an EC2 instance: the first on Nitro, the second on Xen. On other machines the metadata
+# address is silent, or belongs to another service.
 _MACHINE = {"sys_vendor": "Amazon EC2", "bios_version": "amazon"}
 _IDENTITY = Path("/sys/class/dmi/id")
 _lock = threading.Lock()  # boto3 makes clients in one thread at a time
 
 
 def connect(bucket: str) -> Client:
-    """A client for the region of a bucket, which signs unless nobody has keys for us; raises as botocore does."""
+    """A client for the bucket's region. It signs if there are credentials. Raises botocore's errors."""
     environ = os.environ  # noqa: TID251 - where every program that speaks S3 looks
     variables = tuple(
         sorted(each for each in environ.items() if each[0].startswith("AWS_") or each[0] == "HOME")
@@ -50,7 +50,7 @@ def connect(bucket: str) -> Client:
 
 @lru_cache(maxsize=16)
 def _region_of(client: Client, bucket: str) -> str | None:
-    """Where a bucket is, unless the client asks there: boto3 itself follows it with requests, not with signed URLs."""
+    """The bucket's region; None if it is the client's. boto3 redirects requests there, but not signed URLs."""
     told = [client.meta.region_name]
 
     def hear(parsed_response: dict[str, Any] | None, **_: object) -> None:
@@ -58,14 +58,14 @@ def _region_of(client: Client, bucket: str) -> str | None:
         told.append(headers.get("x-amz-bucket-region", told[-1]))
 
     client.meta.events.register("response-received.s3.HeadBucket", hear)
-    with suppress(ClientError):  # who may not list the bucket is told where it is all the same
+    with suppress(ClientError):  # S3 names the region even if we may not list the bucket
         client.head_bucket(Bucket=bucket)
     client.meta.events.unregister("response-received.s3.HeadBucket", hear)
     return None if told[-1] == told[0] else told[-1]
 
 
 def _files_changed_at(environ: dict[str, str]) -> tuple[int, ...]:
-    """Other programs write new keys there, some each hour."""
+    """The modification times of the AWS files. Other programs write new keys there, some every hour."""
     home = Path(environ.get("HOME", "/"), ".aws")
     files = (
         environ.get("AWS_CONFIG_FILE", home / "config"),
@@ -95,13 +95,13 @@ def _client(session: boto3.session.Session, region: str | None, *, is_signed: bo
         retries={"total_max_attempts": TRIES_MAX, "mode": "standard"},
         max_pool_connections=CONNECTIONS_MAX,
         parameter_validation=False,  # a third of the time of a request
-        # Without a word URLs would have version 2, which newer regions refuse.
+        # By default URLs would use signature version 2, which newer regions refuse.
         signature_version="s3v4" if is_signed else UNSIGNED,
     )
     client = session.client("s3", region_name=region, config=config)
     if "amazonaws.com" in client.meta.endpoint_url:
         return client
-    # Other servers may refuse the checksums that Amazon's get behind each part.
+    # Servers other than Amazon's may refuse the trailing checksum of each part.
     checksums = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")  # noqa: TID251 - as above
     config = config.merge(Config(request_checksum_calculation=checksums.lower()))
     return session.client("s3", region_name=region, config=config)

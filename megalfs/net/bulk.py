@@ -1,4 +1,4 @@
-"""One kept-alive connection to a node that is asked for many small blobs at a time. Blocks; for a thread of its own."""
+"""Requests many small blobs at a time from a node, over one keep-alive connection. Blocks its thread."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ BLOCK_BYTES = 256 << 10
 
 
 class BulkConnection(Struct, eq=False):
-    """Asks `url` (that of the route), a node's, with our key, no faster than `limiter` lets it."""
+    """A client of a node's bulk route at `url`. It authenticates with our key, and obeys `limiter`."""
 
     url: str
     private: SigningKey
     limiter: Limiter
     stop: threading.Event = field(default_factory=threading.Event)
-    readers: tuple[str, ...] = ()  # of what the last answer has: empty where everybody may read all of it
+    readers: tuple[str, ...] = ()  # the access list of the last response; empty if all of it is public
     _connection: HttpConnection | None = None
 
     def ask(self, oids: Sequence[Oid]) -> Iterator[tuple[Oid, bytes | None]]:
-        """The blobs in the order asked, each proven; None for one that is not there. The last ones may be left out.
+        """Yields the verified blobs in request order, with None for a missing blob. The node may omit the last ones.
 
         Raises:
-            IntegrityError: other bytes came; the connection is closed.
-            MegalfsError: no answer, or a refusal, as `check_status` maps it.
+            IntegrityError: a blob does not match its oid. The connection is then closed.
+            MegalfsError: the node did not answer, or refused (see `check_status`).
         """
         try:
             response = self._send(oids)
@@ -55,7 +55,7 @@ class BulkConnection(Struct, eq=False):
                     raise IntegrityError(f"{self._host} has other bytes than {oid}")
                 yield oid, content
             body.end()
-            response.close()  # read1 of nothing does not; then the next request can be sent
+            response.close()  # an empty read1 leaves it open, which prevents the next request
         except BaseException:
             self.close()
             raise
@@ -65,7 +65,7 @@ class BulkConnection(Struct, eq=False):
         return urlsplit(self.url).netloc
 
     def open(self) -> HttpConnection:
-        """Connects, where that is needed; raises TemporaryError."""
+        """Connects if necessary. Raises TemporaryError."""
         if self._connection is None:
             self._connection = HttpConnection(urlsplit(self.url), proxies={}, private=self.private)
         self._connection.open()
@@ -79,7 +79,7 @@ class BulkConnection(Struct, eq=False):
         return response
 
     def _waited(self, count: int) -> float:
-        """Waits until so many bytes may have come; the seconds that took."""
+        """Waits until the limiter allows `count` bytes. Returns the seconds waited."""
         started_s = time.monotonic()
         self.limiter.wait(count, self.stop)
         if self.stop.is_set():
@@ -87,20 +87,20 @@ class BulkConnection(Struct, eq=False):
         return time.monotonic() - started_s
 
     def cut(self) -> None:
-        """Ends it under the thread that waits for it."""
+        """Aborts the connection, which wakes the thread that is blocked on it."""
         self.stop.set()
         if (connection := self._connection) is not None:
             connection.cut()
 
     def close(self) -> None:
-        """Drops the connection; the next question opens another one."""
+        """Closes the connection. The next request opens a new one."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
 
 class _Body:
-    """An answer, read by length; one that trickles in is given up."""
+    """Reads a response body in exact lengths, and gives up if it arrives too slowly."""
 
     def __init__(self, parts: Iterator[bytes], waited: Callable[[int], float]) -> None:
         self._parts = parts
@@ -111,11 +111,11 @@ class _Body:
         self._bytes = 0
 
     def read(self, size: int) -> bytes | None:
-        """So many bytes; None where the answer has ended.
+        """Returns `size` bytes, or None at the end of the body.
 
         Raises:
-            RemoteProtocolError: it ends within them.
-            TemporaryError: it comes too slowly.
+            RemoteProtocolError: the body ends within these bytes.
+            TemporaryError: the body arrives too slowly.
         """
         while len(self._buffer) - self._at < size:
             part = next(self._parts, b"")
@@ -132,6 +132,6 @@ class _Body:
         return self._buffer[self._at - size : self._at]
 
     def end(self) -> None:
-        """That nothing follows; also takes the end of the body off the connection."""
+        """Checks that no bytes follow, and consumes the end of the body."""
         if self._at < len(self._buffer) or next(self._parts, b""):
             raise RemoteProtocolError("an answer that goes on behind its last blob")

@@ -1,10 +1,10 @@
-"""Which nodes are ours: those that know the secret of our cluster, 32 random bytes in a file on each of its machines.
+"""Cluster membership. A node is ours if it knows the secret: 32 random bytes in a file on each machine.
 
-    proof = derive(secret, "cluster", key of who says it, key of who hears it)
+    proof = derive(secret, "cluster", sender's key, receiver's key)
 
-Both keys are as TLS has proven them, so a proof is of no use to anybody else, nor when it is sent back. A stranger gets
-one too, and could try passwords on it: hence no secret but a random one. Where there is none, random bytes are said
-in its place, and nobody can tell.
+TLS has authenticated both keys, so a third party cannot reuse a proof, and the receiver cannot reflect it. Untrusted
+peers get a proof too, and could test passwords against it. The secret must therefore be random. A node without a secret
+sends random bytes, which are indistinguishable from a proof.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ _SECRET = re.compile(r"[0-9a-fA-F]{64}\Z")
 
 
 class Cluster:
-    """What one node proves to others, and who has proven the same to it. From any thread."""
+    """Makes this node's proofs, and records the peers that sent a valid proof. Thread-safe."""
 
     def __init__(
         self, own: NodeKey, known: Sequence[bytes] = (), *, trusted: frozenset[NodeKey] = frozenset()
     ) -> None:
         """
         Args:
-            known: the secrets: the first is proven, each is accepted, so that it can be changed without a stop.
-            trusted: keys that are relied on as well.
+            known: the secrets. We prove the first and accept all, so a secret can be rotated without downtime.
+            trusted: further keys that `relies_on` accepts.
         """
         self._own = own
         self._secrets = tuple(known)
@@ -40,36 +40,36 @@ class Cluster:
 
     @property
     def is_alone(self) -> bool:
-        """Whether nobody but us can be ours."""
+        """Whether this node has no secret, so that no peer can be ours."""
         return not self._secrets
 
     def proof(self, peer: NodeKey) -> bytes:
-        """What `peer`, and nobody else, takes for a proof that we know the secret."""
+        """The proof that we know the secret. It is valid only for `peer`."""
         if not self._secrets:
             return secrets.token_bytes(SECRET_BYTES)
         return derive(self._secrets[0], b"cluster", self._own.raw, peer.raw)
 
     def hear(self, peer: NodeKey, proof: bytes) -> None:
-        """Takes note of what a node says in proof; of a wrong one nothing follows."""
+        """Records a peer as ours if its proof is valid. Ignores an invalid proof."""
         proofs = [derive(secret, b"cluster", peer.raw, self._own.raw) for secret in self._secrets]
         if any(hmac.compare_digest(each, proof) for each in proofs):
             self._ours.add(peer)
 
     def has(self, key: NodeKey | None) -> bool:
-        """Whether a key, as its connection has proven it, is ours."""
+        """Whether an authenticated key is ours."""
         return key in self._ours
 
     def relies_on(self, key: NodeKey) -> bool:
-        """Whether a node may read for us what all want: who is alone relies on everybody."""
+        """Whether a peer may read an origin on our behalf. A node without a cluster trusts every peer to do so."""
         return self.is_alone or key in self._ours or key in self.trusted
 
 
 def read_secrets(path: str) -> tuple[bytes, ...]:
-    """The secrets in a file: 64 hex digits a line; none where no file is named.
+    """Reads secrets from a file with 64 hex digits a line. An empty `path` gives no secrets.
 
     Raises:
-        NotAuthorisedError: it is not for this user.
-        ConfigError: it cannot be read, or has something else.
+        NotAuthorisedError: this user may not read the file.
+        ConfigError: the file is unreadable or malformed.
     """
     if not path:
         return ()

@@ -1,4 +1,4 @@
-"""A read-only client (BEP 43) of the BitTorrent DHT on one UDP socket, IPv4 only. `core/dht.py` decides."""
+"""A read-only client (BEP 43) of the BitTorrent DHT on one IPv4 UDP socket. The logic is in `core/dht.py`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RESOLVE_S_MAX = 3.0
 SEARCH_TRIES = 3  # if no node replies: the only packet may have been lost
 KNOWN_MAX = 100
 START_AGAIN_S = 60.0  # many clients share the start nodes, so they are not part of every search
-ERROR = b"error"  # the key under which a refusal has its code
+ERROR = b"error"  # the key of the error code in a reply
 
 
 class DhtClient(asyncio.DatagramProtocol):

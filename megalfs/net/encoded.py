@@ -1,15 +1,17 @@
-"""Lanes on which weights take two thirds of their bytes.
+"""Lanes that compress model weights to two thirds of their size.
 
-Encoding is for the link, not for the store: what is hashed, kept and passed on are the bytes of the file, so nothing
-else of a transfer knows of it. Who can decode says so in its hello. On a sealed lane to it all bytes come in blocks:
+Only the link carries encoded bytes. Hashing, storing and forwarding use the file's bytes, so the rest of a transfer is
+unaffected. A node says in its hello whether it can decode. A sealed lane to such a node carries only blocks:
 
-    size (4 bytes), bytes that follow (4 bytes), these bytes: as they are if there are `size`, else encoded
+    size (4 bytes), payload length (4 bytes), payload: raw if its length equals `size`, else encoded
 
-Where both ends have another version of the blob, its highest bit is set, the oid of that version and an offset in it (8
-bytes) stand before these bytes, and they are the difference to as many bytes there. Whether one end's version is what
-it should be shows only when the result is verified, so the sender is not to blame for what `is_difference` gives.
+If both ends have another version of the blob (a base), the highest bit of `size` is set. The base's oid and an offset
+in it (8 bytes) then precede the payload. The payload is the difference to `size` bytes at that offset. A damaged base
+at either end shows only when the result is verified. So the sender is not blamed for wrong bytes while `is_difference`
+is set.
 
-A sender encodes where the link is the limit. On a fast one that may be a core, at either end, so it tries both.
+A sender encodes if the link is the bottleneck. On a fast link a CPU core at either end may be the bottleneck, so the
+sender tries both modes.
 """
 
 from __future__ import annotations
@@ -30,8 +32,8 @@ from megalfs.net.sinks import BaseReader
 _HEAD = struct.Struct(">II")
 _BASE = struct.Struct(">32sQ")
 _HAS_BASE = 1 << 31
-_ROOM = _HEAD.size + _BASE.size  # for both, in front of what is sent
-# Whole blocks of the encoding, and as large as parts are; with its head it fits a sealed block.
+_ROOM = _HEAD.size + _BASE.size  # for both headers, before the payload
+# A multiple of the encoding's block size, and the size of a part. With its header it fits a sealed block.
 FILE_BYTES_MAX = 192 << 10
 assert _ROOM + FILE_BYTES_MAX <= BLOCK_BYTES_MAX
 SAVED_SHARE_MIN = 1 / 32  # less is not worth the receiver's time
@@ -39,27 +41,27 @@ SAVED_SHARE_MIN = 1 / 32  # less is not worth the receiver's time
 TRIAL_BYTES = 32 << 20
 ALWAYS_BYTES_S = 2.5e9 / 8
 TRIALS_OF_BETTER = 15  # before the other way is tried again
-# A core makes differences of 0.5 GB/s, and 1 Gbit/s brings 0.19 without them: so this is seldom in doubt.
+# One core computes differences at 0.5 GB/s, while 1 Gbit/s delivers 0.19 GB/s without them. So trials can be rare.
 DIFFERENCES_OF_BETTER = 63
 DIFFERENCES_FIRST = 8
 
 
 def can_decode() -> bool:
-    """Whether this machine decodes faster than links are: not in Python."""
+    """Whether this machine decodes faster than a link delivers. The Python fallback does not."""
     return megalfs_ext.kernels("weights").default != "reference"
 
 
 class Trials:
-    """Which of two ways to send is better, from how fast a lane was with each."""
+    """Chooses between two modes of sending, by the lane's measured speed in each."""
 
     def __init__(
         self, *, always_bytes_s: float = ALWAYS_BYTES_S, of_better: int = TRIALS_OF_BETTER, first: int = 1
     ) -> None:
         """
         Args:
-            always_bytes_s: up to so many bytes a second on the link the first way is taken without a trial.
-            of_better: how many trials' bytes go the better way before the other one is tried again.
-            first: after how many it is tried at first.
+            always_bytes_s: up to this speed of the link, the first mode is used without a trial.
+            of_better: how many periods of TRIAL_BYTES use the faster mode before the other is tried again.
+            first: how many periods pass before the second mode is first tried.
         """
         self.is_on = True
         self._always_bytes_s = always_bytes_s
@@ -70,7 +72,7 @@ class Trials:
         self._seconds = 0.0
 
     def took(self, seconds: float, *, size: int, sent: int) -> None:
-        """`size` bytes of a file left as `sent` bytes."""
+        """Records the time in which `size` bytes of a file were sent as `sent` bytes."""
         self._size += size
         self._sent += sent
         self._seconds += seconds
@@ -90,7 +92,7 @@ class Trials:
 
 
 class EncodedLane(Lane):
-    """A lane to or from a node that decodes, above the one that seals."""
+    """A lane to or from a node that decodes. It wraps a sealed lane."""
 
     def __init__(self, lane: Lane, *, encodes: bool) -> None:
         super().__init__(lane.sock)
@@ -103,7 +105,7 @@ class EncodedLane(Lane):
         self._file = memoryview(bytearray(BLOCK_BYTES_MAX))
         self._older = memoryview(bytearray(BLOCK_BYTES_MAX))
         self._encoded = memoryview(bytearray(_ROOM + megalfs_ext.encoded_size_max(BLOCK_BYTES_MAX)))
-        self._left = self._file[:0]  # of a block that holds more than was asked for
+        self._left = self._file[:0]  # the unread rest of the last block
         self._is_left_difference = False
 
     def open(self) -> None:
@@ -127,7 +129,7 @@ class EncodedLane(Lane):
             self.is_difference |= self._is_left_difference
 
     def _read_head(self, progressed: Callable[[int], None] | None) -> tuple[int, int, tuple[Oid, int] | None]:
-        """Size of a block, of what follows, and what it is a difference to."""
+        """Reads a block's header: decoded size, payload length, and base if any."""
         head, base = self._head[: _HEAD.size], self._head[_HEAD.size :]
         self._lane.fill(head, progressed)
         size, sent = _HEAD.unpack(head)
@@ -159,7 +161,7 @@ class EncodedLane(Lane):
             except ValueError as error:
                 raise RemoteProtocolError(f"{error} on a lane") from error
         elif self.bases is not None and self.bases.read(*base, self._older[: len(block)]):
-            with suppress(ValueError):  # the block holds anything then, which is found out
+            with suppress(ValueError):  # the block then holds garbage, which fails verification
                 megalfs_ext.decode_weights(encoded, block, base=self._older[: len(block)])
 
     def send(self, octets: bytes | memoryview, *, is_last: bool = False) -> None:
@@ -187,7 +189,7 @@ class EncodedLane(Lane):
         return count
 
     def _encode(self, count: int, base: tuple[Oid, int] | None) -> int:
-        """Sends so many of the file's bytes; returns how many they were on the link."""
+        """Sends `count` bytes of the file. Returns their size on the link."""
         body = self._encoded[_ROOM:]
         sent = count
         if base is not None or (self._encodes and self._trials.is_on):

@@ -33,7 +33,7 @@ from megalfs.formats.ids import Oid
 from megalfs.net.http import HttpClient, Reply, check_status, retry_after_s, shown_url
 
 TIMEOUT_S = 8.0  # clients wait 10 s for a node
-BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # within the same time
+BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # retries must fit into those 10 s too
 TRIES_MAX = 3
 PAGES_MAX = 1000  # a page lists a thousand files
 INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
@@ -142,18 +142,18 @@ class Hub(Struct, frozen=True):
         )
 
     def quantized(self, repo: HfRepo, tag: str) -> Reply:
-        """Which GGUF file of a repository a tag means, as llama.cpp before 2026 asks; others are told of layers."""
+        """Resolves a tag to a GGUF file, as llama.cpp before 2026 does. Other user agents get a list of layers."""
         url = f"{self.url}/v2/{repo.name}/manifests/{quote(tag, safe='')}"
         headers = {**self.headers, "User-Agent": "llama-cpp", "Accept": "application/json"}
         return self._asked(lambda: self._client.get(url, bytes_max=INFO_BYTES_MAX, headers=headers))
 
     def post(self, path: str, body: bytes, kind: str) -> Reply:
-        """As `ask`, for questions that do not fit into a URL; `kind` is their media type."""
+        """Like `ask`, for requests that do not fit into a URL. `kind` is the body's media type."""
         headers = {**self.headers, "Content-Type": kind}
         return self._asked(lambda: self._client.post(self.url + path, body, headers=headers))
 
     def check_here(self) -> None:
-        """Raises TemporaryError if the Hub is known to be away."""
+        """Raises TemporaryError if the Hub is known to be unavailable."""
 
     def check_access(self, repo: HfRepo, commit: str, path: str) -> None:
         """Raises unless the token may read the file. Access to the list does not imply that."""
@@ -186,9 +186,8 @@ class Hub(Struct, frozen=True):
             found = _NEXT.search(reply.header("Link"))
             if found is None:
                 return
-            path = urlunsplit(
-                ("", "", *urlsplit(found[1])[2:])
-            )  # stays at this Hub, whatever host the link names
+            # Stays at this Hub, whatever host the link names.
+            path = urlunsplit(("", "", *urlsplit(found[1])[2:]))
         raise RemoteProtocolError(f"{self.url} has a list without an end")
 
 
@@ -206,7 +205,7 @@ def _file_of(entry: _Entry) -> HfFile:
 
 
 def _wanted_pause_s(reply: Reply) -> float:
-    """How long the Hub wants to be left alone: RFC 9110, and the `RateLimit` of the IETF's draft, which it sends."""
+    """The pause that the Hub requests in `RateLimit` (an IETF draft) or `Retry-After` (RFC 9110)."""
     found = _RESET.search(reply.header("RateLimit"))
     return float(found[1]) if found else retry_after_s(reply.header("Retry-After")) or 0.0
 

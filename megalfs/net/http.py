@@ -42,12 +42,12 @@ from megalfs.net.tls_socket import TlsSocket
 
 REDIRECTS_MAX = 5
 TIMEOUT_S = 10.0
-# Slower than this on average, after the first TIMEOUT_S, is no answer: a byte a second would never time out.
+# The lowest average speed after the first TIMEOUT_S. Without it, one byte a second would never time out.
 BYTES_PER_S_MIN = 16 << 10
 READ_BYTES = 256 << 10
 USER_AGENT = "megalfs/0.1"
 JSON_BYTES_MAX = 4 << 20
-RETRY_AFTER_S_MAX = 30.0  # a pull looks for other sources when nothing came for so long (manifest_switch_s)
+RETRY_AFTER_S_MAX = 30.0  # after this long without data, a pull seeks other sources (manifest_switch_s)
 _SECRET_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization"})
 
 Shape = TypeVar("Shape")
@@ -62,7 +62,7 @@ class Reply(Struct, frozen=True):
     url: str
 
     def header(self, name: str) -> str:
-        """The value of a header, in whatever case it was sent; "" without one."""
+        """The value of a header, or "" if it is missing. The name is case-insensitive."""
         return next((value for each, value in self.headers.items() if each.lower() == name.lower()), "")
 
     def read(self, shape: type[Shape]) -> Shape:
@@ -98,12 +98,12 @@ def parse_url(url: str) -> SplitResult:
 
 
 def shown_url(url: str) -> str:
-    """A URL without its query, which may be as good as a password: servers sign URLs."""
+    """A URL without its query. The query of a signed URL is a credential."""
     return url.partition("?")[0]
 
 
 def check_status(status: int, url: str) -> None:
-    """Maps a refusal to the error tree; returns for 2xx."""
+    """Raises the MegalfsError for an HTTP status, unless it is 2xx."""
     if 200 <= status < 300:
         return
     if status in {404, 410}:
@@ -118,10 +118,10 @@ def check_status(status: int, url: str) -> None:
 
 
 def retry_after_s(value: str | None, date: str | None = None) -> float | None:
-    """Seconds that a Retry-After header asks for; None without one: RFC 9110 section 10.2.3.
+    """The seconds that a Retry-After header requests (RFC 9110 section 10.2.3); None without the header.
 
     Args:
-        date: the Date header of the same answer: the clock by which the server names a time.
+        date: the Date header of the same response. An absolute time refers to the server's clock.
     """
     text = (value or "").strip()
     if text.isascii() and text.isdecimal():
@@ -143,11 +143,11 @@ def _timestamp(text: str) -> float:
 
 
 class _PlainConnection(http.client.HTTPConnection):
-    """HTTP over TCP to whoever may be dialled, or to a proxy."""
+    """HTTP over TCP to an address that `reach` allows, or to a proxy."""
 
     def __init__(self, host: str, port: int | None, *, timeout: float, proxy: Proxy | None = None) -> None:
         super().__init__(proxy.host if proxy else host, proxy.port if proxy else port, timeout=timeout)
-        # What `connect` of the standard library calls, with a source address that is never set.
+        # The standard library's `connect` calls this. Its third argument, the source address, is never set.
         self._create_connection = lambda address, timeout, _: _dial(address, timeout, proxy)
 
 
@@ -157,7 +157,7 @@ def _dial(address: tuple[str, int], timeout: float, proxy: Proxy | None) -> sock
 
 
 class _TlsConnection(_PlainConnection):
-    """HTTP over TLS, the certificate checked for `host`, also through a proxy."""
+    """HTTP over TLS. The certificate is checked for `host`, also through a proxy."""
 
     default_port = http.client.HTTPS_PORT
 
@@ -171,7 +171,7 @@ class _TlsConnection(_PlainConnection):
 
     def connect(self) -> None:
         super().connect()
-        # As much of a socket as http.client uses.
+        # TlsSocket has all the socket methods that http.client uses.
         self.sock = TlsSocket(self.sock, self._tls_context, self._tls_name)
 
 
@@ -212,8 +212,8 @@ class HttpConnection:
     ) -> None:
         """
         Args:
-            private: the host is a node, and is shown this key.
-            context: whose certificates are believed, where the user has said that for this host.
+            private: the key to authenticate with, if the host is a node.
+            context: the certificates to trust, if the user configured them for this host.
         """
         assert parts.hostname is not None
         self.parts = parts
@@ -257,7 +257,7 @@ class HttpConnection:
             except (ConnectionError, http.client.BadStatusLine):
                 if not is_kept or self._is_cut or method == "POST":
                     raise
-                self.close()  # servers close idle connections without a word: RFC 9112 section 9.3.1
+                self.close()  # servers close idle connections silently: RFC 9112 section 9.3.1
                 response = self._send(method, target, body, sent)
         except (OSError, http.client.HTTPException) as error:
             raise self._silence(error) from error
@@ -276,7 +276,7 @@ class HttpConnection:
         return self.http.getresponse()
 
     def open(self) -> None:
-        """Connects, where `request` would have to; raises TemporaryError."""
+        """Connects ahead of `request`, if necessary. Raises TemporaryError."""
         if self.http.sock is None:
             try:
                 self.http.connect()
@@ -292,7 +292,7 @@ class HttpConnection:
         return TemporaryError(f"{self.parts.netloc} did not answer{through}: {why}")
 
     def cut(self) -> None:
-        """Ends the connection under whoever waits for it in another thread."""
+        """Aborts the connection, which wakes any thread that is blocked on it."""
         self._is_cut = True
         sock = self.http.sock
         if sock is not None:
@@ -305,11 +305,11 @@ class HttpConnection:
 
 
 class HttpClient(Struct, frozen=True):
-    """Short requests with bounded answers.
+    """Sends short requests, and limits the size of responses.
 
     Attributes:
-        proxies: scheme to proxy URL, and "no" to the exceptions.
-        private: only nodes are asked, which prove their keys and are shown this one.
+        proxies: maps a scheme to a proxy URL, and "no" to the exempt hosts.
+        private: the key to authenticate with. If set, the server must be a node and prove its own key.
     """
 
     proxies: Mapping[str, str] = field(default_factory=dict)
@@ -323,7 +323,7 @@ class HttpClient(Struct, frozen=True):
         return self._exchange("GET", url, bytes_max=bytes_max, headers=headers or {}, body=None)
 
     def head(self, url: str, *, headers: Mapping[str, str] | None = None) -> Reply:
-        """What a server says of a URL, without the body; a redirect is an answer."""
+        """Sends a HEAD request. Does not follow redirects."""
         return self._exchange("HEAD", url, bytes_max=0, headers=headers or {}, body=None)
 
     def post(self, url: str, body: bytes, *, headers: Mapping[str, str] | None = None) -> Reply:
@@ -375,7 +375,7 @@ class HttpClient(Struct, frozen=True):
 
 
 def follow(url: str, location: str, headers: Mapping[str, str]) -> tuple[str, dict[str, str]]:
-    """Where a redirect leads; secrets stay with the host they were meant for, and https stays https."""
+    """The URL and headers for a redirect. Drops credentials if the host changes, and refuses https to http."""
     target = urljoin(url, location)
     try:
         old, new = parse_url(url), parse_url(target)
@@ -402,6 +402,6 @@ def _read(response: http.client.HTTPResponse, bytes_max: int, url: str, *, timeo
                 raise TemporaryError(f"{url} answers too slowly")
     except (OSError, http.client.HTTPException) as error:
         raise TemporaryError(f"{url} stopped in the middle of its answer") from error
-    if response.length:  # read1 does not say so itself
+    if response.length:  # read1 does not report a truncated body
         raise TemporaryError(f"{url} stopped in the middle of its answer")
     return bytes(body)

@@ -79,9 +79,8 @@ class JsonRpc:
         body = msgspec.json.encode(calls if len(calls) > 1 else calls[0])
         headers = {"Content-Type": "application/json", **self._headers()}
         reply = self._http.send("POST", self._url, body, headers=headers, bytes_max=ANSWER_BYTES_MAX)
-        if (
-            reply.status == 401 or b'"code"' not in reply.body[:200]
-        ):  # Bitcoin Core sends errors with status 500
+        # Bitcoin Core sends errors with status 500.
+        if reply.status == 401 or b'"code"' not in reply.body[:200]:
             check_status(reply.status, self.name)
         found: list[_RpcReply] | _RpcReply = msgspec.json.decode(reply.body, type=list[_RpcReply] | _RpcReply)
         return found if isinstance(found, list) else [found]

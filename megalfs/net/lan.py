@@ -1,13 +1,13 @@
 """Nodes of one LAN find each other without configuration: DNS-SD over multicast DNS (RFC 6763, RFC 6762).
 
-A node announces `_megalfs._tcp.local.` with its port and instance; who pulls browses for it and asks every
-node it hears of what it has. Which blobs a node holds is not announced: that is asked, and may be refused.
-Only the interface that the node listens on is used, so a node on loopback says nothing to the LAN.
+A node announces `_megalfs._tcp.local.` with its port and instance. A pull browses for this service and queries every
+node that it finds. A node does not announce its blobs: peers must ask, and may be refused. A node uses only the
+interface that it listens on, so a node on loopback sends nothing to the LAN.
 
-Machines have more addresses than lead to them: each that runs Docker is 172.17.0.1. And a laptop that changes networks,
-or a machine whose node starts before its network, has others than at first.
+Some addresses of a machine do not lead to it: every Docker host has 172.17.0.1. Addresses also change, when a laptop
+switches networks or a node starts before its network.
 
-The nodes of this LAN, as multicast DNS tells; asked only when the user named nobody else to ask.
+The LAN is queried only if the user named no other source.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 SERVICE = "_megalfs._tcp.local."
 RESOLVE_MS = 2000
 NEIGHBOURS_MAX = 256
-ADDRESSES_S = 5.0  # how often we look for new ones of ours: some 0.1 ms
+ADDRESSES_S = 5.0  # the interval of checks for new local addresses, about 0.1 ms each
 
 
 def lan_addresses() -> list[str]:
@@ -59,35 +59,35 @@ def _interfaces() -> list[ipaddress.IPv4Interface]:
 
 
 def leading(addresses: Sequence[str], ours: Sequence[ipaddress.IPv4Interface]) -> Sequence[str]:
-    """Those of a node's addresses that lead to it from here: one on a network of ours that we do not have as well.
+    """Selects the addresses at which to dial a peer. Prefers one that is on our networks and is not also ours.
 
     Args:
-        ours: what this machine has. Where nothing of the node is on those networks, any of its addresses may do.
+        ours: this machine's interfaces. If the peer is on none of their networks, any of its addresses may work.
     """
     own = {str(each.ip) for each in ours}
     strange = [each for each in addresses if each not in own]
     near = [each for each in strange if any(ipaddress.ip_address(each) in our.network for our in ours)]
-    return near[:1] or strange or addresses[:1]  # all are ours: it runs on this machine
+    return near[:1] or strange or addresses[:1]  # if all are ours, the peer runs on this machine
 
 
 class Lan:
-    """Our part in the LAN's multicast DNS: announce this node, hear of others, or both."""
+    """A multicast DNS endpoint that announces this node, discovers others, or both."""
 
     def __init__(self, listen_host: str) -> None:
         self._listen_host = listen_host
         self._announced: tuple[int, str] | None = None  # port and instance
         self._found: Callable[[Sequence[HostPort], str], None] | None = None
         self._lost: Callable[[str], None] | None = None
-        self._at: list[str] = []  # our addresses when we came
+        self._at: list[str] = []  # our addresses when we joined the LAN
         self._following: asyncio.Task[None] | None = None
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
         self._tasks = Tasks()
         self._there: set[str] = set()  # the nodes that are announced now
-        self._is_full = False  # said so
+        self._is_full = False  # the warning was logged
 
     async def announce(self, *, port: int, instance: str) -> None:
-        """Says on the LAN that a node listens here; a LAN that takes no multicast is none of our faults."""
+        """Announces this node on the LAN. A LAN without multicast is not an error."""
         self._announced = port, instance
         await self._announce()
         self._follow()
@@ -115,7 +115,7 @@ class Lan:
     async def browse(
         self, found: Callable[[Sequence[HostPort], str], None], lost: Callable[[str], None]
     ) -> None:
-        """Calls `found` with addresses and instance of every node that is or comes on the LAN, until `close`.
+        """Calls `found` with the addresses and instance of each present or new node on the LAN, until `close`.
 
         Args:
             lost: called with the instance of a node that has left.
@@ -142,7 +142,7 @@ class Lan:
         self._browser = AsyncServiceBrowser(opened.zeroconf, SERVICE, handlers=[changed])
 
     def _changed(self, zeroconf: Zeroconf, name: str, *, is_there: bool) -> None:
-        """A node came, has other addresses, or left."""
+        """Handles a node that joined, changed its addresses, or left."""
         if not is_there:
             self._there.discard(name)
             if self._lost is not None:
@@ -155,7 +155,7 @@ class Lan:
             log.warning("more than %d nodes on this LAN: the others are not asked", NEIGHBOURS_MAX)
 
     async def close(self) -> None:
-        """Takes the announcement back and leaves."""
+        """Withdraws the announcement and leaves the LAN."""
         await self._tasks.close()
         await self._leave()
 
@@ -174,7 +174,7 @@ class Lan:
             self._following = self._tasks.start(self._follow_addresses())
 
     async def _follow_addresses(self) -> None:
-        """Comes to the LAN again whenever this machine has other addresses."""
+        """Rejoins the LAN whenever this machine's addresses change."""
         while True:
             await asyncio.sleep(ADDRESSES_S)
             if self._addresses() == self._at:
@@ -222,15 +222,15 @@ class Lan:
             self._found(places, raw.decode("ascii", "replace"))
 
 
-# What a LAN needs to answer a first query: RFC 6762 has responders wait up to 120 ms, and loss asks twice.
+# The time for answers to a first query. Responders wait up to 120 ms (RFC 6762), and a lost query is repeated.
 FIRST_ANSWER_S = 2.0
 # A responder delays its answer by a second if it has just sent the same record (RFC 6762, section 6).
 DELAYED_S = 1.2
-OTHERS_S = 0.15  # after the first
+OTHERS_S = 0.15  # the wait for more answers after the first
 
 
 async def no_neighbours() -> AsyncIterator[Sequence[HostPort]]:
-    """As `Neighbours.heard`, where the LAN is not to be asked."""
+    """An empty stand-in for `Neighbours.heard`, for when the LAN must not be queried."""
     nodes: tuple[Sequence[HostPort], ...] = ()
     for places in nodes:
         yield places
@@ -244,33 +244,33 @@ class Neighbours:
         self._lan: Lan | None = None
         self._known: dict[str, Sequence[HostPort]] = {}
         self._listeners: list[Callable[[Sequence[HostPort]], None]] = []
-        self._came = asyncio.Event()  # set when somebody comes, and made anew
+        self._came = asyncio.Event()  # set and replaced when a peer appears
         self._listening_since = -FIRST_ANSWER_S - DELAYED_S
         self._starting: asyncio.Task[None] | None = None
 
     def announce(self, host: str, port: int) -> None:
-        """Says that this node listens there; returns at once."""
+        """Announces this node's address in the background."""
         self._lan = self._lan or Lan(host)
         self._starting = asyncio.create_task(self._lan.announce(port=port, instance=self._instance))
 
     async def browse(self, host: str) -> None:
-        """Listens for others, on the interface of `host`."""
+        """Starts to discover peers on the interface of `host`."""
         self._lan = self._lan or Lan(host)
         self._listening_since = time.monotonic()
         await self._lan.browse(self._found, self._lost)
 
     def listen(self, listener: Callable[[Sequence[HostPort]], None]) -> None:
-        """Calls `listener` with everybody known, now and whenever somebody comes."""
+        """Calls `listener` with the addresses of all known peers now, and with those of each new peer later."""
         self._listeners.append(listener)
         listener(self.places())
 
     def unlisten(self, listener: Callable[[Sequence[HostPort]], None]) -> None:
-        """Calls it no more."""
+        """Removes a listener."""
         with contextlib.suppress(ValueError):
             self._listeners.remove(listener)
 
     async def heard(self, *, grace_s: float = DELAYED_S) -> AsyncIterator[Sequence[HostPort]]:
-        """Everybody known, then who comes in the time of a first answer: whoever has what we look for may be last."""
+        """Yields known peers, then new ones while first answers are due. The peer that we need may answer last."""
         known: set[HostPort] = set()
         while True:
             while not (new := [place for place in self.places() if place not in known]):
@@ -281,7 +281,7 @@ class Neighbours:
             yield new
 
     async def wait(self) -> list[HostPort]:
-        """Those who answer a first query, at once where we have listened for long."""
+        """The peers that answer a first query. Returns at once if browsing began long enough ago."""
         if (
             await anext(self.heard(grace_s=0.0), None)
             and time.monotonic() < self._listening_since + FIRST_ANSWER_S
@@ -290,13 +290,13 @@ class Neighbours:
         return self.places()
 
     def places(self) -> list[HostPort]:
-        """Where everybody listens who is known now."""
+        """The addresses of all known peers."""
         return [place for places in list(self._known.values()) for place in places]
 
     async def close(self) -> None:
         """Leaves the LAN."""
         if self._starting is not None:
-            self._starting.cancel()  # it takes a second, and nobody needs to hear of a node that leaves
+            self._starting.cancel()  # announcing takes a second, and is useless for a node that leaves
             await asyncio.gather(self._starting, return_exceptions=True)
         if self._lan is not None:
             await self._lan.close()

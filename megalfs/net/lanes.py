@@ -1,8 +1,9 @@
-"""Lanes: one blocking thread each, bulk in one direction only.
+"""Lanes carry bulk data in one direction. Each lane has one blocking thread.
 
-A lane carries nothing but DATA headers and raw bytes, so control (on its own connection) never queues behind bulk. The
-receiving lane is header -> `Receiver` -> disk; the sending lane is queue -> `sendfile`, or blocks where it is sealed.
-Both live until their socket is shut, which is also how the event loop ends a stalled one.
+A lane carries only DATA headers and raw bytes. Control messages have their own connection, so they never queue behind
+bulk data. A receiving lane reads a header, then passes the bytes through a `Receiver` to disk. A sending lane takes
+runs from a queue and uses `sendfile`, or encrypted blocks if it is sealed. Both run until their socket is shut down,
+which is also how the event loop ends a stalled lane.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ MORE = getattr(socket, "MSG_MORE", 0)
 
 
 def proof_of_run(manifest: Manifest, proofs: ChunkProofs, first: int, count: int, fd: int) -> bytes:
-    """The proofs of chunks that a run of parts has not all parts of; of a growing blob the claims of its pieces.
+    """The proofs of the chunks that a run covers only partly. For a growing blob, the claims of its pieces.
 
     Args:
-        proofs: what is known; what was read is added.
-        fd: of a file that has all of every chunk whose proof is not known.
+        proofs: the known proofs. Proofs computed from the file are added.
+        fd: a file that contains, in full, every chunk whose proof is unknown.
 
     Raises:
-        StoreError: it has not.
+        StoreError: the file does not contain such a chunk.
     """
     if isinstance(manifest, Growing):
         return b"".join([_claim_of(manifest, piece, fd) for piece in range(first, first + count)])
@@ -57,7 +58,7 @@ def proof_of_run(manifest: Manifest, proofs: ChunkProofs, first: int, count: int
 
 def _claim_of(growing: Growing, piece: int, fd: int) -> bytes:
     claim = growing.claim(piece)
-    if claim is None:  # of a file that was here before the swarm was
+    if claim is None:  # the file was here before the swarm began
         offset, length = growing.run_extent(piece, 1)
         claim = growing.sign(piece, megalfs_ext.blake3_many(os.pread(fd, length, offset), _end(length)))
         growing.accept(piece, claim)
@@ -79,13 +80,13 @@ def _proof_of(manifest: Manifest, proofs: ChunkProofs, chunk: int, fd: int) -> b
 
 
 class Lane:
-    """The bytes of a lane as they are; also what a sealed one is made of.
+    """An unencrypted lane, and the base class of sealed lanes.
 
     Attributes:
-        bytes_saved: how many fewer went over the link than the files have.
-        bases: of the blob whose bytes come next, where there are any.
-        is_difference: whether what `fill` gave last rests on one of them.
-        is_exposed: whether somebody on the path could have changed the bytes.
+        bytes_saved: file bytes minus bytes on the link.
+        bases: the bases, if any, of the blob whose bytes come next.
+        is_difference: whether the result of the last `fill` depends on a base.
+        is_exposed: whether an on-path attacker could have changed the bytes.
     """
 
     def __init__(self, sock: socket.socket, *, is_exposed: bool = False) -> None:
@@ -96,15 +97,15 @@ class Lane:
         self.is_difference = False
 
     def open(self) -> None:
-        """Begins to block: called by the lane's thread."""
+        """Makes the socket blocking. The lane's thread calls this."""
         self.sock.setblocking(True)
 
     def fill(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> None:
-        """The next bytes; raises TemporaryError when there are not so many."""
+        """Fills `view` with the next bytes. Raises TemporaryError if the lane ends first."""
         receive_exactly(self.sock, view, progressed)
 
     def is_cut(self) -> bool:
-        """Whether the end that receives is gone: it never says anything, so there is nothing else to read."""
+        """Whether the receiver is gone. It never sends data, so a read can only find the end of the connection."""
         try:
             return not self.sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -113,11 +114,11 @@ class Lane:
             return True
 
     def send(self, octets: bytes | memoryview, *, is_last: bool = False) -> None:
-        """Sends bytes; unless they are the last for now, more will follow at once."""
+        """Sends bytes. Unless `is_last` is set, more must follow at once."""
         self.sock.sendall(octets, 0 if is_last else MORE)
 
     def send_file(self, fd: int, offset: int, size: int, bases: BaseReader | None = None) -> int:  # noqa: ARG002
-        """Some of so many bytes of a file, perhaps as the difference to a base; how many, 0 at its end."""
+        """Sends up to `size` bytes of a file, perhaps as a difference to a base. Returns the count, 0 at EOF."""
         return os.sendfile(self.sock.fileno(), fd, offset, size)
 
 
@@ -135,10 +136,10 @@ class SealedLane(Lane):
         self._seal: Seal
         self._block = memoryview(bytearray(HEAD_BYTES + BLOCK_BYTES_MAX + TAG_BYTES))
         self._plain = memoryview(bytearray(BLOCK_BYTES_MAX))
-        self._left = self._plain[:0]  # of a block that holds more than was asked for
+        self._left = self._plain[:0]  # the unread rest of the last block
 
     def open(self) -> None:
-        """The sender says the salt."""
+        """Sends or receives the salt, which the sender chooses."""
         super().open()
         salt = secrets.token_bytes(SALT_BYTES)
         if self._sends:
@@ -150,7 +151,7 @@ class SealedLane(Lane):
         self._seal = Seal(self._root, self._ticket, salt, sends=self._sends)
 
     def fill(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> None:
-        """Whole blocks go straight to where they are wanted."""
+        """Fills `view`. Blocks that fit are decrypted directly into it."""
         while view:
             if not self._left:
                 size = self._read_head()
@@ -198,21 +199,21 @@ class UploadFile(Protocol):
     """An open file that pieces are served from."""
 
     def reading(self) -> AbstractContextManager[int]:
-        """The descriptor to send from, which is open until the end; raises OSError when it is not."""
+        """Keeps the descriptor open for the `with` block. Raises OSError if the file is closed."""
 
     def check(self) -> None:
         """Raises StoreError when the file is no longer the one whose chunks were verified."""
 
     def spoil(self) -> None:
-        """The disk could not read it, or read other bytes: every later `check` raises."""
+        """Marks the file as unreadable or corrupt. Every later `check` raises."""
 
 
 class LaneUpload(Struct, frozen=True):
-    """One run to send: where its bytes lie, what goes before them, and who wants to know when they are out.
+    """One run to send: its position in the file, the proof that precedes it, and a completion callback.
 
     Attributes:
-        served: told whether all went out, and how many fewer bytes that were on the link.
-        bases: what the receiver has as well.
+        served: called with whether the whole run was sent, and the bytes saved on the link.
+        bases: the other versions that the receiver has too.
     """
 
     manifest_id: ManifestId
@@ -244,9 +245,9 @@ class ReceiveLane(threading.Thread):
     ) -> None:
         """
         Args:
-            bases_of: what the sender may take differences to.
-            saved: called with how many bytes did not have to come.
-            misled: called when a difference gave wrong bytes; then the lane ends.
+            bases_of: returns the bases against which the sender may send differences.
+            saved: called with the number of bytes saved on the link.
+            misled: called when a difference gave wrong bytes. The lane then ends.
         """
         super().__init__(name="megalfs-receive", daemon=True)
         self._lane = lane
@@ -299,7 +300,7 @@ class ReceiveLane(threading.Thread):
         if message.size != parts.extent(message.first, message.count)[1] + proof_bytes:
             raise RemoteProtocolError("data of another length than its pieces have")
         self._lane.bases = self._bases_of(message.manifest)
-        # At once, for small runs too: one that has not begun may be taken from its peer and asked elsewhere.
+        # Report even small runs at once: the scheduler may reassign a run that has not begun to another peer.
         self._arriving(message.manifest, message.first, message.count)
         return receiver.receive(partial(self._fill, message.manifest), sink, message.first, message.count)
 
@@ -312,9 +313,9 @@ class ReceiveLane(threading.Thread):
             self._saved(manifest_id, saved)
 
     def _corrupt(self, manifest_id: ManifestId, pieces: Sequence[int]) -> None:
-        """Wrong bytes came: the sender's fault, unless they rest on a base, which may have changed at either end.
+        """Blames the sender for corrupt pieces, unless they depend on a base, which may have changed at either end.
 
-        Nor is anybody blamed for what came in the clear: it is asked for again, sealed.
+        The sender is not blamed for unencrypted pieces either. They are requested again over a sealed lane.
         """
         if self._lane.is_exposed:
             raise TemporaryError(f"piece {pieces[0]} came wrong by an open path")
@@ -357,7 +358,7 @@ class SendLane(threading.Thread):
             self._lane.open()
             while not self._stop.is_set() and (upload := self._uploads.get()) is not None:
                 if self._lane.is_cut():
-                    self._uploads.put(upload)  # for the lane that comes in place of this one
+                    self._uploads.put(upload)  # for the lane that replaces this one
                     raise TemporaryError("the connection was closed")
                 self._send(upload)
         except MegalfsError as caught:
@@ -369,7 +370,7 @@ class SendLane(threading.Thread):
             self._closed(self, error)
 
     def shut(self) -> None:
-        """Ends the lane from another thread; the caller also queues one None for a lane that waits."""
+        """Ends the lane from another thread. The caller must also queue a None, to wake an idle lane."""
         self._stop.set()
         abort(self._lane.sock)
 
@@ -388,13 +389,13 @@ class SendLane(threading.Thread):
                 upload.source.check()
             is_sent = True
         except StoreError:
-            # The file changed while it was sent, or was not what it should be: no clean end, so that the other
-            # side discards the run instead of blaming us for bytes that the user edited.
+            # The file changed during the upload, or was corrupt. Reset the connection, so that the peer discards the
+            # run instead of blaming us for bytes that the user edited.
             upload.source.spoil()
             abort(self._lane.sock)
             raise
         except OSError as error:
-            if error.errno == errno.EIO:  # of the file: no socket says so
+            if error.errno == errno.EIO:  # a disk error: sockets never report EIO
                 upload.source.spoil()
             raise TemporaryError(f"the connection broke: {error.strerror or error}") from error
         finally:
@@ -406,7 +407,7 @@ class SendLane(threading.Thread):
         while offset < end:
             wanted = min(block_bytes, end - offset)
             if offset + wanted == end:
-                upload.source.check()  # while the last block is still ours to hold back
+                upload.source.check()  # while we can still withhold the last block
             self._limiter.wait(wanted, self._stop)
             before = self._lane.bytes_saved
             sent = self._lane.send_file(fd, offset, wanted, upload.bases)
@@ -417,4 +418,4 @@ class SendLane(threading.Thread):
 
 
 def ignore(_: int) -> None:
-    """Nobody waits for bytes that are thrown away."""
+    """Ignores the progress of discarded bytes."""

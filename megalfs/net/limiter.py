@@ -1,9 +1,9 @@
 """A token bucket that many threads share: bytes per second, up or down.
 
-The bucket may go into debt: a caller takes what it is about to move and sleeps off the debt, so large
-granules need no large burst. Fair enough between lanes because each takes about one granule at a time.
+The bucket may go into debt: a caller takes the bytes that it is about to move, and sleeps until the debt is paid. So
+large granules need no large burst. Lanes get roughly fair shares, because each takes about one granule at a time.
 
-Rates of this node: all together, and beneath that per tier, so a thin link between racks can be spared.
+A node has a total limit and a limit per tier, which can protect a slow link between racks.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Limiter(Protocol):
         """Blocks until `count` bytes may move, or until `stop` is set."""
 
     def give_back(self, count: int) -> None:
-        """So many of the bytes that were waited for did not have to move."""
+        """Refunds `count` bytes that were reserved but not transferred."""
 
 
 class RateLimiter:
@@ -60,7 +60,7 @@ class RateLimiter:
             stop.wait(delay_s)
 
     def give_back(self, count: int) -> None:
-        """So many of the bytes that were waited for did not have to move."""
+        """Refunds `count` bytes that were reserved but not transferred."""
         with self._lock:
             self._tokens += count
 
@@ -109,7 +109,7 @@ class TierLimits:
         }
 
     def change(self, settings: Settings) -> None:
-        """Other rates hold from now on, for what moves already too."""
+        """Applies new rates, also to running transfers."""
         self.all_up.rate, self.all_down.rate = settings.limit_up, settings.limit_down
         for tier, limiter in self._up.items():
             limiter.rate = getattr(settings, f"limit_up_{tier.name.lower()}")
@@ -117,9 +117,9 @@ class TierLimits:
             limiter.rate = getattr(settings, f"limit_down_{tier.name.lower()}")
 
     def up(self, tier: Tier) -> Limiter:
-        """What sending to a node of this tier is held to."""
+        """The limiter for uploads to this tier."""
         return self.all_up.within(self._up.get(tier))
 
     def down(self, tier: Tier) -> Limiter:
-        """What receiving from this tier is held to."""
+        """The limiter for downloads from this tier."""
         return self.all_down.within(self._down.get(tier))

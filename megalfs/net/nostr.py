@@ -1,4 +1,4 @@
-"""What is said to a relay of Nostr (NIP-01): a server that keeps events, and gives them to whoever asks."""
+"""A client for Nostr relays (NIP-01). A relay stores events and serves them to any client."""
 
 from __future__ import annotations
 
@@ -21,14 +21,13 @@ log = logging.getLogger(__name__)
 
 ANSWER_S_MAX = 20.0
 HEARTBEAT_S = 30.0
-EVENTS_MAX = 20_000  # that one question brings
-HEARD_MAX = 100  # messages that nobody has looked at yet
-FILTERS_MAX = 10  # of one question; relays refuse long ones
-MESSAGE_BYTES_MAX = (
-    8 << 20
-)  # relays accept events of 512 kB, and some of more: a longer message ends the connection
-SLOW_S = (1.0, 2.0, 4.0, 8.0, 16.0)  # pauses before an event is sent again that came too fast
-LOGIN = ("auth-required", "restricted")  # what refusals begin with (NIP-42)
+EVENTS_MAX = 20_000  # per query
+HEARD_MAX = 100  # unread messages
+FILTERS_MAX = 10  # per subscription; relays refuse long requests
+# Relays accept events of 512 kB, some even more. A message above this limit ends the connection.
+MESSAGE_BYTES_MAX = 8 << 20
+SLOW_S = (1.0, 2.0, 4.0, 8.0, 16.0)  # pauses before a rate-limited event is sent again
+LOGIN = ("auth-required", "restricted")  # prefixes of refusals (NIP-42)
 
 PARTS = {"EVENT": 3, "OK": 3, "EOSE": 2, "CLOSED": 2}
 
@@ -36,7 +35,7 @@ Filter = dict[str, Any]
 
 
 class _Event(msgspec.Struct):
-    """What is needed of an event that may be no note."""
+    """The fields that we need of every event, even if it is not a note."""
 
     id: str
     created_at: int
@@ -44,16 +43,16 @@ class _Event(msgspec.Struct):
 
 @asynccontextmanager
 async def talk_with(url: str) -> AsyncIterator[RelayTalk]:
-    """Is connected to a relay for as long as the block runs.
+    """Connects to a relay for the duration of the `with` block.
 
     Raises:
-        TemporaryError: it is not reached, does not answer, or hung up.
-        RemoteProtocolError: it is no relay.
+        TemporaryError: the relay is unreachable, does not answer, or disconnected.
+        RemoteProtocolError: the server is not a relay.
     """
     import aiohttp
 
     async def refuse(*_: object) -> None:
-        raise ValueError("it sends us elsewhere")  # perhaps to what listens on this machine
+        raise ValueError("it sends us elsewhere")  # a redirect could lead to a local service
 
     trace = aiohttp.TraceConfig()
     trace.on_request_redirect.append(refuse)
@@ -78,12 +77,12 @@ class RelayTalk:
 
     def __init__(self, socket: ClientWebSocketResponse) -> None:
         self._socket = socket
-        self._heard: asyncio.Queue[str] = asyncio.Queue(HEARD_MAX)  # an empty one is the last
-        self._asked: list[Filter] = []  # since it waited last
+        self._heard: asyncio.Queue[str] = asyncio.Queue(HEARD_MAX)  # an empty message marks the end
+        self._asked: list[Filter] = []  # since the last `wait`
         self._count = 0
 
     async def hear(self) -> None:
-        """Takes what the relay says: whoever stops waiting for that must not end the connection, as aiohttp does."""
+        """Queues the relay's messages. It needs its own task: aiohttp disconnects when a receive is cancelled."""
         while isinstance(message := (await self._socket.receive()).data, str) and message:
             await self._heard.put(
                 message if len(message) <= 2 * NOTE_BYTES_MAX else _without_content(message)
@@ -91,12 +90,12 @@ class RelayTalk:
         await self._heard.put("")
 
     async def ask(self, *filters: Filter, since: int = 0) -> list[Note]:
-        """The events since then that fit one of the filters. What is no note, or too long for one, is skipped.
+        """The notes since `since` that match a filter. Skips events that are not notes or are too long.
 
-        Relays give the latest few hundred. Older ones are asked for after these.
+        Relays return only the latest few hundred events, so older ones are requested page by page.
 
         Raises:
-            NotAuthorisedError: the relay answers only after a login.
+            NotAuthorisedError: the relay requires a login.
         """
         self._asked += filters
         found: dict[str, Note] = {}
@@ -111,7 +110,7 @@ class RelayTalk:
         return list(found.values())
 
     async def _ask(self, wanted: Filter) -> dict[str, tuple[int, Note | None]]:
-        """Events by id: when each was made, and the note that it is."""
+        """Requests one page. Maps each event's id to its creation time and its note, if it is one."""
         events: dict[str, tuple[int, Note | None]] = {}
         question = self._next_question()
         async with asyncio.timeout(ANSWER_S_MAX):
@@ -129,16 +128,16 @@ class RelayTalk:
         return events
 
     def _next_question(self) -> str:
-        """Another name for each, since some relays go on with the last one."""
+        """A new subscription id. Ids are not reused, since some relays continue the previous subscription."""
         self._count += 1
         return f"megalfs-{self._count}"
 
     async def publish(self, note: Note) -> str:
-        """Gives the relay an event; returns why it refuses that, or an empty text.
+        """Sends an event. Returns the relay's reason for refusing it, or "".
 
         Raises:
-            NotAuthorisedError: the relay takes events only after a login.
-            TemporaryError: it wants fewer events for now, or has a fault.
+            NotAuthorisedError: the relay requires a login.
+            TemporaryError: the relay limits the rate, or has an internal error.
         """
         reason = ""
         for pause_s in (*SLOW_S, None):
@@ -159,7 +158,7 @@ class RelayTalk:
         return reason
 
     async def wait(self, news: asyncio.Event, *, since: int) -> None:
-        """Until the relay hears of something like what was asked for, or `news` says that there is more for it."""
+        """Waits until a new event matches the recent queries, or `news` signals that there is more to publish."""
         asked, self._asked = self._asked[:FILTERS_MAX], []
         question = self._next_question()
         await self._socket.send_json(["REQ", question, *({**each, "since": since} for each in asked)])
@@ -176,17 +175,17 @@ class RelayTalk:
         await self._socket.send_json(["CLOSE", question])
 
     async def _is_told(self, question: str) -> None:
-        """What it has already comes first."""
+        """Waits for a new event. Skips the stored events, which the relay sends first."""
         for kind in ("EOSE", "EVENT"):
             while (await self._receive())[:2] != [kind, question]:
                 pass
 
     async def _receive(self) -> list[Any]:
-        """One message, with as many parts as its kind has.
+        """The next message, checked to have the elements that its type requires.
 
         Raises:
-            TemporaryError: the relay hung up.
-            RemoteProtocolError: no relay says that.
+            TemporaryError: the relay disconnected.
+            RemoteProtocolError: the message is malformed.
         """
         text = await self._heard.get()
         if not text:
@@ -200,7 +199,7 @@ class RelayTalk:
 
 
 def _without_content(text: str) -> str:
-    """A message without the event in it, which is too long for a note: its id and time say where to go on."""
+    """Reduces an event that is too long for a note to its id and time, which paging needs."""
     try:
         kind, question, event = msgspec.json.decode(text, type=tuple[str, str, _Event])
     except (msgspec.DecodeError, RecursionError):
@@ -216,7 +215,7 @@ def _note(event: object) -> Note | None:
 
 
 def _check_login(reasons: Sequence[object]) -> None:
-    """Raises NotAuthorisedError where a relay refuses something because nobody has logged in."""
+    """Raises NotAuthorisedError if a relay's refusal asks for a login."""
     reason = str(reasons[0])[:200] if reasons else ""
     if reason.startswith(LOGIN):
         raise NotAuthorisedError(f"it wants a login, and megalfs has none: {reason}")

@@ -1,7 +1,7 @@
-"""Between which two machines bulk may go in the clear: where both know that nobody else is on the wire.
+"""Decides whether bulk data may travel unencrypted. Both ends must trust the network between them.
 
-Each end says the two addresses of their connection as it sees them, if it has named the other's network. Where the two
-do not see the same, something translates addresses in between.
+If the peer is in a configured network, a node sends both addresses of the connection as it sees them. If the two views
+differ, a NAT is in between.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from megalfs.net.p2p.connection import Connection, DialRoute
 
 
 def named_path(connection: Connection, networks: Sequence[str]) -> str:
-    """Our address and the other end's, when that is in one of these networks and no relay is between; else nothing."""
+    """Our address and the peer's, if the peer is in one of `networks` and the connection is direct. Else empty."""
     host = connection.remote[0].partition("%")[0]
     if not networks or connection.way != DialRoute() or is_loopback(host):
         return ""

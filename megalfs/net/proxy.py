@@ -1,4 +1,4 @@
-"""The HTTP proxy that the environment names for origins: for which hosts it is, and by which variable it was named."""
+"""Selects the HTTP proxy for an origin from the environment, and records which variable named it."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class Proxy(Struct, frozen=True):
-    """One proxy. `str()` is how errors name it: who refuses is the proxy, not whom it was to reach."""
+    """One proxy. Errors include its `str()`, so that its refusal is not mistaken for the origin's."""
 
     host: str
     port: int
     variable: str
     headers: Mapping[str, str]  # a login, where the variable has one
     is_tls: bool = (
-        False  # as https:// in the variable says: its certificate is checked, and nobody reads the login
+        # Set by https:// in the variable. The proxy's certificate is then checked, and the login is encrypted.
+        False
     )
 
     @classmethod
@@ -36,17 +37,17 @@ class Proxy(Struct, frozen=True):
         """The proxy for a URL, or None. The setting `socks` replaces all HTTP proxies.
 
         Args:
-            proxies: `http`, `https` and `all` to URLs, `no` to the hosts that are reached without.
+            proxies: maps `http`, `https` and `all` to URLs, and `no` to the hosts that are reached directly.
 
         Raises:
-            UsageError: it is no HTTP proxy.
+            UsageError: the variable does not name an HTTP proxy.
         """
         variable = next((name for name in (parts.scheme, "all") if proxies.get(name)), None)
         if variable is None or socks.server() or _is_exempt(parts, proxies.get("no", "")):
             return None
         text = proxies[variable]
         found = urlsplit(text if "://" in text else f"http://{text}")
-        with suppress(ValueError):  # a port that is none
+        with suppress(ValueError):  # an invalid port
             if found.scheme in DEFAULT_PORTS and found.hostname:
                 port = found.port or DEFAULT_PORTS[found.scheme]
                 is_tls = found.scheme == "https"
@@ -70,8 +71,8 @@ def _login(parts: SplitResult) -> dict[str, str]:
 def _is_exempt(parts: SplitResult, exceptions: str) -> bool:
     """Whether `no_proxy` names the host, its domain, or a network that its address is in.
 
-    As curl and Go read it ("Environment variables" of curl's manual, Go's x/net/http/httpproxy): separated by commas or
-    spaces, `*` for all, a port where it is meant for that one only.
+    The syntax is that of curl and Go ("Environment variables" in curl's manual, Go's x/net/http/httpproxy). Commas or
+    spaces separate entries. `*` matches all hosts. An entry with a port matches only that port.
     """
     host, port = (parts.hostname or "").rstrip("."), parts.port or DEFAULT_PORTS[parts.scheme]
     return any(_covers(entry.lower(), host, port) for entry in re.split(r"[,\s]+", exceptions) if entry)

@@ -1,8 +1,8 @@
-"""Who named an address decides where it may lead, and whether it hears who we are.
+"""The source of an address decides whether we may dial it, and whether we reveal our identity to it.
 
-What the user typed or set is dialled wherever it leads. What anybody else named is looked at when it is dialled, after
-its name was resolved: `core/places.py` has the rule. On this machine only this user's own nodes are reached so, since
-that is how people try several at home. Each listening node leaves a locked file that says so, for as long as it runs.
+An address that the user typed or configured is always allowed. Any other address is checked at dial time, after name
+resolution, by the rule in `core/places.py`. On this machine such an address may lead only to the user's own nodes,
+since people try out several nodes on one machine. Each listening node marks its port with a locked file while it runs.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _led: set[tuple[str, int]] = set()
 
 
 def name(places: Iterable[Place]) -> None:
-    """The user of this process named these: on the command line, in his settings, in his git configuration."""
+    """Records addresses that the user named on the command line, in the settings or in git's configuration."""
     _named.update(map(_key, places))
 
 
@@ -46,9 +46,9 @@ def is_named(place: Place) -> bool:
 
 
 def guide(url: str) -> None:
-    """As `name`, for a server whose redirects are its user's choice too, such as a mirror of the Hub and its storage.
+    """Like `name`, but also trusts the server's redirects, such as from a Hub mirror to its storage.
 
-    That holds for servers within the user's own network, and for what they name in it.
+    This applies to servers in the user's own network, and to their redirects within it.
     """
     if url:
         name([url])
@@ -56,10 +56,10 @@ def guide(url: str) -> None:
 
 
 def lead(url: str, target: str) -> None:
-    """Checks a redirect that a guide, or a server that it led to, answers with. Blocks.
+    """Checks a redirect from a server that was passed to `guide`, or that such a server redirected to. Blocks.
 
     Raises:
-        PolicyError: a public server redirects to an inner address.
+        PolicyError: a public server redirects to an internal address.
     """
     if _key(url) not in _guides or not (sources := _addresses(url)):
         return
@@ -88,23 +88,23 @@ def _is_public(address: str) -> bool:
 
 
 def _key(place: Place) -> tuple[str, int]:
-    """Where a place leads first: to the relay of who waits at one."""
+    """The host and port that are dialled first. For a node at a relay, these are the relay's."""
     if not isinstance(place, HostPort):
         try:
             parts = urlsplit(place)
             port = parts.port or (443 if parts.scheme == "https" else 80)
             place = HostPort(parts.hostname or "", port)
-        except ValueError:  # no URL: nobody can be called there
+        except ValueError:  # an invalid URL cannot be dialled
             return "", 0
     relay, _ = split_relayed(place) or (place, None)
     return relay.host.lower(), relay.port
 
 
 def check_place(place: HostPort, address: str) -> None:
-    """Returns when `place`, which was resolved to `address`, may be dialled.
+    """Checks that `place`, which resolved to `address`, may be dialled.
 
     Raises:
-        PolicyError: it was named by somebody else, and is nowhere that others may send us.
+        PolicyError: the address is allowed only if the user names it, and the user did not.
     """
     if is_named(place):
         return
@@ -123,10 +123,10 @@ def check_place(place: HostPort, address: str) -> None:
 
 
 def check_unresolved(url: Place) -> None:
-    """As `check_place`, where a proxy resolves the name: only an address that stands in the URL can be judged."""
+    """Like `check_place`, for when a proxy resolves names. Only a literal address in the URL can be checked."""
     host, port = _key(url)
     address = "127.0.0.1" if host == "localhost" else host
-    with suppress(OSError):  # a name
+    with suppress(OSError):  # the host is a name, not an address
         for entry in socket.getaddrinfo(address, port, flags=socket.AI_NUMERICHOST, type=socket.SOCK_STREAM):
             check_place(HostPort(host, port), str(entry[4][0]))
 
@@ -135,7 +135,7 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
     """A TCP connection to the first address of a host that answers. Blocks.
 
     Raises:
-        OSError: nobody does.
+        OSError: no address answers.
         PolicyError: as `check_place`.
     """
     if socks.is_used_for(host):
@@ -166,14 +166,14 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
 
 
 def listening(port: int) -> Callable[[], None]:
-    """Says to this user's other processes that a node listens on `port`; returns what takes that back."""
+    """Marks `port` as a node's, for this user's other processes. Returns a function that removes the mark."""
     if socks.server():  # a stranger who could lead one of the user's nodes to another would link the two
         return lambda: None
     path = _mark_of(port)
     with suppress(OSError):
         path.parent.parent.mkdir(mode=0o700, exist_ok=True)
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        for _ in range(MARK_TRIES):  # who had the port before us may be about to take his mark away
+        for _ in range(MARK_TRIES):  # the port's previous owner may be about to remove its mark
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             with suppress(BlockingIOError):
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -194,7 +194,7 @@ def _is_ours(port: int) -> bool:
         return False
     path = _mark_of(port)
     try:
-        found = path.parent.lstat()  # anybody may make directories in /var/tmp
+        found = path.parent.lstat()  # any user may create directories in /var/tmp
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
             return False
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -212,7 +212,7 @@ def _is_ours(port: int) -> bool:
 
 
 def _mark_of(port: int) -> Path:
-    """One file a port; two network namespaces have different ports of one number."""
+    """The file that marks a port. Its name includes the network namespace, since each has its own ports."""
     namespace = 0
     with suppress(OSError):
         namespace = Path("/proc/self/ns/net").stat().st_ino

@@ -1,6 +1,6 @@
-"""How a host is reached where its user has said so: with which certificates, proxy and headers.
+"""The certificates, proxy and headers that the user configured for a host.
 
-And links that a server gives for a while: whoever reads from one asks for a new one when it has expired.
+This module also describes expiring links. A reader requests a new link when the old one has expired.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from msgspec import Struct, field
 
 
 class Route(Struct, frozen=True):
-    """How one URL is reached; what is None is as this process's surroundings say."""
+    """How one URL is reached. A field that is None takes its value from the process's environment."""
 
     headers: Mapping[str, str] = field(default_factory=dict)
     context: ssl.SSLContext | None = None
@@ -20,7 +20,7 @@ class Route(Struct, frozen=True):
 
 
 def usual_route(_: str) -> Route:
-    """Of a host of which nobody said anything."""
+    """The route for a host without configuration."""
     return Route()
 
 
@@ -29,7 +29,7 @@ Renew = Callable[[str, int], tuple[str, Mapping[str, str]]]
 
 
 class LinkHeaders(dict[str, str]):
-    """The headers that go with a link, how its host is reached, and who gives a new link."""
+    """A link's headers, with the route to its host and the function that renews the link."""
 
     def __init__(
         self,

@@ -1,15 +1,15 @@
-"""An S3 bucket, `s3://BUCKET/PREFIX`, with the extra `megalfs[s3]`: an origin that we can also fill.
+"""An S3 bucket, `s3://BUCKET/PREFIX`, as an origin that we can also upload to. Needs the extra `megalfs[s3]`.
 
-    PREFIX/<oid>               the blob as it is: any other program can read it, and any S3 serves its ranges
-    PREFIX/<oid>.megalfs       its manifest, so that who has another version fetches only chunks that changed
-    PREFIX/names/<name>/<key>  what that key says that the name stands for, signed
+    PREFIX/<oid>               the unchanged blob: any program can read it, and any S3 serves its ranges
+    PREFIX/<oid>.megalfs       its manifest, so that a client with another version fetches only changed chunks
+    PREFIX/names/<name>/<key>  that key's signed record for the name
 
-A blob is one object, never one object a chunk: requests cost more than bytes there. A pull reads an object like any
-origin, by a signed URL (`net/signed_urls.py`). A bucket that somebody filled by other means has files under their
-names: they are found too.
+A blob is one object, not one per chunk, because S3 requests cost more than bytes. A pull reads an object like any
+origin, by a signed URL (`net/signed_urls.py`). It also finds files that other tools stored under their file names.
 
-Keys, region and endpoint are found by `net/aws.py`. S3 answers 403 for what is not there to who may not list the bucket
-(HeadObject in Amazon's API reference), so a refusal of one object is no refusal of the bucket. Everything here blocks.
+`net/aws.py` finds the keys, region and endpoint. If a client may not list the bucket, S3 answers 403 for a missing
+object (HeadObject in Amazon's API reference). So a 403 for one object does not mean that the whole bucket is forbidden.
+All calls block.
 """
 
 from __future__ import annotations
@@ -51,16 +51,16 @@ if TYPE_CHECKING:
 
 MANIFEST_SUFFIX = ".megalfs"
 NAMES = "names"
-PUBLISHERS_MAX = 16  # of one name, that are told when none of them is trusted
-URL_S = 24 * 3600  # life of a signed URL, where the keys that sign it live as long
+PUBLISHERS_MAX = 16  # how many publishers of a name are listed if none is trusted
+URL_S = 24 * 3600  # the lifetime of a signed URL, unless its keys expire earlier
 PART_BYTES_MIN = 8 << 20
-PARTS_AT_ONCE = 4  # in memory, of each of up to eight objects
+PARTS_AT_ONCE = 4  # parts in memory for each of up to eight objects
 PARTS_MAX = 9_000  # S3 takes 10,000
 _REFUSED_HINT = (
     "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials, of whoever runs megalfs; "
     "without s3:ListBucket this is also the answer for what is not there"
 )
-# What S3 answers with status 400 to keys that have ended or are wrong: "Error responses" in its API reference.
+# S3 sends these codes with status 400 for expired or wrong keys: "Error responses" in its API reference.
 _BAD_KEYS = frozenset(
     {"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "AuthorizationHeaderMalformed"}
 )
@@ -70,17 +70,17 @@ _signatures = itertools.count()
 class Bucket(Struct, frozen=True):
     """One bucket and prefix.
 
-    Each question may raise:
+    Each request may raise:
         UsageError: the extra is not installed.
-        NotAuthorisedError: these keys do not open it, or the place that has the keys does not give them.
-        TemporaryError: somebody of them does not answer.
+        NotAuthorisedError: the keys have no access, or the credential provider does not supply them.
+        TemporaryError: S3 or the credential provider does not answer.
     """
 
     url: str
 
     @contextmanager
     def _asked(self, name: str) -> Iterator[Client]:
-        """The client, for questions about one object."""
+        """Yields the client for requests about one object."""
         socks.direct(f"S3 ({self.url})")
         try:
             from megalfs.net.aws import connect
@@ -95,14 +95,14 @@ class Bucket(Struct, frozen=True):
         return {"Bucket": parts.netloc, "Key": f"{parts.path.strip('/')}/{name}".lstrip("/")}
 
     def size_of(self, name: str) -> int | None:
-        """The bytes of an object, None when there is none; raises MegalfsError."""
+        """The size of an object in bytes; None if it is missing. Raises MegalfsError."""
         with suppress(NotFoundError), self._asked(name) as client:
             size: int = client.head_object(**self._at(name))["ContentLength"]
             return size
         return None
 
     def has(self, oid: Oid, size: int) -> bool:
-        """Whether the blob is there, whole, as far as we may know."""
+        """Whether the bucket has the whole blob. False if access is denied."""
         with suppress(NotAuthorisedError):
             return self.size_of(str(oid)) == size
         return False
@@ -110,30 +110,31 @@ class Bucket(Struct, frozen=True):
     def put(
         self, oid: Oid, size: int, path: Path, manifest: bytes, *, reached: Callable[[int], None]
     ) -> None:
-        """Sends a manifest and its blob; nothing of the blob is visible before all of it is there.
+        """Uploads a manifest and its blob. The blob becomes visible only when it is complete.
+
+        `reached` is called with the number of bytes read from the file so far. Its exceptions propagate.
 
         Raises:
-            IntegrityError: the file changed meanwhile.
-            MegalfsError: it did not take it.
-            Whatever `reached` raises, which is told how many bytes of the file were taken.
+            IntegrityError: the file changed during the upload.
+            MegalfsError: the bucket did not accept the upload.
         """
         with self._asked(str(oid)) as client, path.open("rb") as file:
-            # First, since who finds the blob there sends nothing.
+            # The manifest goes first, since an uploader that finds the blob sends nothing.
             client.put_object(**self._at(f"{oid}{MANIFEST_SUFFIX}"), Body=manifest)
             client.upload_fileobj(
                 _UploadBody(file, oid, reached), **self._at(str(oid)), Config=_parts_of(size)
             )
 
     def find(self, oid: Oid, size: int | None, *, name: str = "") -> tuple[str, Manifest | None]:
-        """The URL of the blob, which `net/webseed.py` reads, and its manifest when there is a good one.
+        """The URL of the blob for `net/webseed.py`, and its manifest if the bucket has a valid one.
 
         Args:
-            size: in bytes, where it is known.
-            name: of a file that may be the blob, when nothing is there under its oid.
+            size: the blob's size in bytes, if known.
+            name: a file name to try if no object is stored under the oid.
 
         Raises:
-            NotFoundError: it is not there.
-            MegalfsError: the bucket did not say.
+            NotFoundError: the bucket does not have the blob.
+            MegalfsError: the request failed.
         """
         refusal: MegalfsError | None = None
         for key in filter(None, (str(oid), name)):
@@ -156,7 +157,7 @@ class Bucket(Struct, frozen=True):
         return url, None
 
     def _sign(self, name: str) -> str:
-        """Another URL each time, also within a second: one that was refused is of no use."""
+        """Signs a URL. Each result differs, even within one second, since a refused URL is useless."""
         life_s = URL_S - next(_signatures) % 3600
         with self._asked(name) as client:
             return str(client.generate_presigned_url("get_object", self._at(name), ExpiresIn=life_s))
@@ -166,7 +167,7 @@ class Bucket(Struct, frozen=True):
         return Manifest.decode(encoded, oid=oid)
 
     def _read(self, name: str, bytes_max: int) -> bytes:
-        """A whole object; raises NotFoundError when there is none of so few bytes."""
+        """Reads a whole object. Raises NotFoundError if it is missing or larger than `bytes_max`."""
         with self._asked(name) as client:
             answer = client.get_object(**self._at(name))
             if answer["ContentLength"] > bytes_max:
@@ -176,16 +177,16 @@ class Bucket(Struct, frozen=True):
     # --- names -------------------------------------------------------------------------------------------------
 
     def put_name(self, signed: SignedName) -> None:
-        """Says what a name stands for, in place of what the same key said before; raises MegalfsError."""
+        """Stores a name record, replacing the same key's previous record. Raises MegalfsError."""
         name = f"{NAMES}/{signed.record.name}/{signed.key}"
         with self._asked(name) as client:
             client.put_object(**self._at(name), Body=signed.encode())
 
     def records(self, name: str, keys: Iterable[NodeKey]) -> list[bytes]:
-        """What these keys say of a name, unread; where they say nothing, what some others do.
+        """The unparsed records of these keys for a name. If they have none, the records of some other keys.
 
         Raises:
-            MegalfsError: the bucket did not say.
+            MegalfsError: the request failed.
         """
         found = [self._record(f"{NAMES}/{name}/{key}") for key in keys]
         if not any(found):
@@ -205,7 +206,7 @@ class Bucket(Struct, frozen=True):
 
 
 def _parts_of(size: int) -> TransferConfig:
-    """How boto3 sends an object of so many bytes."""
+    """boto3's multipart settings for an object of `size` bytes."""
     from boto3.s3.transfer import TransferConfig
 
     part_bytes = max(PART_BYTES_MIN, -(-size // PARTS_MAX))
@@ -220,7 +221,7 @@ def _parts_of(size: int) -> TransferConfig:
 
 
 class _UploadBody:
-    """A file that is being sent, as boto3 reads it. When this raises, nothing of the object appears over there."""
+    """The file object that boto3 uploads. If a read raises, no part of the object appears in the bucket."""
 
     def __init__(self, file: BinaryIO, oid: Oid, reached: Callable[[int], None]) -> None:
         self._file, self._oid, self._reached = file, oid, reached
@@ -238,7 +239,7 @@ class _UploadBody:
 
 @contextmanager
 def _mapped(shown: str) -> Iterator[None]:
-    """Foreign exceptions become ours."""
+    """Converts botocore's exceptions to MegalfsError."""
     from botocore import exceptions  # type: ignore[import-untyped]
 
     try:
@@ -250,7 +251,7 @@ def _mapped(shown: str) -> Iterator[None]:
         raise TemporaryError(f"{shown}: cannot reach {endpoint.scheme}://{endpoint.netloc}") from error
     except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
         raise TemporaryError(f"{shown}: {error}") from error
-    except exceptions.BotoCoreError as error:  # of the files and programs that have the keys
+    except exceptions.BotoCoreError as error:  # from the files and programs that supply the keys
         raise NotAuthorisedError(f"{shown}: {error}", hint=_REFUSED_HINT) from error
 
 

@@ -1,20 +1,20 @@
-"""Lanes: plain TCP connections that belong to a control connection, and how their bytes are sealed.
+"""Tickets and encryption for lanes, the plain TCP connections that belong to a control connection.
 
-Bulk does not go through TLS, which copies it in records of 16 KiB. Who answered a control connection says a random
-secret there, and from it and the two keys that TLS has proven both ends derive everything below. Nothing is negotiated:
-one lane, one key, one direction.
+Bulk data avoids TLS, which copies it in records of 16 KiB. The node that answered the control connection sends a random
+secret over it. Both ends derive everything below from that secret and the two keys that TLS has proven. Nothing is
+negotiated: each lane has one key and one direction.
 
-    root    = derive(secret, "lanes", key of who dialled, key of who answered)
+    root    = derive(secret, "lanes", dialler's key, answerer's key)
     ticket  = magic, role, mode, number of the control connection, count; then 16 bytes of derive(root, "ticket", those)
-    salt    = 16 random bytes of who sends the bulk, before its first block
+    salt    = 16 random bytes from the sender, before its first block
     k       = derive(root, "seal", ticket without its last 16 bytes, salt, n >> 20)
     block n = length (4 bytes), AES-128-GCM of the data, tag (16 bytes); key k[:16], nonce k[16:28] XOR n
 
-A block of length 0 ends a lane; a connection that ends without one was cut. After any fault nothing more is read: who
-goes on would go on with a block missing. Whoever sits on the path can cause each of these faults, so none of them is
-held against the peer.
+A block of length 0 ends a lane. A connection that ends without that block was cut. The receiver stops after any error,
+since a block would be missing otherwise. An on-path attacker can cause each of these errors, so the peer is not blamed
+for them.
 
-Keys, secrets and roots stay out of logs and of messages of errors.
+Keys, secrets and roots must not appear in logs or error messages.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ SALT_BYTES = 16
 TAG_BYTES = 16
 HEAD_BYTES = 4
 BLOCK_BYTES_MAX = 256 << 10
-KEY_BLOCKS = 1 << 20  # of one key: 256 GiB at most
+KEY_BLOCKS = 1 << 20  # blocks per key: 256 GiB at most
 COUNT_WINDOW = 64
 _TICKET = struct.Struct(">4sBBIQ")
 TICKET_BYTES = _TICKET.size + 16
 
 
 class Bulk(IntEnum):
-    """Who sends on a lane."""
+    """The end that sends on a lane."""
 
     FROM_ANSWERER = 1
     FROM_DIALLER = 2
 
 
 class Mode(IntEnum):
-    """What a lane carries: bytes as they are, or blocks."""
+    """Whether a lane carries raw bytes or encrypted blocks."""
 
     PLAIN = 0
     SEALED = 1
@@ -66,14 +66,14 @@ def derive(key: bytes, kind: bytes, *parts: bytes) -> bytes:
 
 
 def lane_root(secret: bytes, dialler: NodeKey, answerer: NodeKey) -> bytes:
-    """What the lanes of one control connection derive from; both keys as TLS has proven them."""
+    """The root key for the lanes of one control connection. TLS must have proven both node keys."""
     return derive(secret, b"lanes", dialler.raw, answerer.raw)
 
 
 def machine_proof(own: NodeKey, peer: NodeKey) -> bytes:
-    """What only who runs on this machine can say, said on loopback only; random where the system has no such thing.
+    """A proof that we run on this machine, sent only on loopback. Random if the system has no boot id.
 
-    The system's own id, sent as it is, would show that two keys are used by one person.
+    Sending the boot id itself would reveal that one person uses two keys.
     """
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()
@@ -83,7 +83,10 @@ def machine_proof(own: NodeKey, peer: NodeKey) -> bytes:
 
 
 class Ticket(Struct, frozen=True):
-    """What opens a lane, once: sent by who dialled the control connection, `number` of which the other end chose."""
+    """A single-use token that opens a lane. The dialler of the control connection sends it.
+
+    `number` identifies the control connection, and is chosen by the answerer.
+    """
 
     bulk: Bulk
     mode: Mode
@@ -92,16 +95,16 @@ class Ticket(Struct, frozen=True):
 
     @property
     def head(self) -> bytes:
-        """The part that says something."""
+        """The encoded fields, without the MAC."""
         return _TICKET.pack(LANE_MAGIC, self.bulk, self.mode, self.number, self.count)
 
     def encode(self, root: bytes) -> bytes:
-        """All of it."""
+        """The encoded fields and their MAC."""
         return self.head + derive(root, b"ticket", self.head)[:16]
 
     @classmethod
     def parse(cls, octets: bytes) -> Ticket:
-        """Reads a ticket, whose root is then to be found by its number; raises RemoteProtocolError."""
+        """Parses a ticket. The caller then looks up the root by `number`. Raises RemoteProtocolError."""
         try:
             magic, bulk, mode, number, count = _TICKET.unpack(octets[: _TICKET.size])
             ticket = cls(Bulk(bulk), Mode(mode), number, count)
@@ -112,19 +115,19 @@ class Ticket(Struct, frozen=True):
         return ticket
 
     def is_genuine(self, octets: bytes, root: bytes) -> bool:
-        """Whether who wrote these bytes knows the root."""
+        """Whether the ticket's MAC was made with `root`."""
         return hmac.compare_digest(octets, self.encode(root))
 
 
 class Counts:
-    """The counts of one control connection's tickets, at the end that answered. Asked once a ticket is genuine."""
+    """The answerer's replay window for the tickets of one control connection. Use it only for genuine tickets."""
 
     def __init__(self) -> None:
         self._top = 0
         self._seen: set[int] = set()
 
     def take(self, count: int) -> bool:
-        """Whether a lane may be opened with this count: never twice, and none that is far behind."""
+        """Whether this count may open a lane. Rejects a count that was used before or is too old."""
         if count <= self._top - COUNT_WINDOW or count in self._seen:
             return False
         self._top = max(self._top, count)
@@ -146,11 +149,11 @@ class Seal:
         self.is_ended = False
 
     def seal(self, octets: memoryview, block: memoryview) -> memoryview:
-        """Writes the next block; of no octets, the last one.
+        """Encrypts the next block. Empty `octets` make the final block.
 
         Args:
-            octets: at most BLOCK_BYTES_MAX.
-            block: has room for HEAD_BYTES and TAG_BYTES more; the used part is returned.
+            octets: at most BLOCK_BYTES_MAX bytes.
+            block: the output buffer, longer by HEAD_BYTES and TAG_BYTES. The used part is returned.
         """
         assert len(octets) <= BLOCK_BYTES_MAX
         nonce = self._next_nonce(sends=True)
@@ -163,7 +166,7 @@ class Seal:
 
     @staticmethod
     def size_of(head: bytes) -> int:
-        """How many bytes of data the block that begins so has; raises RemoteProtocolError before any is read."""
+        """The data length in a block's header. Raises RemoteProtocolError if too large, before any data is read."""
         size = int.from_bytes(head, "big")
         if size > BLOCK_BYTES_MAX:
             raise RemoteProtocolError(f"a block of {size} bytes on a lane")
@@ -185,7 +188,7 @@ class Seal:
         self.is_ended = not octets
 
     def _next_nonce(self, *, sends: bool) -> bytes:
-        """Of each block once. The lane counts as ended until the block is done, so a fault is final."""
+        """A unique nonce for the next block. The lane counts as ended until the block is done, so errors are final."""
         if self.is_ended or sends != self._sends:
             raise RemoteProtocolError("a lane goes on after its end, or in the wrong direction")
         self.is_ended = True

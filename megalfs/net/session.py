@@ -33,7 +33,7 @@ CONTROL_QUEUE_BYTES_MAX = 4 << 20
 
 
 class SessionTotals(Struct):
-    """Bytes of pieces, verified in and sent out, and how many fewer came in."""
+    """Bytes of pieces: received and verified, saved on the link while receiving, and sent."""
 
     bytes_in: int = 0
     bytes_saved: int = 0
@@ -41,8 +41,10 @@ class SessionTotals(Struct):
 
 
 class Control:
-    """The frames of a control connection. They are taken where the loop reads them, with no task between the two:
-    a node with fifteen peers hears hundreds of small frames a second.
+    """The frames of a control connection.
+
+    They are handled in the event loop's read callback, without a task in between, because a node with fifteen peers
+    receives hundreds of small frames a second.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -50,28 +52,28 @@ class Control:
         self.connection = connection
         self.peer = connection.peer
         self._decoder = Decoder()
-        self._early: list[Message] = []  # until somebody reads
+        self._early: list[Message] = []  # messages that arrive before `read` is called
         self._received: Callable[[Message], None] = self._early.append
         self._came = asyncio.Event()
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         connection.attach(self._take, self._end)
 
     def greet(self, hello: Hello) -> None:
-        """Says who we are."""
+        """Sends our hello."""
         self.connection.write(encode(hello))
 
     def refuse(self, error: MegalfsError) -> None:
-        """Says instead why we will not talk with this node, and hangs up."""
+        """Sends a refusal with its reason instead of a hello, and closes the connection."""
         self.connection.write(encode(Refuse(0, *refusal_of(error))))
         self.connection.close()
 
     async def greeting(self) -> Hello:
-        """Who the other end says it is: its first message.
+        """Waits for the peer's hello, which must be its first message.
 
         Raises:
-            MegalfsError: of the kind of its refusal.
-            RemoteProtocolError: it says something else.
-            TemporaryError: it left, or said nothing in time.
+            MegalfsError: the peer refused, with this kind of error.
+            RemoteProtocolError: the peer sent another message.
+            TemporaryError: the peer disconnected or timed out.
         """
         if not await wait_at_most(HANDSHAKE_S_MAX, self._came):
             raise TemporaryError("the peer said no hello in time")
@@ -89,7 +91,7 @@ class Control:
 
         Raises:
             OSError: the connection broke.
-            MegalfsError: of the decoder, or of `received`; then nothing more is read.
+            MegalfsError: the decoder or `received` raised it. Reading then stops.
         """
         early, self._early = self._early, []
         for message in early:
@@ -112,7 +114,7 @@ class Control:
             self._ended.set_result(None)
         else:
             self._ended.set_exception(error)
-            self._ended.exception()  # nobody may be reading yet
+            self._ended.exception()  # marks it as retrieved, since `read` may not be running yet
 
 
 class Session(Struct, eq=False):
@@ -120,17 +122,17 @@ class Session(Struct, eq=False):
 
     Attributes:
         id: the number by which the core knows this session.
-        root: what the lanes of this session derive their keys from.
-        number, counts: of its tickets, where it dialled us.
-        tickets_made: where we dialled it.
-        is_plain: whether lanes need no seal: nobody else is on the path, or so both ends say.
-        lanes_failed: how many lanes have ended since a piece came or left whole.
-        name: `host:port` as people know the peer: what was dialled, or where it says it listens.
+        root: the secret from which the lanes derive their keys.
+        number, counts: the number and replay window for the peer's tickets, if it dialled us.
+        tickets_made: how many tickets we made, if we dialled.
+        is_plain: whether lanes are unencrypted, because the path is private or both ends declare it so.
+        lanes_failed: how many lanes have ended since a whole piece was last received or sent.
+        name: the peer's `host:port` for display: the dialled address, or its advertised one.
         is_dialer: whether we opened the connections.
-        dialled: where we found it, when we dialled.
-        source: where the peer came from, when it dialled us, with the port that it says it listens on.
-        joins_sent: what we take part in, as far as the peer knows; each is set once the peer does not.
-        addresses: where others may dial the peer, as far as we know; the first one is where we see it, or it says.
+        dialled: the address at which we reached the peer, if we dialled.
+        source: the peer's source host with its advertised port, if it dialled us.
+        joins_sent: the swarms that we told the peer we joined. Each event is set once the peer is not in that swarm.
+        addresses: the peer's known addresses, for others to dial. The first is the observed or advertised one.
     """
 
     id: int
@@ -159,12 +161,12 @@ class Session(Struct, eq=False):
 
     @property
     def key(self) -> NodeKey:
-        """Whom TLS has proven."""
+        """The peer's key, as proven by TLS."""
         return self.control.peer
 
     @property
     def is_exposed(self) -> bool:
-        """Whether others could be on the path all the same: the two ends are not on one machine."""
+        """Whether an attacker could be on the path, because the peer is on another machine."""
         return not is_loopback(self.control.connection.remote[0])
 
     @property
@@ -177,7 +179,7 @@ class Session(Struct, eq=False):
         self.send_encoded(encode(message))
 
     def send_encoded(self, frame: bytes) -> None:
-        """As `send`, for news that many peers get: encoded once."""
+        """Like `send`, for a message that is encoded once for many peers."""
         if self.is_closed:
             return
         connection = self.control.connection
@@ -220,7 +222,7 @@ class Session(Struct, eq=False):
             self.uploads.put(None)
 
     def drop_uploads(self) -> None:
-        """Of a session that has ended: nothing that waits will be sent."""
+        """Fails all queued uploads, after the session has ended."""
         with contextlib.suppress(queue.Empty):
             while True:
                 upload = self.uploads.get_nowait()

@@ -1,7 +1,8 @@
-"""URLs that a server answers only with a signature, and each signature only for a time.
+"""URLs that need a signature, which expires.
 
-A pull knows such a URL without its signature, which may be as good as a password. `net/webseed.py` asks for one when it
-first reads there, and again when the server refuses the old one: keys of a role end after an hour, a pull may not.
+A pull holds such a URL without its signature, since the signature is a credential. `net/webseed.py` requests a
+signature before its first read, and again when the server refuses the old one. A role's keys expire after an hour, and
+a pull may take longer.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable
 
-URLS_MAX = 10_000  # a command pulls a few files at a time: what was added so long ago is done
+URLS_MAX = 10_000  # a command pulls a few files at a time, so older entries are no longer in use
 
 _signers: OrderedDict[str, Callable[[], str]] = OrderedDict()
 _lock = threading.Lock()
@@ -26,7 +27,7 @@ def sign_with(url: str, signer: Callable[[], str]) -> None:
 
 
 def signed(url: str) -> str:
-    """The URL with a new signature; as it is where it needs none."""
+    """The URL with a new signature, or unchanged if it needs none."""
     with _lock:
         signer = _signers.get(url)
         if signer is not None:

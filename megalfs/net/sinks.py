@@ -1,8 +1,9 @@
-"""Where received pieces go: the part of a pull that lanes see, and the verified way into it.
+"""Verifies received pieces and writes them to a pull.
 
-A lane knows nothing of disks or of the scheduler. It is handed a `Sink` (what the pieces must be, and where
-their bytes go) and a `Receiver` that reads a run in granules of whole chunks: fill the buffer, one C call
-hashes all chunks of it with the GIL released, one write. What fails its chunk id is never written.
+A lane does not deal with disks or the scheduler. It gets a `Sink`, which describes the expected pieces and stores their
+bytes. A `Receiver` reads a run in granules, which are batches of whole chunks. For each granule it fills the buffer,
+hashes all chunks in one C call with the GIL released, and writes once. A chunk that does not match its id is never
+written.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from megalfs.formats.ids import ManifestId, Oid
 
 log = logging.getLogger(__name__)
 
-# One receive, one hash call, one write; less and much more were slower. A chunk of the default profile has at most
-# 1 MiB; where one is larger, it is a granule alone.
+# The size of one receive, hash call and write. Smaller and much larger sizes were slower. A chunk of the default
+# profile has at most 1 MiB. A larger chunk is a granule by itself.
 GRANULE_BYTES = 1 << 20
-# The first of a lane is short and each next one twice as long: what a broken lane brought is worth something.
+# A lane's granules start at this size and then double, so a lane that breaks early still delivers pieces.
 GRANULE_BYTES_FIRST = 128 << 10
-# Verified pieces are reported at once on slow links and in batches on fast ones: haves are worth 5 ms.
+# Verified pieces are reported at once on slow links and in batches on fast ones. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
 REPORT_BYTES = 4 << 20
 
@@ -45,10 +46,10 @@ class BaseReader(Protocol):
     """Other versions of a blob, which both ends of a link have."""
 
     def find(self, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
-        """Which one the next bytes of the blob are like, and where in it; how many of `size` that is true of."""
+        """Matches the blob at `offset` to a base. Returns the bytes covered (up to `size`), and base and offset."""
 
     def read(self, oid: Oid, offset: int, view: memoryview) -> bool:
-        """Fills `view` from one of them; False when that is not here, or not what it was."""
+        """Fills `view` from a base. Returns False if the base is missing or has changed."""
 
 
 class Sink(Protocol):
@@ -65,12 +66,12 @@ class Sink(Protocol):
 
 
 class LaneReporter(Struct, frozen=True):
-    """Where a lane reports, from its thread.
+    """The callbacks that a lane calls from its thread.
 
     Attributes:
         verified: consecutive pieces are verified and written.
-        corrupt: these pieces came with wrong bytes.
-        progressed: so many bytes came that cannot be verified yet; a sign of life on a slow link.
+        corrupt: these pieces arrived with wrong bytes.
+        progressed: this many bytes arrived and cannot be verified yet. It shows that a slow link is alive.
     """
 
     verified: Callable[[ManifestId, int, int], None]
@@ -91,14 +92,14 @@ class GranuleBuffer:
         self.view = memoryview(self._memory)
 
     def part(self, size: int) -> memoryview:
-        """The first `size` bytes; it grows for a chunk that is larger, which `CHUNK_BYTES_MAX` bounds."""
+        """The first `size` bytes. The buffer grows for a larger chunk, up to `CHUNK_BYTES_MAX`."""
         if size > len(self.view):
             self.close()
             self._open(size)
         return self.view[:size]
 
     def close(self) -> None:
-        """Gives the memory back; while the traceback of an error holds a part of it, it stays until that goes."""
+        """Frees the memory. If a traceback still holds a view of it, it is freed with that traceback."""
         self.view.release()
         with suppress(BufferError):
             self._memory.close()
@@ -121,15 +122,15 @@ class Receiver:
         self._granule_bytes = GRANULE_BYTES_FIRST
 
     def receive(self, fill: Fill, sink: Sink, first: int, count: int, *, has_proofs: bool = True) -> bool:
-        """Receives parts `first` .. `first + count`; False when some had wrong bytes (the rest is not read).
+        """Receives parts `first` .. `first + count`. Stops reading and returns False if a part is corrupt.
 
         Args:
-            fill: fills the whole view with the next bytes of the run, or raises; tells on slow links how many
-                bytes have come since it last told.
-            has_proofs: the run begins with the proofs of chunks that it has not all parts of.
+            fill: fills the whole view with the next bytes of the run, or raises. On slow links it reports the bytes
+                received since its last report.
+            has_proofs: the run begins with the proofs of the chunks that it covers only partly.
 
         Raises:
-            TemporaryError: without them a proof was needed that is not known.
+            TemporaryError: the run has no proofs, and a required proof is unknown.
         """
         if isinstance(sink.manifest, Growing):
             return self._receive_pieces(fill, sink, sink.manifest, Run(first, count), has_claims=has_proofs)
@@ -145,7 +146,7 @@ class Receiver:
     def _receive_pieces(
         self, fill: Fill, sink: Sink, growing: Growing, run: Run, *, has_claims: bool
     ) -> bool:
-        """Pieces of a growing blob: from a node with the claims that they must fit, from the origin with ours."""
+        """Receives pieces of a growing blob. A peer's pieces must match their claims. We sign those from the origin."""
         claims = bytearray(CLAIM_BYTES * run.count if has_claims else 0)
         if has_claims:
             self._fill(fill, sink, memoryview(claims))

@@ -22,26 +22,26 @@ from megalfs.net import socks
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
-# Whatever the default route is: addresses for documentation (RFC 5737, RFC 3849).
+# Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
 _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
-# Three SYN retransmissions (1 + 2 + 4 s) is what a lossy but living path needs; more is a dead host.
+# A lossy path may need three SYN retransmissions (1 + 2 + 4 s). After that the host counts as dead.
 CONNECT_S_MAX = 7.0
-# TCP itself would ask after two hours, and give up after a quarter of one. The queues of slow links hold 10 s at worst.
+# By default TCP probes after two hours, and gives up after 15 minutes. Queues on slow links hold at most 10 s.
 ALIVE_S, PROBE_S, PROBES = 10, 5, 3
 SILENCE_S_MAX = 20
-# How long a slow granule may keep the scheduler without a sign of life; far below its shortest patience.
+# The longest gap between progress reports for a slow granule. It is far below the scheduler's shortest timeout.
 RECEIVE_TIMEOUT_S = 0.5
-# A thread that waits for a relayed part on a slow link is woken for so many bytes of it, not for every few segments,
-# which costs a swarm on thin links a third of its context switches. Longer runs are those of fast links, where bytes do
-# not trickle.
+# On a slow link, a thread that waits for a relayed part wakes only when this many bytes have arrived. Waking every few
+# segments causes a third of a swarm's context switches there. Longer runs occur only on fast links, where bytes do not
+# trickle.
 LOW_WATER_BYTES = 32 << 10
 TRICKLE_BYTES_MAX = 256 << 10
-# Unsent bytes the kernel may hold before it calls the socket unwritable. Small, so that an upload is not over for
-# us while all of it still waits here: with 256 KiB, a whole piece, up to fifteen shared an uplink of eight slots.
-# The congestion window itself is untouched.
+# The unsent bytes that the kernel may hold before the socket becomes unwritable. The limit is small, so that an upload
+# does not count as done while it is still queued. With 256 KiB, a whole piece, up to fifteen uploads shared an uplink
+# of eight slots. The congestion window is unaffected.
 NOTSENT_LOWAT_BYTES = 16 * 1024
-# Never below this many segments: `sendfile` holds back one that is not full for 0.2 s, hoping for more, and would
-# wait for it to leave before it gives more. On loopback a segment has 64 KiB.
+# The lowest such limit, in segments. `sendfile` holds back a partial segment for 0.2 s. With a lower limit it would
+# wait for that segment to leave before queueing more. On loopback a segment has 64 KiB.
 NOTSENT_SEGMENTS_MIN = 4
 LONG_RUN_BYTES = 4 << 20
 
@@ -55,11 +55,11 @@ class SocketOptions(Struct, frozen=True):
 def cannot_listen(
     address: HostPort, error: OSError | UnicodeError, *, flag: str, kind: str = ""
 ) -> MegalfsError:
-    """Why nobody can listen there: a taken port is busy, a low one not ours, no address of this machine nonsense.
+    """The error for a failed bind: the port is in use, the port is privileged, or the address is not local.
 
     Args:
-        error: of `bind`; a UnicodeError is a host name that IDNA cannot write.
-        flag: how the user names another address.
+        error: the error from `bind`. A UnicodeError means that IDNA cannot encode the host name.
+        flag: the option by which the user names another address.
     """
     line = f"cannot listen on {address}{kind}: {getattr(error, 'strerror', None) or error}"
     match getattr(error, "errno", None):
@@ -72,10 +72,10 @@ def cannot_listen(
 
 
 def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
-    """Where others find a socket of this machine: what it is bound to, else the address that the routes start from.
+    """The address at which peers reach a socket: its bound address, or for a wildcard a route's source address.
 
     Args:
-        towards: hosts that should reach us, where any are known. Nothing is sent.
+        towards: hosts that should reach us, if any are known. Nothing is sent to them.
     """
     if bound not in {"0.0.0.0", "::"}:  # noqa: S104 - compared
         return bound
@@ -84,9 +84,9 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
     for there in (*towards, *_ELSEWHERE):
         if (bound == "::" or ":" not in there) and (found := _route_from(there)):
             return found
-    from megalfs.net.lan import ipv6_addresses, lan_addresses  # with asyncio, which a publish does without
+    from megalfs.net.lan import ipv6_addresses, lan_addresses  # loads asyncio, which publish avoids
 
-    # A network without a router has no default route. Who has no IPv4 is reached by the other one: a node has both.
+    # A network without a router has no default route. A machine without IPv4 uses IPv6: a node listens on both.
     return (
         next(iter(lan_addresses()), None)
         or _route_from(_ELSEWHERE[1])
@@ -95,7 +95,7 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
 
 
 def _route_from(there: str) -> str | None:
-    """Our address on the way to a host, if there is a way."""
+    """The source address of our route to a host; None without a route."""
     family = socket.AF_INET6 if ":" in there else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -106,11 +106,11 @@ def _route_from(there: str) -> str | None:
 
 
 def notice_death(sock: socket.socket | TransportSocket, *, is_always_read: bool = False) -> None:
-    """Has a connection end within seconds when a gateway forgot it, or the machine at its other end is gone.
+    """Enables keepalive, so that a connection ends within seconds if a NAT drops it or the peer's host is gone.
 
     Args:
-        is_always_read: whether both ends read whatever comes: then one is also dead that does not take what was sent.
-            Elsewhere nothing tells that from a reader who pauses.
+        is_always_read: both ends always read, so a peer that accepts no data counts as dead too. Otherwise such a peer
+            may be a reader that pauses.
     """
     options = {"TCP_KEEPIDLE": ALIVE_S, "TCP_KEEPINTVL": PROBE_S, "TCP_KEEPCNT": PROBES}
     if is_always_read:
@@ -130,7 +130,7 @@ def tune(sock: socket.socket | TransportSocket, options: SocketOptions) -> None:
         unsent_bytes = max(NOTSENT_LOWAT_BYTES, NOTSENT_SEGMENTS_MIN * segment_bytes)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent_bytes)
     if options.congestion and hasattr(socket, "TCP_CONGESTION"):
-        # A name this kernel lacks must not cost the transfer: the system's own is always right.
+        # If the kernel lacks this algorithm, the transfer continues with the system's default.
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, options.congestion.encode("ascii"))
 
@@ -153,10 +153,10 @@ def longer_send_queue(sock: socket.socket, run_bytes: int) -> Iterator[None]:
 
 
 def dialler(family: int) -> socket.socket:
-    """A socket that will connect, not blocking, from a port that is its own; raises OSError.
+    """A non-blocking client socket, bound to a port of its own. Raises OSError.
 
-    Else the system lets connections to several places share one, also with those that ended a minute ago. Nobody could
-    then connect from that port once more, as two nodes do that want to leave a relay.
+    Without the bind, the kernel may share the port with connections to other hosts, including those closed a minute
+    ago. Hole punching could then not connect from that port again.
     """
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -170,7 +170,7 @@ def dialler(family: int) -> socket.socket:
 
 
 async def connect_again(sock: socket.socket | TransportSocket) -> socket.socket:
-    """Another connection to where `sock` is connected, not blocking; raises OSError."""
+    """Opens another non-blocking connection to the peer of `sock`. Raises OSError."""
     import asyncio
 
     again = dialler(sock.family)
@@ -206,7 +206,7 @@ def receive_exactly(
     at_end = len(view) - LOW_WATER_BYTES
     try:
         if 0 < at_end <= TRICKLE_BYTES_MAX:
-            # As long as more than that is to come, so that we are always woken.
+            # Use the low-water mark only while more than that is still due, or we might never wake.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, LOW_WATER_BYTES)
             _fill(sock, view[:at_end], progressed)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
@@ -232,7 +232,7 @@ def _fill(sock: socket.socket, view: memoryview, progressed: Callable[[int], Non
 
 
 def abort(sock: socket.socket) -> None:
-    """Ends a connection at once (RST), waking whoever is blocked on it; the other side sees no clean end."""
+    """Resets a connection (RST), and wakes any thread that is blocked on it. The peer sees no clean end."""
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     with contextlib.suppress(OSError):
@@ -250,15 +250,15 @@ def is_own_address(sock: socket.socket | TransportSocket) -> bool:
     return True
 
 
-# Of <linux/rtnetlink.h>: links, and addresses and routes of both families.
+# From <linux/rtnetlink.h>: the groups for links, and for IPv4 and IPv6 addresses and routes.
 _NETWORK_GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 
 
 def watch_network(changed: Callable[[], None]) -> Callable[[], None]:
-    """Calls `changed` on the running loop whenever this machine gets or loses an address; returns what ends that.
+    """Calls `changed` on the running loop when this machine gains or loses an address. Returns a stop function.
 
-    So a laptop that wakes up in a train does not wait for the next try. Where the system does not tell, nothing is
-    called.
+    A laptop that wakes on another network thus need not wait for the next retry. On systems without such notifications,
+    `changed` is never called.
     """
     import asyncio
 
@@ -272,7 +272,7 @@ def watch_network(changed: Callable[[], None]) -> Callable[[], None]:
         return lambda: None
 
     def read() -> None:
-        with contextlib.suppress(OSError):  # too many at once: they were news all the same
+        with contextlib.suppress(OSError):  # an overflow of the queue also means a change
             while news.recv(1 << 16):
                 pass
         changed()

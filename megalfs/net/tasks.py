@@ -1,7 +1,7 @@
-"""Work that runs beside everything else, and waiting that has an end.
+"""Background tasks, and waiting with a timeout.
 
-The event loop keeps no task alive by itself, and says nothing of one that failed until it is collected. Who starts
-work that nobody awaits keeps it here: a failure is logged at once, and `close` ends what still runs.
+The event loop does not keep tasks alive, and reports a failed task only when it is garbage collected. `Tasks` holds
+tasks that are not awaited. It logs a failure at once, and `close` cancels the tasks that still run.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Tasks:
         return len(self._running)
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Runs `work` beside everything else; it may be awaited or cancelled like any task."""
+        """Runs `work` in the background. The task may be awaited or cancelled like any other."""
         task = asyncio.create_task(work)
         self._running.add(task)
         task.add_done_callback(self._ended)
@@ -55,17 +55,17 @@ class Tasks:
             )
 
     async def until_fewer(self, count: int) -> None:
-        """Waits until fewer than so many run."""
+        """Waits until fewer than `count` tasks run."""
         while len(self._running) >= count:
             await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
 
     async def join(self) -> None:
-        """Waits until all that runs now has ended, however it ended."""
+        """Waits until all current tasks have ended, successfully or not."""
         await asyncio.gather(*self._running, return_exceptions=True)
 
     async def close(self) -> None:
-        """Cancels what runs, and waits until it has ended."""
-        try:  # who is cancelled before his first step cannot even close what he was given
+        """Cancels all tasks, and waits until they have ended."""
+        try:  # a task that is cancelled before its first step cannot close its resources
             await asyncio.sleep(0)
         finally:
             for task in self._running:

@@ -19,18 +19,19 @@ RECEIVE_BYTES = 256 << 10  # sixteen records a system call
 
 
 class TlsSocket:
-    """What `http.client` wants of a socket, over a connected one. For one thread, but `shutdown`.
+    """TLS over a connected socket, with the methods that `http.client` needs. Only `shutdown` is thread-safe.
 
-    That one may be a TlsSocket too: to a server, through a proxy that is spoken to over TLS.
+    The underlying socket may be a TlsSocket too, for a tunnel through an HTTPS proxy.
     """
 
     def __init__(
         self, sock: socket.socket | TlsSocket, context: ssl.SSLContext, hostname: str | None
     ) -> None:
-        """Shakes hands; the socket is closed when that fails.
+        """Runs the handshake, and closes the socket if that fails.
 
         Raises:
-            OSError: the peer went away, or ssl.SSLError: its certificate is not for `hostname`.
+            OSError: the peer disconnected.
+            ssl.SSLError: the peer's certificate is not for `hostname`.
         """
         self._sock = sock
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -44,7 +45,7 @@ class TlsSocket:
 
     @property
     def certificate(self) -> bytes | None:
-        """What the other end showed, DER."""
+        """The peer's certificate (DER)."""
         return self._tls.getpeercert(binary_form=True)
 
     def _shake_hands(self) -> None:
@@ -69,12 +70,12 @@ class TlsSocket:
             self._incoming.write_eof()
 
     def read_into(self, view: memoryview) -> int:
-        """Fills the view as far as bytes come without waiting for more; at least one, or 0 at the end."""
+        """Reads the available bytes into `view`, waiting only for the first. Returns their count, or 0 at the end."""
         got = 0
         try:
             while got < len(view):
                 try:
-                    # typeshed says bytes, which come where no buffer is given.
+                    # typeshed declares bytes, but with a buffer `read` returns a count.
                     count: int = self._tls.read(len(view) - got, view[got:])  # type: ignore[assignment]
                 except ssl.SSLWantReadError:
                     self._send_pending()  # the answer to a KeyUpdate
@@ -86,16 +87,16 @@ class TlsSocket:
                         break
                     got += count
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            pass  # HTTP says itself whether all has come
+            pass  # HTTP detects truncation itself
         return got
 
     def sendall(self, block: ReadableBuffer) -> None:
-        """Sends all of it."""
+        """Encrypts and sends the whole block."""
         self._tls.write(block)
         self._send_pending()
 
     def recv_into(self, view: memoryview) -> int:
-        """As a socket does."""
+        """Like `socket.recv_into`."""
         return self.read_into(view)
 
     def setsockopt(self, level: int, name: int, value: int) -> None:
@@ -111,11 +112,11 @@ class TlsSocket:
         return io.BufferedReader(raw, buffering) if buffering else raw
 
     def shutdown(self, how: int) -> None:
-        """Ends the connection under whoever waits for it."""
+        """Shuts the connection down, which wakes any thread that is blocked on it."""
         self._sock.shutdown(how)
 
     def close(self) -> None:
-        """Closes the connection, once no file of it is open."""
+        """Closes the connection, once all files from `makefile` are closed."""
         self._sock.close()
 
 

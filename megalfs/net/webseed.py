@@ -1,12 +1,13 @@
 """Web seeds: a plain HTTP server with Range as a source of pieces (the idea of BEP 19), or of the whole blob.
 
-An origin is asked for runs like a peer, by threads of its own with one kept-alive connection each. Everything
-it sends passes the same verification. Its oddities are told apart because the reactions differ: it has no
-such file, it refuses, it ignores Range (usable as a whole only), it changed in the middle, it is unwell.
+An origin is asked for runs like a peer, and its bytes pass the same verification. It has its own threads, each with one
+keep-alive connection. These failures are distinguished, since each needs a different reaction: the file is missing, the
+server refuses, it ignores Range (usable for the whole file only), the file changed during the download, or the server
+is unavailable.
 
-Three habits cost nothing. A connection that breaks after it brought something is taken up where it broke, since some
-servers end each after a megabyte. Where a redirect leads is remembered only until it refuses: signed URLs expire. And a
-link that refuses after a while is renewed, where its headers say by whom.
+Three kinds of recovery cost nothing. A connection that breaks after delivering data is resumed, since some servers
+close every connection after a megabyte. A redirect's target is cached only until it refuses, since signed URLs expire.
+An expired link is renewed if its `LinkHeaders` have a `renew` function.
 """
 
 from __future__ import annotations
@@ -42,22 +43,21 @@ from megalfs.net.routes import LinkHeaders
 from megalfs.net.signed_urls import signed
 from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver, Sink
 
-READERS_HEADER = "Megalfs-Readers"  # of a node: the keys that get the blob, where not everybody does
-# So many bytes are a sign of life: few of a slow origin, or it would be taken for a silent one.
+READERS_HEADER = "Megalfs-Readers"  # in a node's response: the access list of a restricted blob
+# The bytes per progress report. Reads from a slow origin are small, or the origin would seem stalled.
 READ_BYTES_FIRST, READ_BYTES = 8 << 10, 512 << 10
 SIGN_S = 0.5
 LANES = 2
-SKIPPED_COPIES_MAX = 3  # of a blob: what is read and thrown away at a server without Range
-GROWING_LANES = 4  # one node reads for all: where the origin limits each connection, more of them help
-RESUME_BYTES_MIN = 4 << 10  # a connection that brought less before it broke is not worth another one at once
-EXPIRED = frozenset({400, 401, 403, 404, 410})  # what a signed URL answers when its time is over
-RENEWALS_MAX = (
-    4  # other connections may have used a new link up, but one that always refuses will not get better
-)
-BUSY_MAX = 3  # times that a server may send us away with Retry-After, for one request
-# RFC 9110 section 14.1: names of units are the same in any case.
+SKIPPED_COPIES_MAX = 3  # limits the bytes discarded at a server without Range, in blob sizes
+GROWING_LANES = 4  # one node reads for all, and the origin may limit the rate per connection
+RESUME_BYTES_MIN = 4 << 10  # a connection that broke after fewer bytes is not resumed at once
+EXPIRED = frozenset({400, 401, 403, 404, 410})  # the statuses of an expired signed URL
+# Other connections may have used up a new link, so retry. A link that always fails will not recover.
+RENEWALS_MAX = 4
+BUSY_MAX = 3  # how often one request obeys Retry-After
+# RFC 9110 section 14.1: range units are case-insensitive.
 _CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+|\*)\s*\Z", re.IGNORECASE)
-# Of the registry of HTTP content codings, those that compress. Other words there change no byte.
+# The registered HTTP content codings that compress. Other values in the header leave the bytes unchanged.
 _COMPRESSING = frozenset({"br", "compress", "deflate", "gzip", "x-compress", "x-gzip", "zstd"})
 
 
@@ -74,7 +74,7 @@ def origin_url(template: str, *, oid: Oid, name: str | None) -> str:
 
 
 class OtherSizeError(IntegrityError):
-    """A source says that it has another size: no byte of it was taken, and the pointer may be what is wrong."""
+    """A source reports an unexpected size. None of its bytes were used, and the pointer may be wrong."""
 
 
 class NoRangeError(RemoteProtocolError):
@@ -104,31 +104,30 @@ class Origin:
     ) -> None:
         """
         Args:
-            private: the server is a node, and is shown this key.
+            private: the key to authenticate with, if the server is a node.
         """
         self.url = url
-        self.readers: tuple[str, ...] = ()  # whom the blob is for, as the last answer said
+        self.readers: tuple[str, ...] = ()  # the blob's access list, from the last response
         self._private = private
         self._proxies = proxies
         self._link = headers if isinstance(headers, LinkHeaders) else LinkHeaders(headers or {})
-        self._at, self._headers = url, dict(self._link)  # newer ones, once these have expired
-        self._renewals = 0  # since a link was good
-        self._goal: tuple[str, dict[str, str]] | None = (
-            None  # where the last redirect led, and what is sent there
-        )
+        self._at, self._headers = url, dict(self._link)  # replaced when the link expires
+        self._renewals = 0  # since the last successful response
+        # The target of the last redirect, and the headers for it.
+        self._goal: tuple[str, dict[str, str]] | None = None
         self._connection: HttpConnection | None = None
         self._etag: str | None = None
         self._is_cut = threading.Event()
 
     @property
     def name(self) -> str:
-        """How people know it."""
+        """The URL for display, without its query."""
         return shown_url(self.url)
 
     def size(self) -> int | None:
-        """Of the whole blob in bytes, where the server says it; raises as `check_status` maps refusals.
+        """The blob's size in bytes, if the server reports it. Raises the errors of `check_status`.
 
-        One byte is asked for: a signed URL often allows no HEAD.
+        It requests one byte, since a signed URL often does not allow HEAD.
         """
         response = self._open({"Range": "bytes=0-0"})
         self.close()
@@ -171,7 +170,7 @@ class Origin:
             if match is not None and int(match[1]) == offset:
                 self._check_encoding(response, match[3], total)
                 return response, offset
-        if offset and response.status in {206, 416}:  # another range than asked, or none: then all of it
+        if offset and response.status in {206, 416}:  # the range failed, so request the whole file
             self.close()
             response = self._open({})
         check_status(response.status, self.name)
@@ -182,7 +181,7 @@ class Origin:
         return response, 0
 
     def fill_range(self, offset: int, size: int, total: int) -> Fill:
-        """Asks as `fetch_range`; what it returns fills views with the bytes of the range, in order."""
+        """Like `fetch_range`, but returns a function that fills views with the bytes of the range, in order."""
         at, opened_at = offset, offset
         response = self.fetch_range(offset, size, total)
         read = fill_from(response, self.name)
@@ -213,7 +212,7 @@ class Origin:
         return fill
 
     def _end(self, response: http.client.HTTPResponse) -> None:
-        """Reads what a server says behind the last byte, such as that no chunk follows: then it can be asked again."""
+        """Reads the end of a response, such as the final HTTP chunk, so that the connection can be reused."""
         if response.isclosed():
             return
         try:
@@ -224,16 +223,16 @@ class Origin:
             self.close()
 
     def stream(self, offset: int, size: int | None) -> Iterator[tuple[int, bytes]]:
-        """The rest of the blob: where each block starts, and the block.
+        """Yields the rest of the blob as pairs of offset and block.
 
-        A server that ignores Range begins at 0, each time that its connection breaks.
+        A server that ignores Range restarts at 0 whenever its connection breaks.
 
         Args:
-            size: of the whole blob in bytes, where it is known.
+            size: the blob's size in bytes, if known.
 
         Raises:
-            OtherSizeError: the server has another size.
-            MegalfsError: as `check_status` maps refusals; a connection broke and had brought nothing new.
+            OtherSizeError: the server reports a different size.
+            MegalfsError: the server refused (see `check_status`), or a connection broke without progress.
         """
         while True:
             response, at = self.fetch_from(offset, total=size)
@@ -256,7 +255,7 @@ class Origin:
             return
 
     def cut(self) -> None:
-        """Ends the connection under a thread that waits for it, or for a busy server."""
+        """Aborts the connection. Wakes a thread that is blocked on it, or that waits for a busy server."""
         self._is_cut.set()
         if (connection := self._connection) is not None:
             connection.cut()
@@ -268,7 +267,7 @@ class Origin:
             self._connection = None
 
     def _open(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
-        """The answer; a server that is busy and says until when is asked again then."""
+        """Sends the request, and retries if a busy server answers with Retry-After."""
         for _ in range(BUSY_MAX):
             response = self._follow(headers)
             if response.status not in {429, 503}:
@@ -282,7 +281,7 @@ class Origin:
         return self._follow(headers)
 
     def _follow(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
-        """The answer from where the last redirect led; once that refuses, from the URL that was named."""
+        """Sends the request to the last redirect's target. If that refuses, falls back to the original URL."""
         if self._goal is not None:
             goal, self._goal = self._goal, None
             response = self._walk(*goal, headers)
@@ -322,12 +321,12 @@ class Origin:
     def _check_encoding(
         self, response: http.client.HTTPResponse, told: str | None, total: int | None
     ) -> None:
-        """Refuses what was compressed on its way.
+        """Rejects a response that was compressed for the transfer.
 
-        A file that is stored compressed may come with the same header: that one has a size, the one we want.
+        A file that is stored compressed may have the same header. It is accepted, because it has the expected size.
 
         Args:
-            told: how many bytes the server says that all of it has.
+            told: the total size in bytes that the server reports.
         """
         words = {each.strip().lower() for each in response.headers.get("Content-Encoding", "").split(",")}
         is_stored = told is not None and told.isdecimal() and total in {None, int(told)}
@@ -381,7 +380,7 @@ def blocks(response: http.client.HTTPResponse, url: str, size: int) -> Iterator[
             yield block
     except (OSError, http.client.HTTPException) as error:
         raise _broken_answer(url, error) from error
-    if response.length:  # read1 does not say so itself
+    if response.length:  # read1 does not report a truncated body
         raise TemporaryError(f"{url} ended early")
 
 
@@ -446,7 +445,7 @@ class _RunQueue:
 
 
 class WebSeedReports(Struct, frozen=True):
-    """Where a web seed reports, from its threads: as `LaneReporter`, and a run that begins, and one that failed."""
+    """The callbacks of a web seed's threads: a `LaneReporter`, and one each for a run's start and failure."""
 
     progress: LaneReporter
     arriving: Callable[[int, int], None]
@@ -469,8 +468,8 @@ class WebSeed:
     ) -> None:
         """
         Args:
-            headers: are sent to this server and to nobody else.
-            is_beside_peers: a server without Range is used too. Alone, one plain stream serves it better.
+            headers: sent only to this server.
+            is_beside_peers: also use a server without Range. Without peers, one plain stream reads it better.
         """
         is_growing = isinstance(sink.manifest, Growing)
         forward = _ForwardReader(Origin(url, proxies=proxies, headers=headers), sink.manifest.size)
@@ -488,11 +487,11 @@ class WebSeed:
         self._runs.wanted.put(run)
 
     def cancel(self, run: Run) -> None:
-        """Of a run that was queued, no more is read."""
+        """Cancels a queued run. No more of it is read."""
         self._runs.unwanted.add(run)
 
     def close(self) -> None:
-        """Cuts the connections; what is queued or on its way fails or is never heard of."""
+        """Aborts the connections. Queued and active runs either fail or are never reported."""
         for lane in self._lanes:
             lane.shut()
             self._runs.wanted.put(None)
@@ -545,7 +544,7 @@ class _Lane(threading.Thread):
             buffer.close()
 
     def shut(self) -> None:
-        """Ends the lane from another thread; the caller also queues a None, for a lane that waits."""
+        """Ends the lane from another thread. The caller must also queue a None, to wake an idle lane."""
         self._stop.set()
         self._origin.cut()
         if self._runs.forward is not None:

@@ -1,11 +1,11 @@
-"""Who is at the other end: TLS proves the key of a node's certificate, and the key is the node.
+"""Authenticates peers. TLS proves the key in a node's certificate, and that key identifies the node.
 
-Python's `ssl` asks a client for a certificate only where an authority vouches for it. So there is one, `AUTHORITY`,
-whose private key stands below for everybody to read: what it signs says nothing. What counts is that TLS 1.3 lets
-nobody show a certificate without the private half of its key. All certificates are equal but for that key and the
-authority's signature, so `key_of` compares bytes and needs no parser.
+Python's `ssl` requests a client certificate only if an authority vouches for it. `AUTHORITY` exists for that reason.
+Its private key is published below, so its signatures prove nothing. Security comes from TLS 1.3: a peer cannot present
+a certificate without the matching private key. Certificates differ only in that key and the authority's signature, so
+`key_of` compares bytes and needs no parser.
 
-The authority belongs in the two contexts made here, and nowhere else.
+Use the authority only in the two contexts made here.
 """
 
 from __future__ import annotations
@@ -23,9 +23,8 @@ from megalfs.core.signing import SIGNATURE_BYTES, SigningKey, is_anybodys
 from megalfs.errors import RemoteProtocolError
 
 ALPN = "megalfs/2"
-ALPN_HTTP = (
-    "megalfs-http/2"  # the routes of a node, for what is long; both ends prove their keys there as well
-)
+# A node's HTTP routes, for large messages. Both ends prove their keys there as well.
+ALPN_HTTP = "megalfs-http/2"
 
 # Everything before the 32 bytes of the key: version 3, serial 1, Ed25519, issuer "megalfs", 1970 to 9999 (machines
 # without a clock begin in 1970), subject "megalfs node".
@@ -35,7 +34,7 @@ _HEAD = bytes.fromhex(
 )
 # Everything between the key and the signature: the authority's key identifier, Ed25519.
 _TAIL = bytes.fromhex("a317301530130603551d23040c300a80086d6567616c667332300506032b6570034100")
-_OUTER_BYTES, _ALGORITHM_BYTES = 3, 10  # of `_HEAD` and `_TAIL`: what the signature does not cover
+_OUTER_BYTES, _ALGORITHM_BYTES = 3, 10  # the unsigned bytes of `_HEAD` and `_TAIL`
 _AUTHORITY_SEED = b"megalfs: anybody may issue this!"
 AUTHORITY = bytes.fromhex(
     "3082016530820117a003020102020101300506032b657030123110300e06035504030c076d6567616c66733020170d3730303130313030303030"
@@ -46,21 +45,21 @@ AUTHORITY = bytes.fromhex(
     "032b65700341001f6b607f9002813d86f8ac1bc173c30923e447a90630c6dc66a8abfd8d4027ccc8b708367275914a39bc383ae8ea3d8cb95643"
     "334973a1a52d3616b9897a3e02"
 )
-"""DER. It may issue no further authorities and vouch for no web site, should anybody ever install it."""
+"""DER. Even if installed in a trust store, it cannot issue further authorities or vouch for a web site."""
 
 # PKCS #8 of Ed25519, before the 32 bytes
 _PRIVATE_KEY_HEAD = bytes.fromhex("302e020100300506032b657004220420")
 
 
 class Contexts(NamedTuple):
-    """How a node speaks TLS, to whoever calls it and to whom it calls."""
+    """A node's TLS contexts for incoming and outgoing connections."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
 
 
 def certificate_of(key: NodeKey) -> bytes:
-    """The certificate of a node, DER, 243 bytes: anybody can make it, only the node can use it."""
+    """A node's certificate (DER, 243 bytes). Making it needs only the public key; using it needs the private key."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     covered = _HEAD[_OUTER_BYTES:] + key.raw + _TAIL[:-_ALGORITHM_BYTES]
@@ -69,10 +68,10 @@ def certificate_of(key: NodeKey) -> bytes:
 
 
 def key_of(certificate: bytes | None) -> NodeKey:
-    """The node that a certificate (DER) is of, once TLS has checked that the other end holds its key.
+    """The node key in a certificate (DER). TLS must have checked that the peer holds this key.
 
     Raises:
-        RemoteProtocolError: it is no node's, or of a key that anybody can sign for.
+        RemoteProtocolError: it is not a node's certificate, or signatures for its key can be forged.
     """
     start, stop = len(_HEAD), len(_HEAD) + KEY_BYTES
     if (
@@ -113,7 +112,7 @@ def _pem(kind: str, der: bytes) -> str:
 
 
 def _load_chain(context: ssl.SSLContext, chain: str) -> None:
-    """OpenSSL takes certificate and key from a file only: one in memory, where the system has such files."""
+    """Loads certificate and key. OpenSSL reads them only from a file, so an in-memory file is used if possible."""
     if hasattr(os, "memfd_create") and Path("/proc/self/fd").is_dir():
         with os.fdopen(os.memfd_create("megalfs"), "w") as file:
             file.write(chain)

@@ -1,16 +1,16 @@
-"""One connection between two nodes: TLS 1.3 in which each end has proven its key, on whatever carries bytes.
+"""One connection between two nodes: mutually authenticated TLS 1.3 over any byte stream.
 
     _, connection = await loop.create_connection(lambda: Connection(contexts.client, expected=key), host, port)
     peer = await connection.shake()
     connection.attach(received, ended)
     connection.write(b"...")
 
-It is an asyncio protocol, so a TCP socket feeds it, and whatever else can call `data_received`, such as a QUIC stream.
-TLS runs here and not in asyncio because a caller who named a key must see the other end's key before his own
-certificate leaves: a wrong server never learns who called.
+`Connection` is an asyncio protocol. A TCP socket can feed it, and so can any caller of `data_received`, such as a QUIC
+stream. It runs TLS itself, not through asyncio, so that a client can check the server's key before sending its own
+certificate. A wrong server thus never learns the client's identity.
 
-How a connection ended says nothing about whether all was said, since anybody on the path can cut it: who needs to know
-ends with a word of his own.
+The way a connection ended does not show whether all data arrived, since an on-path attacker can cut it. A protocol that
+needs to know must send its own end marker.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from megalfs.errors import MegalfsError, NotAuthorisedError, RemoteProtocolError
 from megalfs.net.p2p.certificates import ALPN, contexts_of, key_of
 from megalfs.net.sockets import connect_again, notice_death
 
-Socket = socket.socket  # `Connection.socket` is another thing
+Socket = socket.socket  # `Connection.socket` shadows the module
 HANDSHAKE_S_MAX = 10.0
-UNPROVEN_BYTES_MAX = 32 << 10  # a handshake has 1,100, and the first words may come with the last of them
+UNPROVEN_BYTES_MAX = 32 << 10  # a handshake has 1,100 bytes, and the first data may arrive with it
 RECORD_BYTES = 16 << 10  # the most that TLS gives at once
-CLOSE_S_MAX = 60.0  # for what is still unsent: a window of a stream takes 8 s at 1 Mbit/s
+CLOSE_S_MAX = 60.0  # to flush unsent data: a stream's window takes 8 s at 1 Mbit/s
 
 Received = Callable[[bytes], None]
 Ended = Callable[[Exception | None], None]
 
 
 class DialRoute(Struct, frozen=True):
-    """How a connection came about; as it is, one end dialled the other.
+    """How a connection was established. The default means that one end dialled the other directly.
 
     Attributes:
-        is_relayed: a relay is between the two ends, so that addresses say nothing of the other one.
+        is_relayed: a relay is between the two ends, so the socket's addresses are not the peer's.
         is_proxied: a SOCKS server dialled the node itself. The socket's peer is that server, often on loopback.
-        ends: where the relay sees both, at the end that was called.
+        ends: the addresses of both nodes as the relay sees them. Set only at the node that was called.
         again: makes another TCP connection to the same node.
     """
 
@@ -59,7 +59,7 @@ class DialRoute(Struct, frozen=True):
 
 
 class Connection(asyncio.Protocol):
-    """One end of it. Nothing is read between `shake` and `attach`."""
+    """One end of a connection. It reads nothing between `shake` and `attach`."""
 
     def __init__(
         self,
@@ -71,10 +71,10 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """
         Args:
-            context: of `contexts_of`; it says which end this is.
-            expected: whom the caller named; None takes whoever answers.
+            context: from `contexts_of`. It determines whether this end is client or server.
+            expected: the key that the peer must have. None accepts any key.
             made: called with this connection when it has a transport.
-            way: how it came about, where that was not by dialling the other end.
+            way: how the connection was established, if not by a direct dial.
         """
         self.peer: NodeKey | None = None
         self.way = way or DialRoute()
@@ -91,7 +91,7 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._shaken: asyncio.Future[NodeKey] = self._loop.create_future()
         self._unproven_bytes = 0
-        self._early = b""  # what was looked at, for whoever is attached
+        self._early = b""  # bytes that `peek` read, kept for `attach`
         self._received: Received | None = None
         self._ended: Ended | None = None
         self._is_lost = False
@@ -108,19 +108,19 @@ class Connection(asyncio.Protocol):
         expected: NodeKey | None = None,
         way: DialRoute | None = None,
     ) -> Connection:
-        """On a socket that we connected, once both ends have proven their keys; raises as `shake`."""
+        """Runs the client's handshake on a connected socket. Raises the same errors as `shake`."""
         make = partial(cls, contexts_of(private).client, expected=expected, way=way)
         _, connection = await asyncio.get_running_loop().create_connection(make, sock=sock)
         await connection.shake()
         return connection
 
     async def shake(self) -> NodeKey:
-        """Waits until both ends have proven their keys; returns the other's. On any fault the connection is closed.
+        """Waits until both ends have proven their keys, and returns the peer's key. Any error closes the connection.
 
         Raises:
-            NotAuthorisedError: somebody else than expected answers.
-            RemoteProtocolError: the other end is no node.
-            TemporaryError: it left, or said nothing in time.
+            NotAuthorisedError: the peer does not have the expected key.
+            RemoteProtocolError: the other end is not a node.
+            TemporaryError: the peer disconnected or timed out.
         """
         try:
             async with asyncio.timeout(HANDSHAKE_S_MAX):
@@ -133,10 +133,10 @@ class Connection(asyncio.Protocol):
             raise
 
     async def peek(self, count: int) -> bytes:
-        """The first bytes that the other end says, at least so many; they stay for whoever is attached.
+        """Returns at least the first `count` bytes from the peer, without consuming them.
 
         Raises:
-            TemporaryError: it left, or said nothing in time.
+            TemporaryError: the peer disconnected or timed out.
         """
         said = bytearray()
         enough: asyncio.Future[None] = self._loop.create_future()
@@ -163,11 +163,11 @@ class Connection(asyncio.Protocol):
         return self._early
 
     def attach(self, received: Received, ended: Ended) -> None:
-        """Reads from now on.
+        """Starts reading.
 
         Args:
-            received: takes what comes, in any split; a MegalfsError that it raises ends the connection.
-            ended: told once, with the reason where there is one.
+            received: called with incoming bytes, split arbitrarily. If it raises MegalfsError, the connection ends.
+            ended: called once when the connection ends, with the error if there is one.
         """
         self._received, self._ended = received, ended
         if self._is_lost:
@@ -186,7 +186,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def remote(self) -> tuple[str, int]:
-        """Host and port that the other end has for this one: of a TCP connection that no relay is in."""
+        """The peer's host and port on a direct TCP connection. The host is empty through a relay or proxy."""
         if self.way.is_relayed or self.way.is_proxied:
             return "", 0
         host, port = (self.transport.get_extra_info("peername") or ("", 0))[:2]
@@ -194,17 +194,17 @@ class Connection(asyncio.Protocol):
 
     @property
     def socket(self) -> TransportSocket:
-        """Of a TCP connection: for its options and addresses."""
+        """The socket of a TCP connection, for its options and addresses."""
         sock: TransportSocket = self.transport.get_extra_info("socket")
         return sock
 
     async def again(self) -> Socket:
-        """Another TCP connection to the same node, for who dialled this one; not blocking. Raises OSError."""
+        """Opens another non-blocking TCP connection to the node that we dialled. Raises OSError."""
         return await (self.way.again() if self.way.again else connect_again(self.socket))
 
     @property
     def unsent_bytes(self) -> int:
-        """What the other end has not taken yet."""
+        """The number of bytes still in the write buffer."""
         return self.transport.get_write_buffer_size()
 
     @property
@@ -213,11 +213,11 @@ class Connection(asyncio.Protocol):
         return self.transport.is_closing()
 
     def close(self) -> None:
-        """Ends the connection when what was written is out."""
+        """Closes the connection after the queued bytes are sent."""
         if self.is_closing:
             return
         if self.peer is not None:
-            with contextlib.suppress(ssl.SSLError):  # it would wait for the other end's goodbye
+            with contextlib.suppress(ssl.SSLError):  # raised because the peer's close_notify is still due
                 self._tls.unwrap()
             self._flush()
         self._closing = self._loop.call_later(CLOSE_S_MAX, self.abort)
@@ -257,7 +257,7 @@ class Connection(asyncio.Protocol):
         self._is_lost, self._reason = True, exc
         self._end(exc)
 
-    # --- the inside ------------------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------------
 
     def _notice_death(self, *, is_always_read: bool = False) -> None:
         if (sock := self.transport.get_extra_info("socket")) is not None:  # on QUIC there is none
@@ -285,8 +285,8 @@ class Connection(asyncio.Protocol):
             self._shaken.set_result(peer)
 
     def _prove(self) -> NodeKey:
-        """Whom TLS has proven; our own certificate, where we called, has not left yet."""
-        # OpenSSL goes on where the two have no protocol in common
+        """Checks and returns the peer's key. A client has not yet sent its own certificate at this point."""
+        # OpenSSL completes the handshake even without a common ALPN protocol.
         if self._tls.selected_alpn_protocol() != ALPN:
             raise RemoteProtocolError(f"the other end does not speak {ALPN}")
         peer = key_of(self._tls.getpeercert(binary_form=True))
@@ -303,7 +303,7 @@ class Connection(asyncio.Protocol):
         self.close()
 
     def _deliver(self) -> None:
-        """Hands over what can be read. To read until TLS wants more would cost as much again for small frames."""
+        """Delivers the pending bytes. Reading until SSLWantReadError would double the cost of small frames."""
         if self._received is None:
             return
         early, self._early = self._early, b""
@@ -322,7 +322,7 @@ class Connection(asyncio.Protocol):
             self._end(error)
             self.abort()
             return
-        self._flush()  # TLS may have had something to say itself
+        self._flush()  # TLS may have produced messages of its own
 
     def _end(self, error: Exception | None) -> None:
         ended, self._ended = self._ended, None

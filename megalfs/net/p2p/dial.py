@@ -1,4 +1,4 @@
-"""One stream to a key that may be at several addresses, over TLS or QUIC: the first way that works."""
+"""Opens a stream to a key. Tries its addresses over TLS and QUIC, and uses the first that works."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from megalfs.net.p2p.stream import Carrier, PeerLink, Stream, UnreachableError
 from megalfs.net.p2p.tls import TlsCarrier
 
 NEXT_ADDRESS_S = 0.25  # as browsers wait between addresses of a host (RFC 8305)
-OTHER_CARRIER_S = 1.5  # QUIC carries packs much slower than TCP, so that one is given time
+OTHER_CARRIER_S = 1.5  # TCP gets a head start, since QUIC carries packs much more slowly
 
 
 class PeerStream(Struct, frozen=True):
@@ -30,7 +30,7 @@ class PeerStream(Struct, frozen=True):
 
     @classmethod
     async def on(cls, link: PeerLink, service: str, subject: str, *, proof: bytes = b"") -> PeerStream:
-        """A stream of a link that nothing else uses; raises what the peer refused with."""
+        """Opens a stream that is the only user of its link. Raises the peer's refusal."""
         try:
             return cls(await link.open(service, subject, proof=proof), link)
         except BaseException:
@@ -38,13 +38,13 @@ class PeerStream(Struct, frozen=True):
             raise
 
     async def close(self) -> None:
-        """Ends both."""
+        """Closes the stream and the link."""
         await self.stream.close()
         await self.link.close()
 
 
 class Dial(Struct, frozen=True):
-    """One try to reach a key: at an address, over TLS or QUIC, at this time after the first."""
+    """One attempt to reach a key: the address, TLS or QUIC, and the delay after the first attempt."""
 
     address: HostPort
     carrier: str
@@ -58,11 +58,11 @@ def dials_to(
     prefer: str = "tls",
     silent: Container[HostPort] = (),
 ) -> list[Dial]:
-    """The tries for these addresses: the next one begins soon after the last, since a dead address says nothing.
+    """Schedules the attempts for these addresses. They overlap, since a dead address never answers.
 
     Args:
         via: the only carrier to use.
-        silent: addresses that answered nothing on UDP lately.
+        silent: addresses that recently did not answer on UDP.
     """
     if via == "quic":
         socks.direct("QUIC")
@@ -83,14 +83,14 @@ async def first_link(
     *,
     failed: Callable[[Dial], None] = lambda _: None,
 ) -> tuple[Dial, PeerLink]:
-    """The first link that comes about, and how; a try begins at once when none of the ones before goes on.
+    """Returns the first successful attempt and its link. If no attempt is running, the next starts at once.
 
     Args:
-        run: raises MegalfsError.
-        failed: told of each try that did.
+        run: makes one attempt, and raises MegalfsError if it fails.
+        failed: called with each failed attempt.
 
     Raises:
-        MegalfsError: why none did.
+        MegalfsError: all attempts failed.
     """
     loop = asyncio.get_running_loop()
     waiting, running = deque(dials), dict[asyncio.Future[PeerLink], Dial]()
@@ -122,7 +122,7 @@ async def first_link(
 
 
 def _reason(failures: Mapping[Dial, MegalfsError]) -> MegalfsError:
-    """Of all failures the one that says most; on UDP silence has no reason to tell, so TLS says more."""
+    """The most informative failure. Prefers TLS errors, since a UDP timeout gives no reason."""
     by_tcp = {dial.address: error for dial, error in failures.items() if dial.carrier == "tls"}
     for dial, error in failures.items():
         if isinstance(error, NotAuthorisedError) and isinstance(by_tcp.get(dial.address), UnreachableError):
@@ -146,11 +146,11 @@ async def open_stream(
     """A stream to `key` at the first address where it answers.
 
     Args:
-        via: `quic` or `tls`, when nothing else is to be tried.
+        via: `quic` or `tls`, to try only that carrier.
 
     Raises:
         NotFoundError: there are no addresses.
-        MegalfsError: nobody answers, somebody else does, or the peer refused.
+        MegalfsError: no address answers, another key answers, or the peer refused.
     """
     carriers: dict[str, Carrier] = {"tls": TlsCarrier(private), "quic": QuicCarrier(private)}
     dials = dials_to(addresses, via=via)

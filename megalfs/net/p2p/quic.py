@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from aioquic.quic.configuration import QuicConfiguration
     from aioquic.quic.connection import QuicConnection
 
-# 1200 fits every path; what a tunnel of ours may need. Loopback and most Ethernets take it without fragments.
+# 1200 bytes fit every path, and a tunnel may need that. Loopback and most Ethernets carry this size unfragmented.
 DATAGRAM_BYTES = 1350
 WINDOW_BYTES = 4 << 20
 IDLE_S_MAX = 60.0
 FIRST_STREAM_S_MAX = 10.0
-DIAL_S_MAX = 3.0  # nobody refuses a datagram: silence is the only sign that nobody listens
+DIAL_S_MAX = 3.0  # on UDP, a timeout is the only sign of a closed port
 SOCKET_BYTES = 4 << 20  # the kernel's default of 208 KiB loses datagrams
 READ_BYTES = 64 << 10
 
@@ -84,7 +84,7 @@ class QuicCarrier:
 
 
 class _StreamTransport(asyncio.Transport):
-    """One stream of a QUIC connection, as a socket is for asyncio."""
+    """An asyncio transport over one stream of a QUIC connection."""
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, peername: object = None
@@ -116,7 +116,7 @@ class _StreamTransport(asyncio.Transport):
         connection.connection_lost(error)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        with contextlib.suppress(OSError, RuntimeError):  # the reader says why it is gone
+        with contextlib.suppress(OSError, RuntimeError):  # the reader reports the error
             self._writer.write(data)
 
     def pause_reading(self) -> None:
@@ -154,7 +154,7 @@ class QuicListener:
         self._transport: asyncio.DatagramTransport | None = None
 
     async def start(self, address: HostPort, configuration: QuicConfiguration) -> None:
-        """Raises NotAuthorisedError where UDP is forbidden, others as `cannot_listen`."""
+        """Binds the port. Raises NotAuthorisedError if UDP is forbidden, or an error from `cannot_listen`."""
         from aioquic.asyncio.server import QuicServer
 
         family = socket.AF_INET6 if address.is_ipv6 else socket.AF_INET
@@ -182,7 +182,7 @@ class QuicListener:
         return HostPort(host, port)
 
     def _accept(self, quic: QuicConnection, **_: object) -> QuicConnectionProtocol:
-        """Somebody begins to speak. Whoever opens no stream in time is hung up on: a datagram costs him nothing."""
+        """Accepts a client, and drops it unless it opens a stream in time. A datagram costs an attacker nothing."""
         from aioquic.asyncio.protocol import QuicConnectionProtocol
 
         def opened(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -203,7 +203,7 @@ class QuicListener:
 
 
 async def _connected(protocol: QuicConnectionProtocol) -> None:
-    """Waits for the handshake. Its own task, never cancelled: aioquic fails a future in it that must be heard."""
+    """Waits for the handshake, in a task that is never cancelled: aioquic's exception must be retrieved."""
     protocol.transmit()  # it waits for early data otherwise
     waiter = asyncio.create_task(protocol.wait_connected())
     waiter.add_done_callback(lambda task: task.exception())
@@ -227,7 +227,7 @@ def _configuration(*, is_client: bool) -> QuicConfiguration:
 
 
 def _server_configuration() -> QuicConfiguration:
-    """With a certificate of a key that is used for nothing else: no signature of the node's may serve two protocols."""
+    """A configuration with a throw-away key, so that no signature by the node key serves two protocols."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 

@@ -1,11 +1,12 @@
-"""Calling a node that waits at a relay, and being called there.
+"""Makes and accepts connections through a relay, with TCP hole punching.
 
-Whoever runs a relay joins two TCP connections and reads neither: TLS and sealed lanes go from end to end. They begin
-with a try to leave it. On a connection through the relay the waiting node says from where the relay saw it come, and
-then both connect to each other at once, from the very ports that the relay has seen (RFC 9293, 3.5: simultaneous open).
-Gateways that keep a port for a machine let that pass. Where one does not, everything stays on the relay. Two that the
-relay sees come from one address are in one network, behind a gateway that rarely leads back in: there one dials the
-other.
+A relay joins two TCP connections and cannot read them: TLS and sealed lanes are end to end. The two nodes first try
+hole punching. Over a relayed connection, the waiting node reports its address as the relay sees it. Both nodes then
+connect to each other at once, from the ports that the relay has seen (RFC 9293, 3.5: simultaneous open). This works if
+both NATs keep their port mappings. Otherwise all traffic stays on the relay.
+
+If the relay sees both nodes at one address, they share a network. Its NAT rarely supports hairpinning, so one node
+dials the other's local address.
 """
 
 from __future__ import annotations
@@ -28,32 +29,32 @@ from megalfs.net.p2p.connection import HANDSHAKE_S_MAX, Connection, DialRoute
 from megalfs.net.p2p.stream import PeerLink, Stream
 from megalfs.net.sockets import reachable_host
 
-MEET = "meet"  # the service by which two nodes agree to connect at once
+MEET = "meet"  # the service that coordinates hole punching
 PUNCH_S_MAX = 1.0  # one SYN may get lost at a gateway that has not seen the other end's yet
 PUNCH_AGAIN_S = 0.02  # after a gateway refused
-UNMET_S = 600.0  # two that could not meet do not try again for so long: each try takes a second
+UNMET_S = 600.0  # the pause after failed hole punching: each attempt takes a second
 UNMET_MAX = 1000
-MEETINGS_A_MINUTE = 120  # what callers and relays can make a waiting node knock at
+MEETINGS_A_MINUTE = 120  # limits the dials that callers and relays can trigger at a waiting node
 
-_unmet: dict[tuple[NodeKey, str], float] = {}  # with the address that we had
+_unmet: dict[tuple[NodeKey, str], float] = {}  # times of failure, by the peer's key and our address
 _meetings: deque[float] = deque(maxlen=MEETINGS_A_MINUTE)
 
 
 class Guest(socket.socket):
-    """A connection that came by no listening port: only nodes have business on it."""
+    """An incoming connection that did not use a listening port. Only nodes may use it."""
 
     way: DialRoute
 
     @classmethod
     def of(cls, sock: socket.socket, way: DialRoute) -> Guest:
-        """Takes the place of `sock`."""
+        """Takes over the descriptor of `sock`."""
         guest = cls(fileno=sock.detach())
         guest.setblocking(False)
         guest.way = way
         return guest
 
 
-# --- who calls -------------------------------------------------------------------------------------------------
+# --- the caller ------------------------------------------------------------------------------------------------
 
 
 class AtRelay:
@@ -65,21 +66,21 @@ class AtRelay:
         """
         Args:
             reach: connects to the relay; raises MegalfsError.
-            private: whose key the node hears.
+            private: the key with which we authenticate to the node.
         """
         self._reach = reach
         self._key = key
         self._private = private
 
     async def connect(self) -> Connection:
-        """A connection in which both ends have proven their keys, without the relay where that can be.
+        """Opens a mutually authenticated connection, without the relay if possible.
 
         Raises:
-            MegalfsError: as `Connection.shake`; a TemporaryError also where nobody of that key waits.
+            MegalfsError: as `Connection.shake`. TemporaryError may also mean that the key is not at this relay.
         """
         sock = await self._meet()
         if sock is not None:
-            with suppress(MegalfsError):  # somebody else sits where the relay saw the node
+            with suppress(MegalfsError):  # another host answers at the address that the relay saw
                 return await Connection.over(
                     sock, self._private, expected=self._key, way=DialRoute(again=self.again)
                 )
@@ -101,10 +102,10 @@ class AtRelay:
         return sock
 
     async def _meet(self) -> socket.socket | None:
-        """A connection that no relay is in; None where there can be none.
+        """Tries hole punching. Returns the direct connection, or None.
 
         Raises:
-            MegalfsError: the node cannot be called at all.
+            MegalfsError: the node is unreachable even through the relay.
         """
         if socks.server():
             return None
@@ -118,7 +119,7 @@ class AtRelay:
                 place = _fit_to_meet((await stream.receive()).decode(), stream.connection, is_near=True)
             sock = await _punch_hole(place, stream.connection)
         except (BusyError, TemporaryError):
-            return None  # which says nothing of the gateways
+            return None  # this failure says nothing about the NATs
         except (MegalfsError, OSError, TimeoutError, ValueError):
             sock = None
         finally:
@@ -130,17 +131,17 @@ class AtRelay:
         return sock
 
 
-# --- who is called ---------------------------------------------------------------------------------------------
+# --- the called node -------------------------------------------------------------------------------------------
 
 
 async def take_call(relay: Connection, token: bytes) -> Guest:
-    """The connection of somebody who calls us at a relay; nothing of it has been read.
+    """Accepts an incoming connection at a relay. The caller's bytes are still unread.
 
     Args:
-        relay: our connection with it, by which it told us the token.
+        relay: our connection to the relay, on which the token arrived.
 
     Raises:
-        TemporaryError: the caller has gone, or the relay has.
+        TemporaryError: the caller or the relay has disconnected.
     """
     loop = asyncio.get_running_loop()
     try:
@@ -162,8 +163,8 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
     """Answers the service `MEET`.
 
     Args:
-        take: gets a direct connection that comes about.
-        port: where we listen.
+        take: called with the direct connection if hole punching succeeds.
+        port: returns our listening port.
     """
     connection, loop = stream.connection, asyncio.get_running_loop()
     try:
@@ -192,10 +193,10 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
 
 
 def _fit_to_meet(address: str, relayed: Connection, *, is_near: bool = False) -> HostPort:
-    """Where the other end is, as it or the relay says: neither may send us to any door.
+    """Checks the peer's reported address. Neither peer nor relay may make us dial arbitrary addresses.
 
     Args:
-        is_near: whether that may be in our own network.
+        is_near: whether the address may be in our own network.
     """
     place, sock = HostPort.parse(address), relayed.socket
     ends = [sock.getpeername(), sock.getsockname()] if is_near else [sock.getpeername()]
@@ -205,14 +206,14 @@ def _fit_to_meet(address: str, relayed: Connection, *, is_near: bool = False) ->
 
 
 async def _punch_hole(place: HostPort, relayed: Connection) -> socket.socket | None:
-    """Connects to who connects to us, from the port that a relay has seen; None when that does not come about."""
+    """Tries a simultaneous open from the port that the relay has seen. Returns None on failure."""
     loop, own = asyncio.get_running_loop(), relayed.socket.getsockname()
     until = loop.time() + PUNCH_S_MAX
     while loop.time() < until:
         sock = socket.socket(socket.AF_INET6 if ":" in own[0] else socket.AF_INET, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as `dialler` does: both must say so
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # `dialler` must set it too
             sock.bind(own)
             async with asyncio.timeout_at(until):
                 await loop.sock_connect(sock, (place.host, place.port))
@@ -228,7 +229,7 @@ async def _punch_hole(place: HostPort, relayed: Connection) -> socket.socket | N
 
 
 async def _receive(sock: socket.socket, size: int) -> bytes:
-    """Exactly so many bytes, and none that follow; raises OSError."""
+    """Reads exactly `size` bytes, without reading ahead. Raises OSError."""
     octets = b""
     while len(octets) < size:
         more = await asyncio.get_running_loop().sock_recv(sock, size - len(octets))

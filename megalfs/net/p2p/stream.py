@@ -1,17 +1,21 @@
-"""Streams between nodes that know each other by key, whatever carries them.
+"""Streams between nodes that know each other by key, over any carrier.
 
     carrier = TlsCarrier(...) or QuicCarrier(...)
-    link = await carrier.dial(address, key)            the peer reached is `key`, or it fails
+    link = await carrier.dial(address, key)            fails unless the peer has `key`
     stream = await link.open("git-upload-pack", repo)
     reception.handlers["git-upload-pack"] = handler    handler(stream): accept, or refuse with a reason
 
-A stream is a connection of its own. Its first frame says what it is for: `Open`. Then it carries frames both ways: u32
-big-endian length, then so many bytes. Three lengths mean something else: 0, nothing more from this side;
-0x8000_0000 + n, n bytes were consumed, send as many more; 0xffff_ffff, given up. So an end can be said on TLS (which
-cannot half-close without losing what is under way), a cut is never taken for an end, and a sender waits for
-its reader on QUIC too (aioquic's writer never does).
+Each stream has its own connection. The first frame, `Open`, names the service. Frames then flow both ways: a big-endian
+u32 length, then the payload. Three lengths are special:
 
-A carrier is a way to get a `Connection` to a key; everything else is here.
+    0                  end: this side sends no more frames
+    0x8000_0000 + n    credit: n bytes were consumed, so n more may be sent
+    0xffff_ffff        abort
+
+The end marker is needed because TLS cannot half-close without losing data in flight. It also distinguishes a cut from a
+clean end. Credit gives backpressure on QUIC too, where aioquic's writer never waits.
+
+A carrier only provides a `Connection` to a key. This module does the rest.
 """
 
 from __future__ import annotations
@@ -44,21 +48,21 @@ from megalfs.net.p2p.connection import HANDSHAKE_S_MAX, Connection
 from megalfs.net.tasks import Tasks
 
 FRAME_BYTES_MAX = 256 << 10
-WINDOW_BYTES = 1 << 20  # what may be under way unread; one 10 ms round trip then carries 100 MB/s
+WINDOW_BYTES = 1 << 20  # unread bytes in flight; allows 100 MB/s at a round trip of 10 ms
 CREDIT_BYTES = WINDOW_BYTES // 4
 LINGER_S_MAX = 60.0  # a window takes 8 s at 1 Mbit/s
-STREAMS_MAX = 256  # one file descriptor and one task each; more are hung up on
+STREAMS_MAX = 256  # one file descriptor and one task each; excess streams are dropped
 
-FIRST_BYTES = 5  # of a connection: so many show what it is
+FIRST_BYTES = 5  # enough to tell the type of a connection
 
 _LENGTH = struct.Struct(">I")
 _END, _CREDIT, _ABORT = 0, 0x8000_0000, 0xFFFF_FFFF
 
 
 class Open(Struct, frozen=True, array_like=True):
-    """The first frame of a stream: which service is wanted, of what (a repository, or nothing).
+    """The first frame of a stream: the requested service, and its subject (a repository, or empty).
 
-    `cluster` is what a `Hello` says there.
+    `cluster` is the proof of membership, as in `Hello`.
     """
 
     service: Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,31}$")]
@@ -70,7 +74,7 @@ _read_open = msgspec.msgpack.Decoder(Open)
 
 
 def opens_stream(first: bytes) -> bool:
-    """Whether a connection that begins so is a stream: `Open` is a list, whose first byte no control frame has."""
+    """Whether these first bytes open a stream. `Open` is a list, and no control frame starts like a list."""
     return first[FIRST_BYTES - 1] & 0x80 != 0
 
 
@@ -94,12 +98,12 @@ class Stream:
         self._error: MegalfsError | None = None
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self.moved_at = self._loop.time()  # when something came or went last
+        self.moved_at = self._loop.time()  # the time of the last send or receive
         connection.attach(self._received, self._lost)
 
     @property
     def connection(self) -> Connection:
-        """What it is on."""
+        """The underlying connection."""
         return self._connection
 
     @property
@@ -108,10 +112,10 @@ class Stream:
         return self._connection.remote[0]
 
     async def receive(self) -> bytes:
-        """The next frame; empty when the peer has no more to say.
+        """The next frame; empty when the peer has finished sending.
 
         Raises:
-            TemporaryError: the connection ended before that.
+            TemporaryError: the connection ended early.
             RemoteProtocolError: the peer broke the protocol.
         """
         while not self._frames:
@@ -147,16 +151,16 @@ class Stream:
         self._connection.write(_LENGTH.pack(len(frame)) + frame)
 
     async def finish(self) -> None:
-        """Says that no frame follows; the other direction goes on."""
+        """Sends the end marker. The other direction stays open."""
         if not self._has_finished and self._error is None:
             self._has_finished = True
             self._connection.write(_LENGTH.pack(_END))
 
     async def linger(self) -> None:
-        """Waits a while until the peer closes, so that closing here does not destroy what it still has to read.
+        """Waits a limited time for the peer to close, so that our close does not destroy data in flight.
 
-        That it has no more to say is not enough: a socket that is closed while credit comes in is reset, and what
-        the kernel had not sent by then is lost.
+        The peer's end marker is not enough. If credit arrives at a closed socket, the kernel resets the connection and
+        drops the unsent data.
         """
         with contextlib.suppress(TimeoutError, MegalfsError):
             async with asyncio.timeout(LINGER_S_MAX):
@@ -166,7 +170,7 @@ class Stream:
                     await self._wait()
 
     async def close(self) -> None:
-        """Lets go: at once after both sides have finished, else the peer is told that we gave up."""
+        """Closes the stream. Sends an abort first, unless both sides have finished."""
         if self._error is None and not (self._is_ended and self._has_finished):
             self._connection.write(_LENGTH.pack(_ABORT))
         self._fail(TemporaryError("the stream is closed"))
@@ -175,16 +179,16 @@ class Stream:
     # --- the answer of a server ------------------------------------------------------------------------
 
     async def accept(self) -> None:
-        """Says yes to what was asked for."""
+        """Accepts the request."""
         await self.send(b"\0")
 
     async def refuse(self, error: MegalfsError) -> None:
-        """Says no, and why; the peer raises the same kind of error."""
+        """Refuses the request with a reason. The peer raises the same kind of error."""
         kind, reason = refusal_of(error)
         await self.send(bytes((1, kind)) + reason.encode())
         await self.finish()
 
-    # --- the inside --------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------
 
     async def _wait(self) -> None:
         self._changed.clear()
@@ -209,7 +213,7 @@ class Stream:
         self._changed.set()
 
     def _is_frame(self, length: int) -> bool:
-        """Whether so many bytes follow; else the length was a message by itself, and is done with."""
+        """Whether a payload follows this length. Handles the special lengths, which have none."""
         if length == _ABORT:
             raise TemporaryError("the peer gave up")
         if length & _CREDIT:
@@ -227,7 +231,7 @@ class Stream:
         return True
 
     def _lost(self, error: Exception | None) -> None:
-        """The connection ended: well, when both sides had said all."""
+        """Handles the end of the connection. The end is clean only if both sides had finished."""
         if isinstance(error, MegalfsError):
             self._fail(error)
         elif error is not None:
@@ -251,7 +255,7 @@ Connect = Callable[[], Coroutine[None, None, Connection]]
 
 
 class PeerLink:
-    """The way to one peer, whose key was proven; each stream is a connection of its own."""
+    """Opens streams to one authenticated peer. Each stream has its own connection."""
 
     def __init__(
         self, ready: Connection, connect: Connect, *, close: Callable[[], Awaitable[None]] | None = None
@@ -270,14 +274,14 @@ class PeerLink:
         self._streams: list[Stream] = []
 
     async def open(self, service: str, subject: str = "", *, proof: bytes = b"") -> Stream:
-        """A stream that the peer accepted.
+        """Opens a stream, and waits until the peer accepts it.
 
         Args:
-            proof: for nodes of our cluster.
+            proof: our proof of cluster membership.
 
         Raises:
-            MegalfsError: of the kind of the peer's refusal.
-            TemporaryError: the link broke or took too long.
+            MegalfsError: the peer refused, with this kind of error.
+            TemporaryError: the link broke or timed out.
         """
         connection, self._ready = self._ready, None
         stream = Stream(connection or await self._connect())
@@ -315,24 +319,24 @@ class Carrier(Protocol):
     """One way to reach nodes by key."""
 
     async def dial(self, address: HostPort, key: NodeKey) -> PeerLink:
-        """Reaches `key` at an address.
+        """Connects to `key` at an address.
 
         Raises:
-            TemporaryError: nobody answers there.
-            NotAuthorisedError: somebody else does.
+            TemporaryError: the address does not answer.
+            NotAuthorisedError: another key answers.
         """
 
 
 class UnreachableError(TemporaryError):
-    """Nobody answers at an address."""
+    """An address does not answer."""
 
 
 def unreachable(
     key: NodeKey | None, address: HostPort, error: Exception, *, protocol: str
 ) -> UnreachableError:
-    """Says so; asyncio's own words repeat the address."""
+    """The error for a failed dial. It avoids asyncio's message, which repeats the address."""
     hint = None
-    if isinstance(error, socket.gaierror):  # its numbers are not those of the system's errors
+    if isinstance(error, socket.gaierror):  # its codes are not errno values
         reason = f"no such host is known ({error.strerror})"
     else:
         number = getattr(error, "errno", None)
@@ -346,23 +350,23 @@ def unreachable(
 
 
 class Reception:
-    """Takes connections in: waits for the proof and the first frame, then hands the stream to a handler."""
+    """Accepts connections: waits for the handshake and the first frame, then passes the stream to a handler."""
 
     def __init__(self, is_allowed: IsAllowed, handler: Handler | None = None) -> None:
         """
         Args:
-            is_allowed: whether a key gets an answer, which says this in proof of its cluster.
-            handler: answers what no service of `handlers` does; without one that is refused.
+            is_allowed: decides whether to serve a peer, given its key and its cluster proof.
+            handler: serves the services that are not in `handlers`. By default they are refused.
         """
         self.handlers: dict[str, Handler] = {}
         self._is_allowed = is_allowed
         self._handler = handler or _refuse
         self._tasks = Tasks()
-        self._serving: dict[Connection, str] = {}  # in the order in which they came, with their addresses
+        self._serving: dict[Connection, str] = {}  # the remote host of each connection, oldest first
         self._is_closed = False
 
     def take(self, connection: Connection) -> None:
-        """A connection that was accepted; whether its keys are proven yet does not matter."""
+        """Serves an accepted connection, before or after its handshake."""
         host = connection.remote[0]
         if self._is_closed or not self._has_place(host):
             connection.abort()
@@ -372,7 +376,7 @@ class Reception:
             serving.add_done_callback(lambda _: self._serving.pop(connection, None))
 
     def _has_place(self, host: str) -> bool:
-        """Where all places are taken, whoever has most of them loses the oldest."""
+        """Whether `host` gets a slot. If none is free, evicts the oldest connection of the busiest address."""
         if len(self._serving) < STREAMS_MAX:
             return True
         oldest = place_for(host, self._serving)
@@ -382,13 +386,13 @@ class Reception:
         return oldest is not None
 
     def end(self, is_refused: Callable[[NodeKey], bool]) -> None:
-        """Cuts the streams of keys that are not answered any more."""
+        """Aborts the streams of keys that are no longer allowed."""
         for connection in list(self._serving):
-            if connection.peer is not None and is_refused(connection.peer):  # others are asked for it yet
+            if connection.peer is not None and is_refused(connection.peer):  # others are checked later
                 connection.abort()
 
     async def _serve(self, connection: Connection) -> None:
-        with contextlib.suppress(MegalfsError):  # the peer's doing: it hears of it by the end of the stream
+        with contextlib.suppress(MegalfsError):  # the peer's fault; it sees the stream end
             await connection.shake()
             stream = Stream(connection)
             try:
@@ -418,7 +422,7 @@ class Reception:
             )
 
     async def close(self) -> None:
-        """Ends what runs, and takes no more."""
+        """Ends all streams, and accepts no more."""
         self._is_closed = True
         await self._tasks.close()
 

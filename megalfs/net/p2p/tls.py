@@ -20,13 +20,13 @@ from megalfs.net.sockets import CONNECT_S_MAX, dialler
 
 
 async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None = None) -> Connection:
-    """A connection to whoever answers there, or to `key` only, in which both ends have proven theirs.
+    """Opens a mutually authenticated connection. If `key` is given, the peer must have that key.
 
     Raises:
-        TemporaryError: nobody answers.
-        NotAuthorisedError: somebody else than `key` does, and `key` does not wait there either.
-        PolicyError: nobody but others named the place, and it is none for them to name.
-        RemoteProtocolError: who answers is no node.
+        TemporaryError: the address does not answer.
+        NotAuthorisedError: another node answers, and it is not a relay for `key`.
+        PolicyError: the address is allowed only if the user names it, and the user did not.
+        RemoteProtocolError: the server is not a node.
     """
     waiting = split_relayed(address)
     if waiting is not None and key in {None, waiting[1]}:
@@ -40,7 +40,7 @@ async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None
     except NotAuthorisedError as error:
         if key is None:
             raise
-        try:  # somebody else is there: perhaps a relay at which the key waits
+        try:  # another node answered, which may be a relay for the key
             return await _by_relay(address, key, private)
         except TemporaryError as absent:
             hint = "its machine is off, or has another address or key now"
@@ -48,10 +48,10 @@ async def connect(address: HostPort, private: SigningKey, *, key: NodeKey | None
 
 
 def open_waiting(address: HostPort, private: SigningKey) -> socket.socket:
-    """A bare connection to the node that waits there, for a thread without an event loop. Blocks.
+    """Opens a raw connection to a node at a relay, for a thread without an event loop. Blocks.
 
     Raises:
-        OSError: there is no way to it.
+        OSError: the node is unreachable.
     """
     waiting = split_relayed(address)
     assert waiting is not None
@@ -81,7 +81,7 @@ async def _reach(address: HostPort, key: NodeKey | None) -> socket.socket:
 
 
 async def _open(address: HostPort) -> socket.socket:
-    """A connection to the first address of a host that answers; a name may lead elsewhere each time."""
+    """Connects to the first address of a host that answers. A name may resolve differently each time."""
     if socks.is_used_for(address.host):
         reach.check_unresolved(f"http://{address}")
         return await socks.connect(address.host, address.port)
@@ -91,7 +91,7 @@ async def _open(address: HostPort) -> socket.socket:
         reach.check_place(address, str(place[0]))
         try:
             sock = dialler(family)
-        except OSError as error:  # of a family that this machine has switched off
+        except OSError as error:  # the address family is disabled on this machine
             failure = error
             continue
         try:
@@ -108,10 +108,10 @@ async def _open(address: HostPort) -> socket.socket:
 
 
 async def settled(address: HostPort) -> HostPort:
-    """Where an address leads, if it may lead there, for what resolves no names as we do.
+    """Resolves an address and checks it with `reach`, for code that would resolve names without that check.
 
     Raises:
-        TemporaryError: there is no such host, or it is none for others to name: for us the key is not there.
+        TemporaryError: the host is unknown, or only the user may name it. The key counts as unreachable there.
     """
     if (waiting := split_relayed(address)) is not None:
         relay, key = waiting
@@ -152,7 +152,7 @@ class TlsCarrier:
         async def again() -> Connection:
             try:
                 return await connect(address, self._private, key=key)
-            except PolicyError as error:  # so it cannot be reached, and others may have what it has
+            except PolicyError as error:  # treat the peer as unreachable: other peers may have the data
                 raise TemporaryError(str(error), hint=error.hint) from error
 
         return PeerLink(await again(), again)
