@@ -7,7 +7,7 @@ may push to a repository. `invitations` holds the tokens that add a reader. `Acc
 - Our own key and the keys of our cluster read everything.
 - A subject without listed readers is open to every node.
 - Otherwise its readers and its writers may read it.
-- A blob that belongs to no subject is open. Otherwise a node may read it that may read one of its subjects.
+- A blob that belongs to no subject is open. Any other blob requires read access to one of its subjects.
 """
 
 from __future__ import annotations
@@ -23,9 +23,8 @@ from megalfs.formats.ids import Oid
 from megalfs.store.repo_db import RepoDb, now_s
 
 INVITATIONS_MAX = 256  # open at one time, for one repository
-INVITATION_KEPT_S = (
-    30 * 86400
-)  # an expired invitation is kept this long, so that a late guest learns the reason
+# An expired invitation is kept this long, so that a late guest learns the reason.
+INVITATION_KEPT_S = 30 * 86400
 
 Subject = RepoId | RepoUrl | Oid | Path
 
@@ -84,7 +83,7 @@ class AccessRules:
         )
         return key is not None and bool(self._db.rows(listed, subject, str(key)))
 
-    # --- who is listed -----------------------------------------------------------------------------------
+    # --- access lists ------------------------------------------------------------------------------------
 
     def set_readers(self, subject: Subject, keys: Iterable[NodeKey]) -> None:
         """Replaces the keys that may read a subject, its owner among them. Without keys it is open to every node.
@@ -123,7 +122,7 @@ class AccessRules:
     # --- which blobs belong to a subject -----------------------------------------------------------------
 
     def restrict(self, subject: Subject, oids: Iterable[Oid]) -> None:
-        """Adds blobs to a subject: whoever may not read the subject does not get them because of it."""
+        """Adds blobs to a subject. The subject grants them only to nodes that may read it."""
         with self._db.writing() as db:
             db.executemany(
                 "INSERT OR IGNORE INTO restricted VALUES (?, ?)", [(str(oid), _name(subject)) for oid in oids]

@@ -1,6 +1,7 @@
-"""For whom a PATH is published: everybody, or some keys, which are noted before the first of its files is served.
+"""The readers of a published path: all nodes, or listed keys.
 
-The readers belong to the path, so what is published there later is for them too, until somebody says otherwise.
+The keys are recorded before the first file is served. They belong to the path, so they also apply to later publications
+there, until the user changes them.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ if TYPE_CHECKING:
 
 
 class Audience(Struct):
-    """Of one PATH that is being published.
+    """The readers of one path that is being published.
 
     Attributes:
-        readers: the keys that get it, ours among them; empty where everybody does.
-        still_open: files that everybody gets all the same, since they lie elsewhere too.
+        readers: the keys that may read it, including ours; empty for a public path.
+        still_open: files that stay public, because they are also published elsewhere.
     """
 
     store: Store
@@ -39,9 +40,10 @@ class Audience(Struct):
 
     @classmethod
     def of(cls, store: Store, path: Path, readers: Iterable[NodeKey] | None = None) -> Audience:
-        """
+        """Looks up or sets the readers of a path.
+
         Args:
-            readers: from now on; none: everybody. None: those of before, of the path or of a directory that it is in.
+            readers: the new readers; empty makes the path public. None keeps the readers of the path or of a parent.
         """
         typed, path = path.absolute(), one_spelling(path)
         real = Path(os.path.realpath(path))
@@ -58,7 +60,7 @@ class Audience(Struct):
         return cls(store, path, repos, repos.access.readers(path), is_opened=not readers)
 
     def coming(self, oids: Iterable[Oid]) -> None:
-        """These blobs are about to be served."""
+        """Applies the access list to blobs that are about to be served."""
         if self.repos is None:
             return
         if not self.readers:
@@ -71,7 +73,7 @@ class Audience(Struct):
             self.repos.access.restrict(self.path, [oid for oid in oids if not self._is_open_elsewhere(oid)])
 
     def _is_open_elsewhere(self, oid: Oid) -> bool:
-        """A file that models have in common stays with those that everybody gets."""
+        """Whether a blob is also public outside this path. A file shared with a public model stays public."""
         blob = self.store.find(oid)
         if (
             blob is None
@@ -87,7 +89,7 @@ class Audience(Struct):
         return bool(places)
 
     def is_closed(self, oid: Oid) -> bool:
-        """Whether only some get a blob, for whatever reason."""
+        """Whether a blob is private, for any reason."""
         return self.repos is not None and not self.repos.access.may_read(None, oid)
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
-"""Versions of a blob that both ends of a link have: one takes the difference to them, the other adds it.
+"""Bases are other versions of a blob that both peers have. Only the difference to a base is sent.
 
-Nothing of this is trusted. A base that was changed gives wrong bytes, which their chunk ids show.
+Bases are not trusted. A changed base yields wrong bytes, which fail the check of their chunk ids.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from megalfs.store.index import Blob
     from megalfs.store.open_blob import OpenBlob
 
-LOOKED_AT_MAX = 100  # manifests; one takes a millisecond for some GB
-SIZE_MIN = 1 << 20  # of a blob whose difference is worth the question
-SHARE_MIN = 1 / 16  # of a blob that a base must have
+LOOKED_AT_MAX = 100  # manifests; each costs 1 ms for a blob of a few GB
+SIZE_MIN = 1 << 20  # smaller blobs are not worth asking for a difference
+SHARE_MIN = 1 / 16  # a base must have this share of the blob
 
 
 def similar(store: Store, manifest: Manifest) -> list[Oid]:
-    """The blobs here that have tensors of this one, those of nearly its size first, and of these the newest."""
+    """The local blobs that share tensors with this blob, ordered by nearest size, then newest first."""
     if manifest.size < SIZE_MIN or not manifest.tensors:
         return []
     ours = _keys(manifest)
@@ -60,7 +60,7 @@ def _known_keys(store: Store, blob: Blob) -> NDArray[np.int64]:
 
 
 def _keys(manifest: Manifest) -> NDArray[np.int64]:
-    """What this process calls each tensor."""
+    """A hash of each tensor's name, type and shape. It is valid only in this process."""
     return np.array([hash((each.name, each.dtype, each.shape)) for each in manifest.tensors or ()], np.int64)
 
 
@@ -72,12 +72,12 @@ def _manifests(store: Store, blobs: Iterable[Blob]) -> Iterator[Manifest]:
 
 
 class Bases:
-    """Those of one blob that are open; opened when the first is needed, by whoever needs it. From any thread."""
+    """The bases of one blob. The first thread that needs a base opens them all. Thread-safe."""
 
     def __init__(self, store: Store, manifest: Manifest, oids: Iterable[Oid]) -> None:
         self._store = store
         self._manifest = manifest
-        self._lock = threading.Lock()  # a descriptor that is closed may be another file's while it is read
+        self._lock = threading.Lock()  # a descriptor closed during a read may be reused for another file
         self._wanted = list(oids)
         self._open: dict[Oid, OpenBlob] = {}
         self._alike: list[Alike] = []
@@ -85,12 +85,16 @@ class Bases:
 
     @property
     def oids(self) -> tuple[Oid, ...]:
-        """Those that are here, as far as we know."""
+        """The bases that are believed to be present."""
         with self._lock:
             return (*self._open, *self._wanted)
 
     def find(self, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
-        """Which base the next bytes of the blob are like, and where in it; how many of `size` that is true of."""
+        """Finds the base for the bytes at `offset`.
+
+        Returns:
+            The number of bytes, up to `size`, to which the answer applies; and the base with the offset in it, or None.
+        """
         with self._lock:
             self._open_all()
             at = bisect_right(self._starts, offset)
@@ -100,7 +104,7 @@ class Bases:
             return (min(size, self._starts[at] - offset) if at < len(self._starts) else size), None
 
     def read(self, oid: Oid, offset: int, view: memoryview) -> bool:
-        """Fills `view` from a base; False when that is not here, or not what it was."""
+        """Fills `view` from a base. False if the base is missing or has changed."""
         with self._lock:
             self._open_all()
             opened = self._open.get(oid)
@@ -114,12 +118,12 @@ class Bases:
             return False
 
     def let_go_below(self, directory: Path) -> None:
-        """Closes those whose file is at a path or below it."""
+        """Closes the bases whose file is at or below a path."""
         with self._lock:
             self._close([oid for oid, each in self._open.items() if each.path.is_relative_to(directory)])
 
     def close(self) -> None:
-        """From now on there are none."""
+        """Closes all bases for good."""
         with self._lock:
             self._wanted.clear()
             self._close(list(self._open))

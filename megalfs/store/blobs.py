@@ -1,11 +1,11 @@
-"""The store: which blobs this host holds, where, under which manifests. The assembled files are the store.
+"""The store records which blobs this host holds, in which files, and under which manifests.
 
-Nothing is copied here. A blob lies in one or more files of the user's; each is believed only while its
-stamp is the one it had when its bytes were hashed. A file that was written to is suspect: it is not served until
-`recheck` hashed it again. The index and the sidecars are changed together.
+The store copies nothing: a blob is in one or more of the user's files. A file is trusted only while it has the stamp
+that it had when it was hashed. A modified file is suspect, and is not served until `recheck` has hashed it again. The
+index and the sidecars are changed together.
 
-A blob of up to 1 MiB is a line of the record log. Larger blobs, trees, and files that were published by themselves have
-sidecars: links name their manifests, and every version of megalfs reads those.
+A blob of up to 1 MiB is recorded as a line of the record log. Larger blobs, trees, and files that were published
+individually have sidecars: links name their manifests, and every version of megalfs reads sidecars.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ CACHED_CHUNKS_MAX = 256 << 10  # manifests kept decoded: 256 Ki chunks are some 
 
 @contextmanager
 def store_for_pull(find_root: Callable[[], Path], told: Callable[[str], None]) -> Iterator[Store]:
-    """The store of a pull, which needs no lasting root: where none can be used, one that goes with this process.
+    """Opens the store for a pull. If the root is unusable, the pull gets a temporary root.
 
     Args:
-        told: called with a line that says so.
+        told: called with a message if a temporary root is used.
     """
     from megalfs.store.root import Root
 
@@ -102,10 +102,10 @@ class Store:
         self._lock = threading.RLock()
         self._manifests: OrderedDict[ManifestId, Manifest] = OrderedDict()
         self._needs_sidecar: set[Oid] = set()  # in the running transaction, even if the record log has them
-        # files that were touched, as they were when we looked into them
+        # the stamps of touched files when their chunks were last sampled
         self._sampled: dict[Path, Stamp] = {}
         self.known_tensors: dict[Oid, NDArray[np.int64]] = {}
-        """For `bases.similar`: which tensors each blob has that was looked at, in 8 bytes each."""
+        """A cache for `bases.similar`: the tensors of each examined blob, 8 bytes per tensor."""
 
     def close(self) -> None:
         """Closes the index."""
@@ -123,7 +123,7 @@ class Store:
         from megalfs.formats.profile import DEFAULT_PROFILE
         from megalfs.store.known_chunks import KnownChunks
 
-        # A smaller file is one short chunk, which no other file has; ten thousand of them took ten seconds to read.
+        # A smaller file is one short chunk that no other file has. Reading 10,000 such manifests took 10 s.
         return KnownChunks(
             lambda: self.index.held_manifests(bytes_min=DEFAULT_PROFILE.min), self.load_manifest
         )
@@ -132,10 +132,10 @@ class Store:
         """A value that changes when this or another process changes what the store holds."""
         return self.index.version()
 
-    # Blobs and the files they lie in.
+    # Blobs and their files.
 
     def find(self, oid: Oid) -> Blob | None:
-        """What is known of a blob; `is_held` says whether it can be opened."""
+        """The record of a blob. Its `is_held` says whether the blob can be opened."""
         return self.index.blob(oid)
 
     def blobs(self) -> list[Blob]:
@@ -147,7 +147,7 @@ class Store:
         return self.index.count()
 
     def holds(self, oid: Oid, *, at: Path | None = None) -> bool:
-        """Whether a file with these bytes is there now; with `at`, whether that one is. Costs a stat."""
+        """Whether any file, or the file `at`, holds the blob now. Costs a stat."""
         if at is None:
             places: Iterable[Place] = self.index.each_place(oid)
         else:
@@ -156,7 +156,7 @@ class Store:
         return any(place_state(place, place.stamp.size) is FileState.WHOLE for place in places)
 
     def states(self) -> dict[Oid, FileState]:
-        """The state of every blob, by a look at each of its files: some 10 microseconds each."""
+        """The state of every blob. Checking takes about 10 microseconds per file."""
         return best_states(self.index.files())
 
     def trees(self) -> list[Oid]:
@@ -164,7 +164,7 @@ class Store:
         return self.index.trees()
 
     def at(self, path: Path) -> Blob | None:
-        """The blob that a file is known to hold: it is recorded, and its stamp is the very same."""
+        """The blob that a file is recorded to hold, if the file's stamp is unchanged."""
         oid = self.oid_at(path)
         return None if oid is None else self.index.blob(oid)
 
@@ -177,11 +177,11 @@ class Store:
         return self.index.oid_at(path.absolute(), stamp)
 
     def open(self, oid: Oid) -> OpenBlob:
-        """Opens a blob in the first place that has it; a changed place is withdrawn on the way.
+        """Opens the first file that holds a blob. Files that turn out to have changed are withdrawn.
 
         Raises:
             NotFoundError: the blob is not known here.
-            ChangedError: it was, and no file holds it now.
+            ChangedError: the blob is known, but no file holds it now.
         """
         for place in self.index.each_place(oid):
             if not place.is_suspect:
@@ -204,13 +204,13 @@ class Store:
         try:
             fd = open_regular(place.path)
         except (OSError, ChangedError):
-            return None  # moved away or not mounted: as it was when it comes back
+            return None  # moved or unmounted: not withdrawn, since it may return unchanged
         stamp = Stamp.of_fd(fd)
         if stamp != place.stamp and not (place.stamp.is_untouched(stamp) and is_same(stamp)):
             os.close(fd)
             withdraw()
             return None
-        if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # a reboot: nobody touched it
+        if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # only a reboot
             with self._noting(oid):
                 if self._is_still(oid, place.path):
                     self.index.put_place(oid, Place(place.path, stamp))
@@ -223,7 +223,7 @@ class Store:
         from megalfs.store.verify import ChunkReader, sample_runs, sha256_of_fd
 
         try:
-            if found.size <= SMALL_BYTES:  # all of it takes less than its manifest
+            if found.size <= SMALL_BYTES:  # hashing the file is cheaper than loading its manifest
                 is_same = sha256_of_fd(fd)[0] == oid.raw
             elif manifests := self.manifests(oid):
                 manifest = self.load_manifest(manifests[0], oid)
@@ -247,10 +247,10 @@ class Store:
         is_computed: bool = False,
         has_sidecars: bool = False,
     ) -> Blob:
-        """Records that a file holds a blob, after its bytes were proven.
+        """Records that a file holds a blob, after its bytes were verified.
 
         Args:
-            stamp: what the file was when they were; taken now when None.
+            stamp: the file's stamp at verification; None takes the current stamp.
             is_computed: this machine hashed every chunk itself, with SHA-256 as well.
             has_sidecars: write sidecars for a small blob too.
         """
@@ -310,7 +310,7 @@ class Store:
         return self.record(Place(path, stamp), oid, None)
 
     def record(self, place: Place, oid: Oid, known: KnownManifest | None) -> Blob:
-        """Writes one place, and the manifest that describes it, to the index; that is stored already."""
+        """Adds a file and its manifest to the index. The manifest must already be stored."""
         with self._changing(oid):
             self.add_place(place, oid)
             if known is not None:
@@ -328,7 +328,7 @@ class Store:
             self.index.put_place(oid, place)
 
     def record_directory(self, oid: Oid, directory: Path) -> None:
-        """Notes where the files of a tree lie, which its blob does not say."""
+        """Records the directory that holds a tree's files. The tree blob does not contain this path."""
         directory = one_spelling(directory)
         previous = self.index.directory_at(directory)
         if previous != oid:
@@ -337,17 +337,17 @@ class Store:
                 self._needs_sidecar.add(oid)
 
     def drop_directory(self, oid: Oid, directory: Path) -> None:
-        """Forgets that the files of a tree lie there."""
+        """Forgets that a directory holds a tree's files."""
         with self._changing(oid):
             self.index.drop_directory(directory)
 
     def may_replace(self, path: Path) -> bool:
-        """Whether replacing what stands at `path` loses nothing: it is nothing, or was published or pulled.
+        """Whether replacing `path` loses no data: it does not exist, or was published or pulled.
 
         A file that was touched since is hashed, so this may take as long as reading it.
 
         Raises:
-            PolicyError: a symlink, a directory, a FIFO, a device: never replaced.
+            PolicyError: the path is a symlink, directory, FIFO or device. These are never replaced.
         """
         if not check_target(path) or self.oid_at(path) is not None:
             return True
@@ -364,12 +364,12 @@ class Store:
 
     @contextmanager
     def _noting(self, oid: Oid) -> Iterator[None]:
-        """As `_changing`, for what was only seen on the way: where nothing can be written it is not kept."""
+        """As `_changing`, for incidental observations. A read-only root does not persist them."""
         with nullcontext() if self.root.is_read_only else self._changing(oid):
             yield
 
     def _on_changed(self, oid: Oid, is_logged: bool) -> None:
-        """Writes the place record of a blob. One that exists is kept up to date, since it overrides the record log."""
+        """Writes a blob's place record. An existing record is always updated: it overrides the record log."""
         if is_logged and oid not in self._needs_sidecar and not self.sidecars.has_blob(oid):
             return
         self._needs_sidecar.discard(oid)
@@ -391,7 +391,7 @@ class Store:
                     self.index.put_place(oid, Place(place.path, place.stamp, is_suspect=True))
 
     def _is_still(self, oid: Oid, path: Path) -> bool:
-        """Whether a file is still taken for this blob: it may have been published again while it was looked at."""
+        """Whether the index still maps a file to this blob. It may have been republished during a check."""
         found = self.index.place_at(path)
         return found is not None and found[0] == oid
 
@@ -430,7 +430,7 @@ class Store:
         return {place.path: self._recheck_place(blob, place.path, progress) for place in blob.places}
 
     def _recheck_place(self, blob: Blob, path: Path, progress: Callable[[int], None] | None) -> bool:
-        """Whether a file holds the blob, by manifest or by SHA-256; what is found out is recorded."""
+        """Checks by manifest or SHA-256 whether a file holds the blob, and records the result."""
         from megalfs.store.verify import holds_blob
 
         manifest = None
@@ -454,7 +454,7 @@ class Store:
         return False
 
     def pin(self, oid: Oid) -> None:
-        """Keeps a blob's record whatever `gc` finds."""
+        """Protects a blob's record from `gc`."""
         self._set_pinned(oid, is_pinned=True)
 
     def unpin(self, oid: Oid) -> None:
@@ -468,7 +468,7 @@ class Store:
             self.index.set_pinned(oid, is_pinned=is_pinned)
 
     def forget(self, oid: Oid) -> int:
-        """Stops knowing a blob and removes its sidecars; the user's files stay. Returns the bytes freed."""
+        """Removes a blob's record and sidecars, but not the user's files. Returns the bytes freed."""
         with self._changing():
             self.index.drop_blob(oid)
             self.sidecars.drop_blob(oid)
@@ -486,14 +486,14 @@ class Store:
         return [oid for oid in self.sidecars.oids() if not self._is_used_by_other_host(oid)]
 
     def _is_used_by_other_host(self, oid: Oid) -> bool:
-        """Manifests and small blobs are shared by the hosts of one root; place records say who uses them."""
+        """Whether any host has a place record of the blob. Hosts of a root share manifests and small blobs."""
         name = f"places/{oid}.json"
         return (self.root.path / name).exists() or any(self.root.path.glob(f"hosts/*/{name}"))
 
     # Manifests.
 
     def manifests(self, oid: Oid) -> list[ManifestId]:
-        """The manifests of a blob that nobody refuted, those computed here first."""
+        """The unrefuted manifests of a blob, locally computed ones first."""
         return [known.id for known in self.index.manifests(oid) if not known.is_refuted]
 
     def load_manifest(self, manifest_id: ManifestId, oid: Oid) -> Manifest:
@@ -526,7 +526,7 @@ class Store:
         try:
             return Manifest.decode(self.encoded_manifest(manifest_id, oid), oid=oid)
         except NotFoundError:
-            if self.index.small_manifest(manifest_id) is None:  # else it comes back with its file
+            if self.index.small_manifest(manifest_id) is None:  # else the file may return
                 with self._noting(oid):
                     self.index.drop_manifest(manifest_id)
             raise
@@ -556,7 +556,7 @@ class Store:
         return _one_per_key(*own, *self.sidecars.signatures(manifest_id, oid), *parse_signatures(others))
 
     def add_manifest(self, manifest: Manifest, signatures: Iterable[ManifestSignature] = ()) -> bool:
-        """Keeps a manifest from elsewhere; False when it was refuted here before."""
+        """Stores a manifest from another node. False if it was refuted here before."""
         known = self.index.manifest(manifest.id)
         if known is not None and known.is_refuted:
             return False
@@ -567,12 +567,12 @@ class Store:
         return True
 
     def is_refuted(self, manifest_id: ManifestId) -> bool:
-        """Whether this manifest was caught lying."""
+        """Whether this manifest was proven wrong."""
         known = self.index.manifest(manifest_id)
         return known is not None and known.is_refuted
 
     def refute(self, manifest_id: ManifestId, oid: Oid) -> None:
-        """Remembers that a manifest lies; it is never used or offered again."""
+        """Records that a manifest is wrong. It is never used or offered again."""
         self.sidecars.mark_refuted(manifest_id, oid)
         with self._lock:
             self._manifests.pop(manifest_id, None)

@@ -1,9 +1,9 @@
-"""Taking over a partial that nobody tends: whose owner is dead, or silent for 30 s on another machine.
+"""Takes over an abandoned partial: its owner is dead, or runs on another machine and was silent for 30 s.
 
-The ticket is a rename of the sidecar to a name of our own: of several processes one succeeds. Between that and
-the moment our name stands in it, another process may read the dead owner's name and rename it again. So
-whoever has the ticket looks into it once more: a live owner's gets it back; and whoever wrote its name looks
-whether the ticket is still there.
+A process claims a partial by renaming the sidecar (the ticket) to a unique name. Only one of several processes
+succeeds. Until the winner has written itself into the sidecar as owner, another process may read the dead owner and
+rename the sidecar again. Two checks close this race. After the rename, a process rereads the sidecar and renames it
+back if the owner is alive. After writing itself as owner, a process checks that it still has the sidecar.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 PART_SUFFIX = ".megalfs-part"
 STATE_SUFFIX = ".megalfs-state"
 LINK_SUFFIX = ".megalfs-link"
-OWN_FILES = ".*.megalfs-*"  # a pattern that all of them fit
-NAME_BYTES_MAX = 160  # of the target's name in ours: of the 255 allowed, the rest is room for ids
+OWN_FILES = ".*.megalfs-*"  # matches all three suffixes
+NAME_BYTES_MAX = 160  # taken from the target's name; ids need the rest of the 255 bytes
 HEARTBEAT_S_MAX = 30.0  # a puller flushes five times a second; a machine under load may stall for seconds
-GIVE_BACK_S_MAX = 0.05  # how long a ticket may be away while somebody looks into it
+GIVE_BACK_S_MAX = 0.05  # how long another process may keep a sidecar that it renamed by mistake
 
 
 class Claim(Struct, frozen=True):
-    """A partial that is ours now: open files, and what its sidecar says from now on."""
+    """A partial that this process has claimed: its open files and its new sidecar state."""
 
     fd: int
     state_fd: int
@@ -45,17 +45,17 @@ class Claim(Struct, frozen=True):
 
 
 def is_own_file(name: str) -> bool:
-    """Whether a file name is one of ours beside a target: a partial, its sidecar, a link being made."""
+    """Whether a file name belongs to a partial, its sidecar or a temporary link."""
     return name.startswith(".") and name.endswith((PART_SUFFIX, STATE_SUFFIX, LINK_SUFFIX))
 
 
 @lru_cache(maxsize=1024)
 def hide_from_git(directory: Path) -> None:
-    """Has the work tree that a directory is in, if any, ignore our files, by the list that is its clone's own."""
+    """Adds our temporary files to `info/exclude`, if the directory is in a git work tree."""
     git = next((path for each in (directory, *directory.parents) if (path := each / ".git").exists()), None)
     if git is None or ".git" in directory.parts:
         return
-    if git.is_file():  # of a submodule or a linked work tree: `gitdir: PATH`
+    if git.is_file():  # a submodule or a linked work tree: `gitdir: PATH`
         git = git.parent / git.read_text().removeprefix("gitdir:").strip()
         common = git / "commondir"
         git = git / common.read_text().strip() if common.exists() else git
@@ -84,7 +84,7 @@ def _stem(target: Path, oid: Oid) -> str:
 
 
 def _names(directory: Path, stem: str, suffix: str) -> list[str]:
-    """Sorted. Names, not paths: a directory of a tree may hold 100,000 files, and each of them asks."""
+    """The matching names, sorted. Builds no paths, since this may run for each of 100,000 files there."""
     try:
         with os.scandir(directory) as entries:
             names = [entry.name for entry in entries]
@@ -112,20 +112,20 @@ def claim_abandoned(target: Path, directory_fd: int, wanted: PartialState) -> Cl
 
 
 def _abandoned(target: Path, wanted: PartialState) -> list[tuple[Path, PartialState | None]]:
-    """Sidecars of this target and blob that nobody tends any more, the fullest first."""
+    """The abandoned sidecars of this target and blob, the most complete first."""
     stem, found = _stem(target, wanted.oid), []
     for name in _names(target.parent, stem, STATE_SUFFIX):
         entry = target.parent / name
         state = read_state(entry)
         if wanted.manifest is None and (state is None or state.manifest is not None):
-            continue  # it has holes that only a manifest tells of
+            continue  # its holes cannot be located without a manifest
         if (state is None or state.oid == wanted.oid) and is_abandoned(entry, state, wanted.owner):
             found.append((entry, state))
     return sorted(found, key=lambda pair: -(pair[1].bits().count if pair[1] else 0))
 
 
 def is_abandoned(path: Path, state: PartialState | None, here: Owner) -> bool:
-    """Whether nobody tends the partial with this sidecar; `here` is this process."""
+    """Whether the partial with this sidecar has no live owner. `here` is this process."""
     is_alive = None if state is None else state.owner.is_alive(here)
     return silence_s(path) > HEARTBEAT_S_MAX if is_alive is None else not is_alive
 
@@ -144,7 +144,7 @@ def silence_s(path: Path) -> float:
 
 
 def _claims(found: PartialState | None, wanted: PartialState) -> tuple[bytes, bytes]:
-    """The bits and records to look at: with another manifest, or a damaged sidecar, any chunk may be there."""
+    """The bits and records to recheck. With another manifest or a damaged sidecar, that is every chunk."""
     if found is not None and (found.manifest, found.chunks) == (wanted.manifest, wanted.chunks):
         return found.bits().to_bytes(), found.records
     from megalfs.core.bitfield import Bitfield  # imports numpy, which publish does not need
@@ -153,7 +153,7 @@ def _claims(found: PartialState | None, wanted: PartialState) -> tuple[bytes, by
 
 
 def _take_state(path: Path, new: Path, state: PartialState) -> int | None:
-    """Renames a sidecar and writes our name into it; None when somebody else was faster."""
+    """Renames a sidecar and writes this process into it as owner. None if another process was faster."""
     try:
         path.rename(new)
         fd = os.open(new, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -162,7 +162,7 @@ def _take_state(path: Path, new: Path, state: PartialState) -> int | None:
     try:
         found = read_state(new)
         if found is not None and not is_abandoned(new, found, state.owner):
-            # Its new owner wrote its name after we read the old one: back to the name that it chose.
+            # Another process became the owner after our first read. Restore the file name that it chose.
             with suppress(FileNotFoundError):
                 new.rename(path.with_name(state_name_of(found.part)))
         else:
@@ -177,7 +177,7 @@ def _take_state(path: Path, new: Path, state: PartialState) -> int | None:
 
 
 def _has_ticket(path: Path, fd: int) -> bool:
-    """Whether the sidecar is still under our name; one that was taken by mistake comes back at once."""
+    """Whether the sidecar still has our file name. Waits briefly, in case it was renamed by mistake."""
     deadline = time.monotonic() + GIVE_BACK_S_MAX
     while True:
         with suppress(FileNotFoundError):

@@ -1,7 +1,7 @@
-"""Reading a file window by window, with the chunks that each window decides and their BLAKE3.
+"""Reads a file in windows, cuts each window into chunks and computes their BLAKE3.
 
-A window is read into a slot behind head-room that holds what the window before left undecided, so bytes are
-moved only there (at most one chunk per window) and every call sees one contiguous buffer.
+A window is read into a slot, after some headroom. The headroom takes the uncut rest of the previous window. So at most
+one chunk is copied per window, and every call sees one contiguous buffer.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from megalfs.store.stamp import ChangedError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-# with its head-room and the slots of the ring it stays in a 32 MiB L3; 4 MiB was 15 % slower
+# At this size the ring's slots and their headroom fit in a 32 MiB L3 cache. 4 MiB was 15 % slower.
 SLOT_BYTES = 2 << 20
 PREFIX_BYTES = 256 << 10  # the header of a 1 GB safetensors file has some 50 KB
 
@@ -43,14 +43,14 @@ class Window(Struct, frozen=True):
 
 
 def slot_bytes(profile: Profile = DEFAULT_PROFILE, window: int = SLOT_BYTES) -> int:
-    """The size of a slot that windows of so many bytes are read into."""
+    """The size of a slot for windows of `window` bytes."""
     return max(window, profile.max) + profile.max
 
 
 def read_file_layout(
     fd: int, size: int, profile: Profile, arrived: Callable[[int], None] = lambda _: None
 ) -> Layout | Plain:
-    """The layout that the header of a file tells; the header is at most 16 MiB.
+    """Reads a file's layout from its header, which has at most 16 MiB.
 
     Args:
         arrived: as for `cut_windows`.
@@ -79,19 +79,19 @@ def cut_windows(
     take_slot: Callable[[], memoryview],
     arrived: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Window]:
-    """Reads `size` bytes once, in order; windows grow to the slots' size, so that whoever gets them starts soon.
+    """Reads `size` bytes once, in order. Windows grow up to the slot size, so the consumer starts early.
 
     Args:
-        take_slot: a buffer of `slot_bytes`, or of `size` where that is at most `SLOT_BYTES`, that nobody reads any
-            more; may wait.
-        arrived: of a file that is still being written: returns when so many bytes are there.
+        take_slot: returns a free buffer, and may block. The buffer has `slot_bytes`, or `size` bytes if `size` is at
+            most `SLOT_BYTES`.
+        arrived: for a file that is still being written; blocks until it has the given number of bytes.
 
     Raises:
         ChangedError: the file is shorter than `size`.
     """
     chunker = RegionChunker(regions(layout, size, profile.avg), profile)
     offset, step = 0, slot_bytes(profile) - profile.max
-    head = 0 if size <= SLOT_BYTES else profile.max  # one window leaves nothing undecided
+    head = 0 if size <= SLOT_BYTES else profile.max  # a single window leaves no uncut rest
     rest = memoryview(b"")
     while offset < size:
         slot = take_slot()

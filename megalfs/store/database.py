@@ -1,7 +1,7 @@
-"""SQLite files that cannot be rebuilt, on whatever file system the root lies.
+"""Opens SQLite files that cannot be rebuilt, on any file system.
 
-Where that has no locks, SQLite takes a refusal for somebody else's lock. Then a file beside the database is the lock;
-one that a killed process left is removed once no transaction can still need it.
+On a file system without locks, SQLite mistakes the error for another process's lock. A lock file beside the database is
+used there instead. A killed process's lock file is removed once no transaction can still need it.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def open_database(path: Path, *, busy_s: float) -> sqlite3.Connection:
 
 
 def ask_for_locks(fd: int) -> None:
-    """Takes both kinds of lock, and gives them back with the file; raises OSError where there are none."""
+    """Takes both kinds of lock until the file is closed. Raises OSError if locks are unsupported."""
     for take in (fcntl.flock, fcntl.lockf):
         with suppress(BlockingIOError):
             take(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,6 +1,6 @@
-"""What a root remembers of the DHT: the nodes that replied last, and the newest card of each key.
+"""A root's cache of the DHT: the nodes that replied last, and the newest card of each key.
 
-A lost or damaged file costs only this memory.
+A lost or damaged file only empties the cache.
 """
 
 from __future__ import annotations

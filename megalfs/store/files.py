@@ -1,7 +1,7 @@
-"""Small files written whole, and what the file system underneath can do.
+"""Atomic writes of small files, and probes of the file system's features.
 
-A sidecar is either the old one or the new one, never half of one: it is written beside its name and renamed
-over it. Nothing here trusts file locks (on Lustre, GPFS and some NFS they are granted to everybody).
+A sidecar is written to a temporary file and renamed, so it is never half written. This module does not rely on file
+locks: Lustre, GPFS and some NFS setups grant them to every process.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
-# statfs(2) f_type of file systems that several machines mount at once: those of linux/magic.h, then those whose
-# modules come from elsewhere. FUSE is among them because sshfs, GlusterFS, virtiofs and the parallel file systems' FUSE
-# clients say nothing else.
+# The statfs(2) f_type of file systems that several machines mount at once: first from linux/magic.h, then from other
+# modules. FUSE is listed because sshfs, GlusterFS, virtiofs and the FUSE clients of parallel file systems all report
+# that type.
 NETWORK_MAGIC = {
     0x6969: "nfs", 0x517B: "smb", 0xFF534D42: "cifs", 0xFE534D42: "smb2", 0x564C: "ncp", 0x73757245: "coda",
     0x5346414F: "afs", 0x6B414653: "kafs", 0x00C36400: "ceph", 0x7461636F: "ocfs2", 0x01161970: "gfs2",
@@ -46,7 +46,7 @@ _RENAME_NOREPLACE = 1
 _AT_FDCWD = -100
 _FOLLOWS_ALWAYS = os.link not in os.supports_follow_symlinks  # macOS cannot link a symlink itself
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-# What was asked for cannot be: a file in a directory's place, a name that is too long, a ring of links.
+# Impossible requests: a file in a directory's place, a name that is too long, a symlink loop.
 _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELOOP})
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
 _NO_LINK = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV, errno.EINVAL})
@@ -54,7 +54,11 @@ _NO_LINK = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK,
 
 @contextlib.contextmanager
 def map_os_errors(what: str) -> Iterator[None]:
-    """Maps `OSError` once, at the edge: full is exit 6, refused 7, missing 3, nonsense 2, the rest the disk's fault."""
+    """Converts an `OSError` to a `MegalfsError`, once, at the boundary.
+
+    The exit code is 6 for a full disk, 7 for denied access, 3 for a missing file and 2 for an impossible request. Other
+    errors count as disk failures.
+    """
     try:
         yield
     except OSError as error:
@@ -97,13 +101,13 @@ def _lacks_inodes(error: OSError, what: str) -> bool:
 
 
 def one_spelling(path: Path) -> Path:
-    """An absolute path without `..` and links on the way, so that what is noted of it is found however it is typed.
+    """The absolute path with `..` and symlinked parents resolved, so that all spellings find one record.
 
-    A link at its end stays one.
+    A symlink in the last component is not resolved.
     """
     path = path.absolute()
     is_up = path.name == ".."
-    # Path.resolve() fails where links lead in a circle
+    # Path.resolve() fails on a symlink loop
     parent = Path(os.path.realpath(path if is_up else path.parent))
     return parent if is_up else parent / path.name
 
@@ -189,15 +193,16 @@ def _write_file(path: Path, content: bytes, *, mode: int, durable: bool) -> None
 
 
 def leave_to_owner(fd: int, directory: Path) -> None:
-    """What root makes in another user's directory belongs to that user, whose own programs could not read it.
+    """Gives a file that the superuser created to the directory's owner, who could not read it otherwise.
 
-    So it is with `sudo`, and with containers that mount a home. A file with a second name may be anybody's, and stays.
+    This happens with `sudo`, and in containers that mount a home directory. A file with a second hard link keeps its
+    owner, since it could be any user's file.
     """
     if os.geteuid() != 0:
         return
     owner, made = directory.stat(), os.fstat(fd)
     if owner.st_uid and not made.st_uid and (made.st_nlink == 1 or stat.S_ISDIR(made.st_mode)):
-        with contextlib.suppress(PermissionError):  # some containers let root do less
+        with contextlib.suppress(PermissionError):  # some containers restrict the superuser
             os.fchown(fd, owner.st_uid, owner.st_gid)
 
 
@@ -253,7 +258,7 @@ def _libc() -> object:
 
 
 def sync(fd: int, *, is_directory: bool = False) -> None:
-    """Returns when the bytes of a file are on the disk; file systems that cannot sync need not."""
+    """Waits until a file's bytes are on the disk. Does nothing if the file system cannot sync."""
     call = os.fsync if is_directory or sys.platform == "darwin" else os.fdatasync
     try:
         call(fd)
@@ -272,15 +277,15 @@ def fsync_dir(path: Path) -> None:
 
 
 def write_json(path: Path, document: dict[str, Json]) -> None:
-    """Writes a small JSON sidecar whole; names that are not UTF-8 survive as escaped lone surrogates.
+    """Writes a small JSON sidecar atomically. Non-UTF-8 names survive as escaped lone surrogates.
 
-    On one line: indented, the encoder is the one in Python, which took a tenth of the time of a small file.
+    The JSON is not indented. Indenting selects the pure Python encoder, which took a tenth of the time per small file.
     """
     write_atomic(path, (json.dumps(document) + "\n").encode("ascii"))
 
 
 def read_json(path: Path) -> dict[str, Json] | None:
-    """The object in `path`, or None when there is none that can be read: damaged is as good as none."""
+    """The JSON object in `path`; None if the file is missing, unreadable or damaged."""
     try:
         if path.stat().st_size > SIDECAR_BYTES_MAX:
             return None
@@ -291,11 +296,11 @@ def read_json(path: Path) -> dict[str, Json] | None:
 
 
 def check_regular(path: Path) -> os.stat_result:
-    """What `path` is, when it is a regular file (through a symlink to one, as every Unix tool reads).
+    """The stat result of a regular file. Symlinks are followed, as other Unix tools do.
 
     Raises:
-        UsageError: a FIFO, a device, a socket or a directory: reading one may never end.
-        NotFoundError: there is none.
+        UsageError: the path is a FIFO, device, socket or directory. Reading it might never end.
+        NotFoundError: the path does not exist.
     """
     with map_os_errors(f"cannot read {str(path)!r}"):
         found = path.stat()
@@ -305,12 +310,12 @@ def check_regular(path: Path) -> os.stat_result:
 
 
 def mode_with_x(mode: int, *, is_executable: bool) -> int:
-    """The permission bits with an x beside every r, or with none."""
+    """Sets the x bit wherever the r bit is set, or clears all x bits."""
     return mode & ~0o111 | ((mode & 0o444) >> 2 if is_executable else 0)
 
 
 def kind_of(mode: int) -> str:
-    """The word for what is not a regular file."""
+    """The name of a file type, for messages."""
     kinds = {
         stat.S_IFDIR: "directory", stat.S_IFIFO: "FIFO", stat.S_IFCHR: "device", stat.S_IFBLK: "device",
         stat.S_IFSOCK: "socket", stat.S_IFLNK: "symlink", stat.S_IFREG: "file",

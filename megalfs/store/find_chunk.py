@@ -1,8 +1,7 @@
-"""Finding a chunk among all blobs, by one of its digests: one sorted column of eight-byte prefixes for each manifest.
+"""Finds a chunk in any blob by its digest, using a sorted column of 8-byte prefixes per manifest.
 
-A row for each chunk in a database would be 59 bytes and 7 microseconds; a sorted column is 12 bytes and is read from
-the manifest that is there anyway. Eight bytes of a hash collide only by intent,
-so a hit is compared in full.
+A database row would cost 59 bytes and 7 microseconds per chunk. A sorted column costs 12 bytes per chunk, and is built
+from the existing manifest. Prefixes collide only if an attacker intends it, so each hit is compared in full.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ class PrefixColumn(Struct, frozen=True):
         return cls(prefixes[order], order.astype(np.uint32))
 
     def candidates(self, digest: bytes) -> list[int]:
-        """Chunks whose digest begins as this one does: at most one, but for duplicates and forgeries."""
+        """The chunks with this digest's prefix. Only duplicates and forgeries give more than one."""
         prefix = np.frombuffer(digest, "<u8", count=1)[0]
         first, last = (
             np.searchsorted(self.prefixes, prefix, "left"),
@@ -59,7 +58,7 @@ class PrefixColumn(Struct, frozen=True):
 
 
 class PrefixCache:
-    """The columns asked for lately."""
+    """The recently used columns."""
 
     def __init__(self, entries_max: int = ENTRIES_MAX) -> None:
         self._entries_max = entries_max
@@ -110,7 +109,7 @@ class ChunkFinder:
     def find(self, kind: DigestKind, digest: bytes) -> tuple[Blob, int, int] | None:
         """The blob that has a chunk, and the chunk's offset and length in it (bytes).
 
-        A SHA-256 that only a manifest from elsewhere claims is computed here before it is believed.
+        A SHA-256 from another node's manifest is recomputed before it is trusted.
         """
         for blob in self._blobs():
             for manifest_id in blob.manifests:
@@ -124,7 +123,7 @@ class ChunkFinder:
         version = self._store.version()
         with self._lock:
             if version != self._version:
-                # Held ones first. Of the others it can be said that they are known, and perhaps that they come back.
+                # Held blobs come first. The others can still be reported as known, and may return.
                 self._known = sorted(self._store.blobs(), key=lambda blob: not blob.is_held)
                 self._version = version
             return self._known
@@ -142,7 +141,7 @@ class ChunkFinder:
         return extent if kind == "blake3" or self._is_true(blob, manifest_id, extent, digest) else None
 
     def _is_true(self, blob: Blob, manifest_id: ManifestId, extent: tuple[int, int], digest: bytes) -> bool:
-        """Whether the chunk's SHA-256 was computed on this machine: at publishing, else now."""
+        """Whether the chunk has this SHA-256. Hashes it now, unless this machine computed the manifest."""
         known = self._store.index.manifest(manifest_id)
         if known is not None and known.is_computed:
             return True

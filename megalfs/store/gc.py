@@ -1,8 +1,7 @@
-"""Taking away what nobody can use: records of files that are gone, orphaned manifests, stale partials, and what killed
-processes left in the root.
+"""Removes records of missing files, orphaned manifests, stale partials and leftovers of killed processes.
 
-Users' files are never removed. The bytes reported are those the file system gives back: a file that has another hard
-link frees nothing, and is reported as such.
+Users' files are never removed. The report counts the bytes that the file system frees. A file with another hard link
+frees nothing, and is reported separately.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ _GONE = frozenset({FileState.CHANGED, FileState.MISSING})
 
 
 class GcReport(Struct):
-    """What was, or with `is_dry` would be, removed."""
+    """The removed items. With `is_dry`, the items that would be removed."""
 
     is_dry: bool
     forgotten: list[Oid] = field(default_factory=list)  # blobs whose files are all gone
@@ -44,7 +43,7 @@ class GcReport(Struct):
     still_linked_bytes: int = 0  # removed, but another hard link keeps the blocks
 
     def remove(self, path: Path) -> None:
-        """Removes one file of ours and counts what that gives back."""
+        """Removes one of our files and counts the freed bytes."""
         with suppress(FileNotFoundError):
             found = path.lstat()
             if found.st_nlink > 1:
@@ -59,7 +58,7 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
     """Collects the garbage of one root.
 
     Args:
-        is_dry: only say what would go.
+        is_dry: only report what would be removed.
     """
     report = GcReport(is_dry)
     if not is_dry:
@@ -101,11 +100,12 @@ def _forget_gone_files(store: Store, blob: Blob, gone: list[Path], report: GcRep
 
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
-    """Manifests and small blobs that no place record of any host of this root names, nor a pull that can go on."""
+    """Removes manifests and small blobs that no host's place record and no resumable pull refers to."""
     for oid in store.orphans():
         if oid not in begun and store.find(oid) is None:
             for path in store.sidecars.files_of(oid):
-                if path.suffix != ".refuted":  # no bytes, and a liar must not be believed again
+                # this empty mark keeps a wrong manifest from being trusted again
+                if path.suffix != ".refuted":
                     report.remove(path)
             if not report.is_dry:
                 with suppress(OSError):
@@ -113,20 +113,20 @@ def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
 
 
 class HalfDone(Struct, frozen=True):
-    """A pull that has not ended: what is verified waits beside its target for the same command."""
+    """An unfinished pull. Its verified data stays beside the target until the same command resumes it."""
 
-    target: Path  # of a very long name only the beginning
+    target: Path  # a very long name is truncated
     oid: Oid
-    size: int  # of the blob in bytes; 0 when it is not known
-    bytes_held: int  # about: whole chunks
-    at_s: int  # when it last went on, in seconds since 1970
+    size: int  # the blob's size in bytes; 0 if unknown
+    bytes_held: int  # estimated from complete chunks
+    at_s: int  # the last activity, in seconds since 1970
     is_running: bool
     part: Path
     state: Path
 
 
 def half_done(root: Root) -> list[HalfDone]:
-    """Every pull that was begun in a directory known here, and did not end."""
+    """The unfinished pulls in all directories that this root knows."""
     here, found = root.owner(), []
     for directory in _partial_directories(root):
         for path in sorted(directory.glob(f".*{STATE_SUFFIX}")):
@@ -153,7 +153,7 @@ def half_done(root: Root) -> list[HalfDone]:
 
 
 def temporaries(root: Root) -> list[Path]:
-    """Files that were to replace others of the root, whose process was killed in between."""
+    """The temporary files in the root whose process was killed before the rename."""
     found = []
     for directory, _, names in os.walk(root.path):
         for name in names:

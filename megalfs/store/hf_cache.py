@@ -44,7 +44,7 @@ _TRUE = frozenset({"1", "ON", "YES", "TRUE"})  # ENV_VARS_TRUE_VALUES of hugging
 
 
 class _TreeFile(Struct, omit_defaults=True):
-    """A file of a commit, as the clients note it."""
+    """A file of a commit, in the clients' format."""
 
     size: int
     blob_id: str
@@ -58,7 +58,7 @@ class _Tree(Struct):
 
 
 class HfCache(Struct, frozen=True):
-    """One cache. Links that its user made for whole directories are followed; a stranger's path follows none."""
+    """One cache. The user's symlinks to whole directories are followed, but none in an untrusted path."""
 
     directory: Path
 
@@ -95,10 +95,10 @@ class HfCache(Struct, frozen=True):
         return found in {Path(os.path.realpath(place)) for place in places}
 
     def make_blob(self, repo: HfRepo, file: HfFile) -> Path:
-        """As `blob`, with the directory made; a link that leads to no file is taken away.
+        """As `blob`, but also creates the directory and removes a dangling symlink.
 
         Raises:
-            MegalfsError: nothing can be written there.
+            MegalfsError: the directory is not writable.
         """
         blob = make_parent(self._make(repo, "blobs"), file.etag)
         if blob.is_symlink() and not blob.exists():
@@ -106,7 +106,7 @@ class HfCache(Struct, frozen=True):
         return blob
 
     def show(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
-        """Gives a blob that is here its name in the snapshot of a commit; returns that.
+        """Links an existing blob into the snapshot of a commit. Returns its path there.
 
         Raises:
             MegalfsError: the path is refused, or a symlink leads elsewhere.
@@ -119,7 +119,7 @@ class HfCache(Struct, frozen=True):
         if Path(os.path.realpath(link.parent / goal)) != Path(os.path.realpath(blob)):
             goal = str(blob)  # the snapshots were moved without the blobs
         with map_os_errors(f"cannot make {str(link)!r}"):
-            if link.is_symlink():  # its blob was taken away
+            if link.is_symlink():  # its blob was removed
                 drop_link(link)
             with suppress(FileExistsError):
                 link.symlink_to(goal)
@@ -163,7 +163,7 @@ class HfCache(Struct, frozen=True):
         return CachedCommit(commit, files) if files else None
 
     def _shown(self, repo: HfRepo, commit: str) -> list[HfFile]:
-        """The files of a commit that its snapshot shows: maybe not all that it has."""
+        """The files in a commit's snapshot. The commit may have more."""
         snapshot, found = self.snapshot(repo, commit), []
         for directory, _, names in os.walk(snapshot):
             for path in (Path(directory, name) for name in sorted(names)):
@@ -172,7 +172,7 @@ class HfCache(Struct, frozen=True):
         return found
 
     def set_files(self, repo: HfRepo, commit: str, files: Sequence[HfFile]) -> None:
-        """Notes all files of a commit: so clients that are offline know whether one is missing."""
+        """Stores the file list of a commit, so that offline clients know whether a file is missing."""
         if is_provisional(files) or self._tree(repo, commit).exists():
             return
         noted = {
@@ -197,7 +197,7 @@ class HfCache(Struct, frozen=True):
 
 
 def drop_link(path: Path) -> None:
-    """Takes a symlink away, and nothing else."""
+    """Removes the path only if it is a symlink."""
     with map_os_errors(f"cannot replace {str(path)!r}"), suppress(FileNotFoundError):
         if path.is_symlink():
             path.unlink()
@@ -253,7 +253,7 @@ def _expanded(path: str, environ: Mapping[str, str]) -> Path:
 
 
 def _shown_file(path: Path, name: str) -> HfFile:
-    """A file of a snapshot: the blob that it leads to has its ETag for a name. Raises OSError."""
+    """Describes a file of a snapshot. The name of its symlink target is its ETag. Raises OSError."""
     size, etag = path.stat().st_size, path.readlink().name if path.is_symlink() else ""
     if _SHA256.match(etag):
         return HfFile(name, size, "", Oid.parse(etag))

@@ -1,4 +1,4 @@
-"""Models that this machine's users have had all along: files in caches of the Hub's clients.
+"""Finds models that already exist on this machine, in the caches of the Hub's clients.
 
 A large file is named after its SHA-256 there, so a scan reads only names. The file is hashed when it is first wanted,
 and served in place. It stays the user's: megalfs never removes it, moves it or changes its mode.
@@ -58,7 +58,7 @@ class Model(Struct, frozen=True):
 
     name: str  # `hf://org/name`, or the name of the directory
     path: Path
-    size: int  # of its large files, in bytes
+    size: int  # the total of its large files, in bytes
     files: Mapping[Oid, Path]
     at_s: int  # the time of its newest file, in seconds since 1970
 
@@ -189,10 +189,10 @@ class FoundModels:
         return any(self._candidates(oid))
 
     def take_up(self, oid: Oid, progress: Callable[[int], None] | None = None) -> bool:
-        """Hashes the file of a blob, which is served from then on; False when there is none that holds it. Blocks.
+        """Hashes the file of a blob and starts serving it. False if no file holds the blob. Blocks.
 
         Args:
-            progress: called with bytes hashed; what it raises ends the hashing.
+            progress: called with bytes hashed; it may raise to stop the hashing.
         """
         self._scan_once()
         if oid not in self._files:
@@ -249,7 +249,7 @@ def take_up_found(
     progress: Callable[[int], None] | None = None,
     is_shared: bool,
 ) -> bool:
-    """As `ingest.take_up`, for a file that stays its user's.
+    """As `ingest.take_up`, for a file that the user keeps owning.
 
     Args:
         is_shared: if False, only the cluster gets the file, unless it was public before.
@@ -333,7 +333,7 @@ def repo_of(folder: str) -> HfRepo | None:
 
 
 def left_in(place: Path) -> Iterator[Path]:
-    """The second links that killed nodes left in a cache. Removing one of a running node only costs a rehash."""
+    """The extra hard links that killed nodes left. Removing a running node's link only costs a rehash."""
     for folder in _directories(place):
         if _FOLDER.match(folder.name):
             with suppress(OSError):

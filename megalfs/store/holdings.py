@@ -1,4 +1,4 @@
-"""What a root holds, as people know it: files and directories with a name, a size and a state. And taking one away."""
+"""Lists and removes a root's content as users see it: files and directories with name, size and state."""
 
 from __future__ import annotations
 
@@ -25,28 +25,29 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
     from megalfs.store.index import Blob
 
-REMOVED_AT_ONCE = 256  # in one change of the index, which takes longer than the removal of a file
+REMOVED_AT_ONCE = 256  # files per index transaction, which takes longer than removing a file
 
 
 class Holding(Struct, frozen=True):
     """One file or directory that was published or pulled."""
 
     oid: Oid
-    name: str  # of the file or directory; "" when it lies nowhere any more
+    name: str  # the file or directory name; "" if no path is left
     is_directory: bool
-    size: int  # of all its files, in bytes
+    size: int  # the total of its files, in bytes
     files: int
-    files_held: int  # fewer than `files`: it is half there
-    state: FileState  # of the file that is worst off
+    files_held: int  # fewer than `files` if it is incomplete
+    state: FileState  # the worst state among its files
     paths: tuple[Path, ...]
     added_s: int  # seconds since 1970
     is_pinned: bool
 
 
 def holdings(store: Store) -> list[Holding]:
-    """Every file and directory, oldest first; a file that is only part of directories is not told by itself.
+    """Every file and directory, oldest first.
 
-    Nor is what carries a git repository: `repo list` has these.
+    Files that are only part of directories get no entry. Neither do the blobs of git repositories, which `repo list`
+    shows.
     """
     trees, others = _listed(store)
     states, found = store.states(), []
@@ -96,7 +97,7 @@ def _holding(
 
 
 def tree_of(store: Store, blob: Blob) -> Tree | None:
-    """The tree that a blob is; trees lie among the small blobs of the root."""
+    """Decodes a blob as a tree, or returns None. Trees are stored in the root's `blobs` directory."""
     if all(place.path != store.root.blob_path(blob.oid) for place in blob.places):
         return None
     with suppress(MegalfsError):
@@ -105,19 +106,19 @@ def tree_of(store: Store, blob: Blob) -> Tree | None:
 
 
 def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: bool = False) -> GcReport:
-    """Removes a file or directory that was published or pulled, or what a pull left of one; it is served no longer.
+    """Removes a published or pulled file or directory, or the remains of its pull, and stops serving it.
 
-    Of a directory only files that were published or pulled with it go. `places` of the answer names them. One that
-    merely has such files somewhere below, as a home directory has, is not what was published.
+    In a directory, only the files that were published or pulled with it are removed; the report's `places` lists them.
+    A directory that merely contains published files, such as a home directory, is refused.
 
     Args:
-        is_forced: also files that changed since, and every copy where an oid has several.
-        is_dry: only say what would go.
+        is_forced: also remove changed files, and every copy if an oid has several.
+        is_dry: only report what would be removed.
 
     Raises:
-        NotFoundError: nothing like that is known here.
+        NotFoundError: the path or oid is unknown.
         PolicyError: a file changed since it was published or pulled; nothing was removed.
-        UsageError: several files or directories have this oid; a directory that only has some below it.
+        UsageError: several paths have this oid, or the directory merely contains published files.
         BusyError: it is being pulled.
     """
     report = GcReport(is_dry)
@@ -193,7 +194,7 @@ def _files_at(store: Store, target: Path) -> Iterator[tuple[Path, Oid]]:
 
 
 def _is_in_tree(store: Store, path: Path) -> bool:
-    """Whether a directory was published or pulled as one, or lies in one that was."""
+    """Whether a directory or one of its parents was published or pulled as a tree."""
     return any(store.index.directory_at(each) is not None for each in (path, *path.parents))
 
 
@@ -202,7 +203,7 @@ def _is_as_it_was(store: Store, path: Path, oid: Oid) -> bool:
 
 
 def _remove_file(store: Store, path: Path, oid: Oid, report: GcReport) -> None:
-    """Removes a name; of a symlink only that, but what it leads to is served no longer either."""
+    """Removes a file. The target of a symlink stays on disk, but is no longer served."""
     report.places.append(path)
     real = path.resolve()
     report.remove(path)
@@ -214,7 +215,7 @@ def _remove_file(store: Store, path: Path, oid: Oid, report: GcReport) -> None:
 
 
 def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:
-    """Forgets a blob that has no file any more, with its manifests; a tree that has no directory any more."""
+    """Forgets a blob and its manifests if it has no file left, or a tree if it has no directory left."""
     if any(place.path != store.root.blob_path(oid) for place in store.index.each_place(oid)):
         return
     blob = store.find(oid)
@@ -236,7 +237,7 @@ def _remove_directories(store: Store, target: Path, paths: Iterable[Path], repor
         if each.is_relative_to(target)
     }
     for directory in sorted(directories, reverse=True):
-        with suppress(OSError):  # something else lies there
+        with suppress(OSError):  # the directory is not empty
             directory.rmdir()
         if (tree := store.index.directory_at(directory)) is not None:
             store.drop_directory(tree, directory)

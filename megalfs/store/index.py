@@ -1,15 +1,15 @@
-"""The index: which blobs this host holds, where they lie, which manifests and names it knows.
+"""The index lists this host's blobs, their files, and the known manifests and names.
 
 The index is SQLite and can be deleted. Every row is also in a sidecar (places/<oid>.json, manifests/, names/) or in the
 record log, written before the commit. A damaged, missing or older database is rebuilt from them. Chunks have no rows.
 
-Several processes write one index. Rollback journal and short IMMEDIATE transactions, not WAL: SQLite before
-3.51.3 can corrupt a WAL database when two connections write, we write once per blob,
-and a rollback journal has no such bug. `index.sqlite` is a symlink to the database of this generation: SQLite
-names the journal after the real file, so a rebuilt database can never be handed the old one's hot journal.
+Several processes write one index, in short IMMEDIATE transactions. The index uses a rollback journal, because SQLite
+before 3.51.3 can corrupt a WAL database when two connections write, and we write only once per blob. `index.sqlite` is
+a symlink to the current generation of the database. SQLite names the journal after the real file, so a rebuilt database
+never gets the old one's hot journal.
 
-Where the root's file system has no locks or links (Lustre, some NFS, FUSE), the index lives in a private directory of
-this machine, and where there is none, in memory.
+If the root's file system has no locks or links (Lustre, some NFS, FUSE), the index is in a private local directory.
+Without such a directory, it is in memory.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SCHEMA_VERSION = 2
-BUSY_TIMEOUT_S = 20.0  # a transaction takes milliseconds; 20 s is a disk in trouble
+BUSY_TIMEOUT_S = 20.0  # a transaction takes milliseconds; 20 s means a failing disk
 _SCHEMA = f"""
 BEGIN;
 CREATE TABLE blobs (
@@ -70,7 +70,7 @@ CREATE TABLE names (
 PRAGMA user_version = {SCHEMA_VERSION};
 COMMIT;
 """
-# The table is ordered by key, then name: from each of the few keys straight to the name.
+# The table is ordered by key, then name. The query visits the few keys and seeks the name under each.
 _RECORDS_OF = """
 WITH RECURSIVE keys (key) AS (
   SELECT min(key) FROM names
@@ -78,7 +78,7 @@ WITH RECURSIVE keys (key) AS (
 ) SELECT record FROM keys JOIN names USING (key) WHERE name = ? ORDER BY key
 """
 _PLACE_COLUMNS = "path, dev, ino, size, mtime_ns, ctime_ns, suspect"
-# Answers of file systems that have no locks, links, modes or sync; and of a file that belongs to another user.
+# Errors from file systems without locks, links, modes or sync, and from another user's file.
 _REFUSALS = frozenset(
     {errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM, errno.EACCES, errno.EROFS}
 )
@@ -94,9 +94,10 @@ _CORRUPT = frozenset(
 
 
 class Place(Struct, frozen=True):
-    """One file that holds a blob, or did: a suspect one changed and is not served before it was hashed again.
+    """One file that holds or held a blob.
 
-    A refuted one is suspect, was hashed again and holds other bytes: `stamp` is theirs.
+    A suspect file has changed, and is not served until it is hashed again. A refuted file is a suspect file whose new
+    hash did not match. Its `stamp` belongs to the new content.
     """
 
     path: Path
@@ -106,7 +107,7 @@ class Place(Struct, frozen=True):
 
 
 class KnownManifest(Struct, frozen=True):
-    """What is known of one manifest: `is_computed` when this machine hashed the bytes itself."""
+    """The record of a manifest. `is_computed` means that this machine hashed the bytes itself."""
 
     id: ManifestId
     oid: Oid
@@ -116,7 +117,7 @@ class KnownManifest(Struct, frozen=True):
 
 
 class Blob(Struct, frozen=True):
-    """One blob of the index. `manifests` holds no refuted one; those computed here come first."""
+    """One blob of the index. `manifests` lists the unrefuted manifests, locally computed ones first."""
 
     oid: Oid
     size: int
@@ -124,11 +125,11 @@ class Blob(Struct, frozen=True):
     added_s: int  # seconds since 1970
     places: tuple[Place, ...]
     manifests: tuple[ManifestId, ...]
-    directories: tuple[Path, ...] = ()  # of a tree: where its files were published from or pulled to
+    directories: tuple[Path, ...] = ()  # for a tree: where its files were published from or pulled to
 
     @property
     def is_held(self) -> bool:
-        """Whether a file with these bytes was there when somebody last looked; `Store.holds` looks."""
+        """Whether a file held the blob at the last check. `Store.holds` checks again."""
         return any(not place.is_suspect for place in self.places)
 
 
@@ -156,7 +157,7 @@ class Index:
         self._ino = 0
         self._filling = False
         self.directory: Path | None = root.local
-        """Where it lives, once it was used; None: in memory."""
+        """The directory of the index, known after first use; None for an index in memory."""
         self._others = root.other_local_directories()
         self._seen: tuple[Stamp | None, ...] = ()
 
@@ -182,7 +183,7 @@ class Index:
 
     def blobs(self) -> list[Blob]:
         """Every blob, oldest first."""
-        with self._lock:  # four queries, and not four for each
+        with self._lock:  # four queries in total, instead of four per blob
             rows = self._ask("SELECT oid, size, pinned, added FROM blobs ORDER BY added, oid", ())
             query = f"SELECT {_PLACE_COLUMNS}, oid FROM places ORDER BY suspect, path"  # noqa: S608 - constant
             places = _grouped((row[7], row) for row in self._ask(query, ()))
@@ -210,7 +211,7 @@ class Index:
         return [(oid.hex(), size, list(map(os.fsdecode, paths.get(oid, ())))) for oid, size in rows]
 
     def blobs_like(self, size: int, *, step: int, count_max: int) -> list[Blob]:
-        """Those of at least `step` bytes whose size is nearest, in such steps, and of these the newest."""
+        """Blobs of at least `step` bytes, ordered by distance from `size` in steps, then newest first."""
         query = "SELECT oid, size, pinned, added FROM blobs WHERE size >= ?"
         query += " ORDER BY abs(size - ?) / ?, added DESC LIMIT ?"
         with self._lock:
@@ -274,7 +275,7 @@ class Index:
         """The files below a directory that are recorded to hold a blob."""
         start = os.fsencode(directory) + b"/"
         query = "SELECT path, oid FROM places WHERE path > ? AND path < ? ORDER BY path"
-        rows = self._ask(query, (start, start[:-1] + b"0"))  # the byte behind the slash
+        rows = self._ask(query, (start, start[:-1] + b"0"))  # "0" follows "/" in ASCII
         return [(Path(os.fsdecode(path)), Oid(oid)) for path, oid in rows]
 
     def directory_at(self, path: Path) -> Oid | None:
@@ -283,7 +284,7 @@ class Index:
         return Oid(rows[0][0]) if rows else None
 
     def trees(self) -> list[Oid]:
-        """Every tree whose files lie in some directory."""
+        """Every tree that has a directory."""
         return [Oid(row[0]) for row in self._ask("SELECT DISTINCT oid FROM directories ORDER BY oid", ())]
 
     def manifests(self, oid: Oid) -> list[KnownManifest]:
@@ -385,7 +386,7 @@ class Index:
             if self._filling or not isinstance(cause, sqlite3.Error) or not self._is_refused(cause):
                 raise
             with suppress(OSError):
-                self._path.unlink()  # it lacks what the sidecars have already
+                self._path.unlink()  # the database is now behind the sidecars
             self._move_on(cause)
             self._depth += 1
 
@@ -395,7 +396,7 @@ class Index:
                 self._connection.execute("ROLLBACK")
 
     def put_blob(self, oid: Oid, size: int, *, is_pinned: bool = False, added_s: int | None = None) -> None:
-        """Adds a blob; one that is there keeps its pin and its date."""
+        """Adds a blob. An existing blob keeps its pin and its date."""
         added_s = time.time_ns() // 10**9 if added_s is None else added_s
         self._execute(
             "INSERT OR IGNORE INTO blobs VALUES (?, ?, ?, ?)", (oid.raw, size, int(is_pinned), added_s)
@@ -438,7 +439,7 @@ class Index:
         self._execute("UPDATE small_manifests SET is_signed = 1 WHERE id = ?", (manifest_id.raw,))
 
     def put_directory(self, oid: Oid, path: Path) -> None:
-        """Records where the files of a tree lie; a directory holds one tree at a time."""
+        """Records the directory of a tree's files. A directory holds one tree at a time."""
         self._execute("INSERT OR REPLACE INTO directories VALUES (?, ?)", (os.fsencode(path), oid.raw))
 
     def drop_directory(self, path: Path) -> None:
@@ -446,7 +447,7 @@ class Index:
         self._execute("DELETE FROM directories WHERE path = ?", (os.fsencode(path),))
 
     def put_manifest(self, known: KnownManifest) -> None:
-        """Records a manifest; what was computed or refuted once stays so."""
+        """Records a manifest. `is_computed` and `is_refuted` are never cleared."""
         row = (known.id.raw, known.oid.raw, known.chunks, int(known.is_computed), int(known.is_refuted))
         self._execute(
             "INSERT INTO manifests VALUES (?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET"
@@ -473,7 +474,7 @@ class Index:
             self._execute(f"DELETE FROM {table} WHERE oid = ?", (oid.raw,))  # noqa: S608 - constant names
 
     def put_name(self, key: bytes, name: str, seq: int, record: bytes) -> None:
-        """Stores a name record over the one that is there."""
+        """Stores a name record, replacing the previous one."""
         self._execute("INSERT OR REPLACE INTO names VALUES (?, ?, ?, ?)", (key, name, seq, record))
 
     # The database file.
@@ -486,7 +487,7 @@ class Index:
         self._guarded(lambda connection: connection.execute(query, values))
 
     def _guarded(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Runs one statement; a damaged database is replaced first, a busy one is exit 8."""
+        """Runs one statement. A damaged database is rebuilt first; a busy database gives exit code 8."""
         tries = 0
         while True:
             try:
@@ -501,7 +502,7 @@ class Index:
                     self._move_on(error)
 
     def _current(self) -> sqlite3.Connection:
-        """The open database; another generation of it, made by another process, is opened anew."""
+        """The open database. Reopens it if another process has built a new generation."""
         if self._connection is not None and (self._depth or self._filling):
             return self._connection
         if self._root.is_read_only:
@@ -531,7 +532,7 @@ class Index:
         return self._connection
 
     def _check_locks(self) -> None:
-        """Asks for both kinds of lock, at once: SQLite takes a refusal for somebody else's lock, and waits."""
+        """Probes both kinds of lock. Without lock support, SQLite would wait as if the file were locked."""
         lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             ask_for_locks(lock)
@@ -539,20 +540,23 @@ class Index:
             os.close(lock)
 
     def _is_refused(self, error: Exception) -> bool:
-        """Whether the file system cannot hold a database, though the root is there: no locks, no links, no sync."""
+        """Whether the root exists, but its file system lacks the locks, links or sync that SQLite needs."""
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
         is_refusal = code in _REFUSED if code else getattr(error, "errno", None) in _REFUSALS
         return is_refusal and self.directory is not None and self._root.path.is_dir()
 
     def _move_on(self, error: Exception) -> None:
-        """To the next place: the index can be built anywhere from the sidecars."""
+        """Switches to the next candidate directory. The index can be built anywhere from the sidecars."""
         log.info("no index in %s: %s", self.directory, error)
         self.close()
         self.directory = next(self._others, None)
 
     def _open_in_memory(self) -> sqlite3.Connection:
-        """Built again whenever the sidecars changed: nobody else can tell us. The last resort, and for a root that
-        cannot be written, where SQLite could not roll back what a crash left in the file."""
+        """Opens an index in memory. Other processes cannot update it, so it is rebuilt when sidecars change.
+
+        This is the last resort. Read-only roots use it too, since SQLite could not roll back a crashed transaction
+        there.
+        """
         seen = tuple(
             Stamp.of(path.stat()) if path.exists() else None
             for path in (self._root.places, self._root.manifests, self._root.names, self.log.path)
@@ -626,7 +630,7 @@ class Index:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """While nobody else builds a database in this directory."""
+        """Keeps other processes from building a database in this directory."""
         lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -635,7 +639,7 @@ class Index:
             os.close(lock)
 
     def _build(self, *, replaces: str | None) -> None:
-        """Unless somebody else was faster."""
+        """Builds a new generation, unless another process was faster."""
         with self._locked():
             if self._generation() != replaces:
                 return
@@ -648,8 +652,8 @@ class Index:
 
     def _fill(self, path: Path) -> None:
         connection = _connect(path)
-        # Nobody has seen this file: what a power cut loses of it is zeros, which `_open` finds and builds anew.
-        # Synced, it cost the first pull into a fresh root 7 to 11 ms; 1.2 ms without.
+        # No process uses this file yet. A power cut leaves zeros in it, which `_open` detects and rebuilds. With sync,
+        # the first pull into a fresh root spent 7 to 11 ms here; without, 1.2 ms.
         connection.execute("PRAGMA synchronous = OFF")
         connection.executescript(_SCHEMA)
         previous, self._connection, self._filling = self._connection, connection, True
@@ -661,7 +665,7 @@ class Index:
             connection.close()
 
     def _sweep(self, *, keep: tuple[str | None, ...]) -> None:
-        """Removes older generations; the one just replaced stays for whoever wants to see what broke it."""
+        """Removes older generations. The one just replaced is kept for diagnosis."""
         directory = self._path.parent
         for path in (*directory.glob("index-*.sqlite*"), *directory.glob(".index-*.link")):
             if path.name.removesuffix("-journal") not in keep:
@@ -670,7 +674,7 @@ class Index:
 
 def _connect(path: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
-    with suppress(OSError):  # no modes there; the directory is private
+    with suppress(OSError):  # the file system has no modes; the directory is private
         path.chmod(0o600)
     connection.execute("PRAGMA journal_mode = TRUNCATE")
     connection.execute("PRAGMA synchronous = NORMAL")

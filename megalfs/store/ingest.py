@@ -1,11 +1,13 @@
-"""Publishing: one read of a file gives chunks, both digests of each, the file's SHA-256 and its states.
+"""Publishing: one read of a file gives its chunks, both digests of each, its SHA-256 and the states.
 
-Two threads and a ring of slots. One reads (pread, never mmap: a truncated mapping is a SIGBUS, and mapped
-pages count as memory), cuts and runs BLAKE3; the other runs the SHA-256 chain of the file, which is serial
-and so the limit. The chunks' own SHA-256 goes where there is room: into the chain's loop, where the CPU does
-both at the price of one, or sixteen chunks at a time into the first thread. The threads decide window by
-window: a chain that is behind takes no chunks, one that keeps up takes `ChainHasher.chunk_share` of them.
-Memory is the ring and 72 bytes a chunk.
+Two threads share a ring of slots. The reader thread reads, cuts chunks and runs BLAKE3. It uses pread, because a
+truncated mmap raises SIGBUS and mapped pages count as memory. The chain thread computes the file's SHA-256, which is
+serial and so the bottleneck.
+
+The thread with spare time computes the SHA-256 of the chunks. The chain thread does it in its own loop, where the CPU
+computes two hashes at the cost of one. The reader thread does sixteen chunks at a time. The split is decided per
+window: the chain thread takes `ChainHasher.chunk_share` of the chunks, or none while it is behind. Memory use is the
+ring plus 72 bytes per chunk.
 """
 
 from __future__ import annotations
@@ -42,9 +44,9 @@ if TYPE_CHECKING:
 SLOTS = 4  # 3 MiB each: one being read, one being hashed, two in between
 # Where chunks are hashed in many lanes, each window must fill them: 16 MiB are 50 chunks.
 LANES_BYTES, LANES_SLOTS = 16 << 20, 3
-# Starting a thread and waiting for it takes as long as hashing so many bytes.
+# Starting and joining a thread takes as long as hashing this many bytes.
 INLINE_BYTES = 256 << 10
-# Recorded together: what a kill costs is hashed again in a fraction of a second.
+# Limits of a group that is recorded at once. After a kill, rehashing it takes a fraction of a second.
 GROUP_FILES = 256
 GROUP_BYTES = 64 << 20
 
@@ -68,11 +70,11 @@ def publish(
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
 ) -> Published:
-    """Takes a file up where it lies; nothing is copied. An unchanged file that is known costs a stat.
+    """Publishes a file in place, without copying it. A known, unchanged file costs a stat.
 
     Args:
-        is_signed: sign the manifest with the root's key, made when there is none.
-        profile: how the file is cut; None: as it is known already, else the default.
+        is_signed: sign the manifest with the root's key, which is created if missing.
+        profile: how the file is cut. None keeps the profile of a known file, or uses the default.
         progress: called with bytes hashed.
         coming: called with the blobs before they are served.
 
@@ -96,7 +98,7 @@ def publish_bytes(
     path = store.root.blob_path(Oid(hashlib.sha256(content).digest()))
     if store.at(path) is None:
         with map_os_errors("cannot store a small blob"):
-            # Another process may store the same: its file is left alone, or what it has noted of it would be wrong.
+            # Another process may store the same blob. Replacing its file would invalidate the stamp it recorded.
             if not write_new(path, content, durable=False) and path.read_bytes() != content:
                 write_atomic(path, content)
     return publish(store, path, is_signed=is_signed, coming=coming)
@@ -110,7 +112,7 @@ def take_up(
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
 ) -> bool:
-    """As `publish`, for a file that is said to hold a blob; False, and nothing is recorded, when it holds another.
+    """As `publish`, for a file that should hold `oid`. On a mismatch, records nothing and returns False.
 
     Args:
         coming: called with the blob before it is served.
@@ -141,10 +143,10 @@ def publish_many(
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
 ) -> Iterator[Published]:
-    """As `publish`, in the order of the paths. Records are written in groups: a transaction of the index
-    waits for the disk, which took nine tenths of the time of small files.
+    """As `publish`, for many paths in order.
 
-    When it ends early, the files of the last group are hashed again by the next try.
+    Records are written in groups. An index transaction waits for the disk, which took 90 % of the time for small files.
+    After an interruption, the next attempt hashes the files of the last group again.
     """
     signer = Signer(store) if is_signed else None
     group: list[_Found] = []
@@ -292,13 +294,13 @@ def hash_file(
     progress: Callable[[int], None] | None = None,
     arrived: Callable[[int], None] = lambda _: None,
 ) -> EncodedManifest:
-    """The manifest of an open file, from one read of it. Imports no numpy: that takes 100 ms.
+    """The manifest of an open file, from one read. Avoids importing numpy, which takes 100 ms.
 
     Args:
-        arrived: of a file that is still being written: returns when so many bytes are there, or raises.
+        arrived: for a file that is still being written; blocks until it has the given number of bytes, or raises.
 
     Raises:
-        ChangedError: it has fewer than `size` bytes.
+        ChangedError: the file has fewer than `size` bytes.
     """
     from megalfs.formats.manifest_fields import EncodedManifest
     from megalfs.formats.profile import DEFAULT_PROFILE
@@ -340,8 +342,8 @@ def sha256_from(window: Window, first: int) -> bytes:
 class ChainThread:
     """The thread of the SHA-256 chain, and the ring of slots that it empties.
 
-    It takes the first chunks of a window along, `chunk_share` of its bytes, unless it is behind. A small file is one
-    window, hashed by the thread that read it.
+    Unless it is behind, the thread also hashes the first chunks of each window, up to `chunk_share` of the bytes. A
+    small file is one window, which the reader thread hashes itself.
     """
 
     def __init__(self, size: int, profile: Profile) -> None:
@@ -373,16 +375,16 @@ class ChainThread:
             self._thread.join()
 
     def take_slot(self) -> memoryview:
-        """A slot that was hashed; waits for one."""
+        """Waits for a free slot and returns it."""
         slot = self._free.get()
         if isinstance(slot, BaseException):
             raise slot
         return slot
 
     def put(self, window: Window) -> int:
-        """Hands a window over; returns how many of its first chunks get their SHA-256 here.
+        """Queues a window. Returns the number of leading chunks whose SHA-256 this thread computes.
 
-        None of them while every other slot waits for the chain: then it is behind, and the caller has the time.
+        That is 0 while all other slots are queued: the chain is behind, so the caller has spare time.
         """
         is_behind = self._free.empty() and self.hasher.chunk_share < 1
         count = 0 if is_behind else bisect_right(window.ends, self.hasher.chunk_share * len(window.view))

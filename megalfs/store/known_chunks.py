@@ -1,7 +1,7 @@
-"""Which blob of this disk has a chunk: the chunk ids of all manifests sorted, while the store is open.
+"""Maps chunks to local blobs. The chunk ids of all manifests stay sorted in memory while the store is open.
 
-Who pulls a file asks for all its chunks together. Without this, each pull opened every manifest here: a thousand files
-cost a million.
+A pull looks up all its chunks at once. Without this table, each pull opened every local manifest, so a thousand files
+cost a million reads.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class _Column(Struct, frozen=True):
-    """The first 8 bytes of chunk ids, ascending, and which manifest has each, by number; the oldest first."""
+    """The sorted 8-byte prefixes of chunk ids, each with its manifest's number. Ties are oldest first."""
 
     keys: NDArray[np.uint64]
     owners: NDArray[np.int32]
@@ -42,7 +42,7 @@ class _Column(Struct, frozen=True):
 
 
 class KnownChunks:
-    """Of one store. Methods may be called from any thread."""
+    """The chunk table of one store. Thread-safe."""
 
     def __init__(
         self,
@@ -58,11 +58,11 @@ class KnownChunks:
         self._lock = threading.Lock()
         self._manifests: list[ManifestId] = []  # by number
         self._listed: set[ManifestId] = set()
-        # each at least twice as long as the next, so that few are sorted again
+        # Each column is at least twice as long as the next, so few entries are sorted again.
         self._columns: list[_Column] = []
 
     def catch_up(self) -> None:
-        """Takes in the manifests of blobs that came since. Blocks."""
+        """Adds the manifests of blobs that arrived since the last call. Blocks."""
         with self._lock:
             fresh = [each for each in self._held() if each[0] not in self._listed]
             keys, owners = [], []
@@ -82,7 +82,7 @@ class KnownChunks:
                 self._columns[-1] = self._columns[-1].merged(newer)
 
     def best_for(self, chunk_ids: Digests) -> ManifestId | None:
-        """The manifest that has most of these chunks; None when there is none with any."""
+        """The manifest that has most of these chunks; None if no manifest has any."""
         wanted, found = _keys(chunk_ids), [np.zeros(0, np.int32)]
         with self._lock:
             for column in self._columns:
@@ -95,7 +95,7 @@ class KnownChunks:
             return self._manifests[owners[counts.argmax()]] if len(owners) else None
 
     def forget(self, manifest_id: ManifestId) -> None:
-        """Its blob is not here any more; `catch_up` takes it in again when it is."""
+        """Drops a manifest whose blob is gone. `catch_up` adds it again if the blob returns."""
         with self._lock:
             self._listed.discard(manifest_id)
             numbers = [number for number, each in enumerate(self._manifests) if each == manifest_id]

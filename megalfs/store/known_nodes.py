@@ -17,7 +17,7 @@ _SELECT = "SELECT id, alias, addresses, http, node_type, version, updated_at FRO
 
 
 class KnownNode(Struct, frozen=True):
-    """What a node last said about itself; `updated_at` in seconds since 1970."""
+    """A node's latest description of itself. `updated_at` is in seconds since 1970."""
 
     key: NodeKey
     alias: str
@@ -70,7 +70,7 @@ class KnownNodes:
             self.put(KnownNode(key, "", (), (), "", "", 0))
 
     def key_with(self, sha1: bytes) -> NodeKey | None:
-        """The known key with a SHA-1: of a node, a repository's owner, or a name."""
+        """Finds a key by its SHA-1 among known nodes, repository owners and named keys."""
         rows = self._db.rows(
             "SELECT id FROM nodes UNION SELECT creator FROM repos UNION SELECT key FROM petnames"
         )
@@ -87,7 +87,7 @@ class KnownNodes:
     # --- names that the user gave to keys ----------------------------------------------------------------
 
     def set_name(self, name: str, key: NodeKey) -> None:
-        """Gives a key a name of the user's choice, or the name another key."""
+        """Assigns a user-chosen name to a key. An existing name is reassigned."""
         with self._db.writing() as db:
             db.execute("INSERT OR REPLACE INTO petnames VALUES (?, ?)", (name, str(key)))
 

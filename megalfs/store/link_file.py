@@ -1,8 +1,8 @@
-"""Giving a file a second name without a second copy, where that is safe: reflink, hard link, or copy.
+"""Gives a file a second path by reflink, hard link or copy. It avoids the copy where that is safe.
 
-Between stores of ours and git-lfs's, whose files nobody edits: reflink, else hard link, else copy. Into a
-work tree: reflink, else copy, because a program that writes into a hard-linked file damages the object behind
-it; `--link hard` and `--link sym` are for who wants one inode all the same, and make the file read-only.
+Files in the stores of megalfs and git-lfs are never edited, so the order there is reflink, hard link, copy. A work tree
+gets a reflink or a copy, because writing to a hard-linked file would damage the stored object. `--link hard` and
+`--link sym` are for users who want one inode anyway, and make the file read-only.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 LinkMode = Literal["auto", "reflink", "hard", "sym", "copy"]
 
 _FICLONE = 0x40049409  # _IOW(0x94, 9, int) of linux/fs.h
-_COPY_BYTES = 8 << 20  # a slow disk does that in a fraction of a second: then somebody may want to stop
+_COPY_BYTES = 8 << 20  # a fraction of a second on a slow disk, so a copy can be cancelled promptly
 _NO_REFLINK = frozenset(
     {errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EBADF}
 )
@@ -35,7 +35,7 @@ _NO_COPY_RANGE = frozenset({errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.E
 
 
 class Linked(Enum):
-    """How a file came to its second name."""
+    """The method that created the second path."""
 
     REFLINK = "reflink"
     HARD = "hard"
@@ -54,19 +54,19 @@ def link_file(
     syncs_name: bool = True,
     progress: Callable[[int], None] | None = None,
 ) -> Linked:
-    """Makes `target` hold what `source` holds; it appears whole or not at all.
+    """Gives `target` the content of `source`, atomically.
 
     Args:
-        mode: `auto` follows the policy above; `reflink` fails where the file system has none.
-        to_work_tree: people and programs edit the target.
-        replace: cover a regular file that stands there.
+        mode: `auto` follows the policy above; `reflink` fails if the file system has no reflinks.
+        to_work_tree: users and programs may edit the target.
+        replace: replace an existing regular file.
         durable: the bytes, and then the name, survive a power cut.
         syncs_name: False if the caller syncs the directory after many files.
-        progress: called with bytes copied; what it raises ends the copy, and nothing of it stays.
+        progress: called with bytes copied. If it raises, the incomplete copy is removed.
 
     Raises:
-        UsageError: `mode` names a way that this file system does not have.
-        PolicyError: something stands at the target that must not be replaced.
+        UsageError: the file system does not support `mode`.
+        PolicyError: the target exists and must not be replaced.
     """
     check_target(target)
     beside = target.with_name(f".{target.name[:100]}.{nonce()}.megalfs-link")
@@ -121,7 +121,7 @@ def _link(
 def _hard_or_less(
     source: Path, target: Path, mode: LinkMode, progress: Callable[[int], None] | None
 ) -> Linked:
-    """`hard`: that or an error. `auto`: reflink, else hard link, else copy."""
+    """Mode `hard` makes a hard link or fails. Mode `auto` tries reflink, hard link, then copy."""
     if mode == "auto" and _reflink(source, target):
         return Linked.REFLINK
     try:
@@ -136,7 +136,7 @@ def _hard_or_less(
         copy_file(source, target, progress)
         return Linked.COPY
     if mode == "hard":
-        target.chmod(source.stat().st_mode & 0o555)  # one inode: whoever writes to it would damage the seed
+        target.chmod(source.stat().st_mode & 0o555)  # one inode: a write would damage the seeded file
     return Linked.HARD
 
 
@@ -202,7 +202,7 @@ def _copy_bytes(fd: int, new: int, size: int, progress: Callable[[int], None] | 
             except OSError as error:
                 if error.errno not in _NO_COPY_RANGE:
                     raise
-                count = 0  # no bytes though there are some: old kernels on some file systems
+                count = 0  # old kernels also return 0 too early on some file systems
             if count:
                 offset += count
                 if progress is not None:

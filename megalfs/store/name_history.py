@@ -1,4 +1,4 @@
-"""What a name has meant: every record that this root has seen of it, in a file for each name."""
+"""The history of names: every record that this root has seen, in one file per name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-HISTORY_BYTES_MAX = 256 << 10  # of one name: some 400 versions; then the older half goes
+HISTORY_BYTES_MAX = 256 << 10  # per name, about 400 versions; then the older half is dropped
 
 
 def _history(root: Root, name: str) -> Path:
@@ -26,12 +26,12 @@ def _history(root: Root, name: str) -> Path:
 
 
 def has_history(root: Root, name: str) -> bool:
-    """Whether a record of the name was noted."""
+    """Whether the name has a history file."""
     return _history(root, name).exists()
 
 
 def remember_name(root: Root, signed: SignedName) -> None:
-    """Notes a record, the newest last."""
+    """Appends a record to its name's history."""
     path = _history(root, signed.record.name)
     with map_os_errors(f"cannot write {str(path)!r}"):
         path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -44,7 +44,7 @@ def remember_name(root: Root, signed: SignedName) -> None:
 
 
 def read_history(root: Root, name: str) -> list[SignedName]:
-    """The records of a name that were noted, oldest first; without those that are damaged."""
+    """The stored records of a name, oldest first. Damaged records are skipped."""
     try:
         lines = _history(root, name).read_bytes().splitlines()
     except OSError:

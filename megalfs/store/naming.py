@@ -1,7 +1,7 @@
-"""Signing names: what a name means from now on, that it means nothing any more, and what it has meant.
+"""Signs and withdraws names, and lists their earlier records.
 
-A record's `seq` is the second of signing, or one more than the last. Its `expires` counts from there: a publisher whose
-clock is behind does not replace a good record by one that has expired everywhere else.
+A record's `seq` is the signing time in seconds, or the previous `seq` plus one. `expires` counts from `seq`. So a
+publisher whose clock is behind does not replace a valid record by one that has expired on all other machines.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-NAME_LIFE_S = 366 * 86400  # a name that nobody publishes again is followed for a year
+NAME_LIFE_S = 366 * 86400  # a name expires a year after it was last published
 CLOCK_S = 60  # clocks of machines differ by seconds
 
 
@@ -35,8 +35,8 @@ def sign_name(
     """Signs and stores the next record of a name.
 
     Args:
-        meaning: name, oid, size, manifest and kind count; its dates do not.
-        is_withdrawn: the name means nothing any more: the record has expired as soon as it is signed.
+        meaning: supplies name, oid, size, manifest and kind. Its dates are ignored.
+        is_withdrawn: withdraw the name, by a record that is already expired.
         send: gets the record first. If it raises, nothing changes here, and the command can be repeated.
     """
     private = store.root.load_or_create_key()
@@ -49,7 +49,7 @@ def sign_name(
             escape_for_terminal(meaning.name),
             _date(known.record.seq),
         )
-    # From the clock: a root that lost its records does not start again below what others saw.
+    # Using the clock keeps a root that lost its records from restarting below a seq that peers have seen.
     seq = max(now_s, known.record.seq + 1 if known is not None else 0)
     record = NameRecord(
         name=meaning.name,
@@ -74,10 +74,10 @@ def _date(at: int) -> str:
 
 
 def withdraw_name(store: Store, name: str, *, send: Callable[[SignedName], None] | None = None) -> SignedName:
-    """Takes back a name that this root published; machines keep the files that they have.
+    """Withdraws a name that this root published. Machines keep the files that they have.
 
     Raises:
-        NotFoundError: it published none of that name.
+        NotFoundError: this root has not published the name.
     """
     return sign_name(store, published_record(store, name), is_withdrawn=True, send=send)
 

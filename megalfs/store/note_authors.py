@@ -1,4 +1,4 @@
-"""Who writes notes on this host: a Nostr key of the node's own, unless its user has brought the one that he has."""
+"""The Nostr key that signs this host's notes: the node's own, unless the user has imported a key."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ SECRET_BYTES = 32
 
 
 def load_note_author(root: Root, private: SigningKey, *, name: str = "") -> NoteAuthor:
-    """Signs notes for a host.
+    """Loads the author that signs a host's notes.
 
     Args:
-        private: its key.
-        name: what its user calls himself.
+        private: the host's signing key.
+        name: the user's display name.
     """
     path = _path(root)
     with map_os_errors(f"cannot read the key {str(path)!r}"):
@@ -39,10 +39,10 @@ def load_note_author(root: Root, private: SigningKey, *, name: str = "") -> Note
 
 
 def keep_nostr_key(root: Root, private: SigningKey, secret: bytes) -> tuple[Path, NoteAuthor]:
-    """Signs notes with another Nostr key from now on.
+    """Stores a Nostr key that signs all later notes.
 
     Raises:
-        UsageError: it is none.
+        UsageError: `secret` is not a valid key.
     """
     try:
         author = NoteAuthor.of(private, secret=_secret(secret.hex()))
@@ -55,7 +55,7 @@ def keep_nostr_key(root: Root, private: SigningKey, secret: bytes) -> tuple[Path
 
 
 def _secret(text: str) -> bytes:
-    """Raises ValueError, as libsecp256k1 does for what is no number of the curve."""
+    """Parses a hex secret. Raises ValueError, as libsecp256k1 does for an invalid scalar."""
     secret = bytes.fromhex(text)
     if len(secret) != SECRET_BYTES:
         raise ValueError("another length")

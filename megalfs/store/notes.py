@@ -1,7 +1,6 @@
-"""The notes of repositories, in the file of repositories: they cannot be rebuilt.
+"""The notes of repositories. They cannot be rebuilt, so they are stored in the repository database.
 
-What is in the table was verified before it came there; only what belongs to its repository comes there, and of a
-stranger no more than his quota.
+A note is stored only if it is verified and belongs to its repository. Authors other than maintainers have a quota.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-REPO_BYTES_MAX = 64 << 20  # then strangers' notes are refused, and what is here stays
+REPO_BYTES_MAX = 64 << 20  # above this, only maintainers add notes; existing notes stay
 
 
 class RepoNotes:
-    """The notes of one repository; as `note_exchange.Holder`."""
+    """The notes of one repository. Implements `note_exchange.Holder`."""
 
     def __init__(
         self,
@@ -47,12 +46,13 @@ class RepoNotes:
         names: Container[tuple[NodeKey, str]],
         now: Callable[[], float],
     ) -> None:
-        """
+        """Opens the notes of a repository.
+
         Args:
             root: the repository's first commit, by which Nostr finds it and its forks.
-            maintainers: who may push, the owner among them: they have no quota.
-            names: of the repository and its forks, as URLs have them: owners and names.
-            now: in seconds since 1970.
+            maintainers: the keys that may push, including the owner. They have no quota.
+            names: the owner and name of the repository and of each fork, as in URLs.
+            now: returns seconds since 1970.
         """
         self.maintainers = maintainers
         self._db = db
@@ -63,12 +63,12 @@ class RepoNotes:
         self._now = now
 
     def ids(self) -> list[bytes]:
-        """Their ids, 32 bytes each, sorted."""
+        """The sorted ids of all notes, 32 bytes each."""
         rows = self._db.rows("SELECT id FROM notes WHERE repo_id = ? ORDER BY id", str(self._repo))
         return [row[0] for row in rows if isinstance(row[0], bytes)]
 
     def read(self, ids: Iterable[bytes]) -> Iterator[bytes]:
-        """Those of the notes that are here, the oldest first."""
+        """The stored notes among `ids`, oldest first."""
         wanted = set(ids)
         ordered = self._db.rows(
             "SELECT id FROM notes WHERE repo_id = ? ORDER BY created_at, id", str(self._repo)
@@ -78,7 +78,7 @@ class RepoNotes:
                 yield from self._events("id = ?", identity)
 
     def all(self) -> list[Note]:
-        """All of them."""
+        """All notes of the repository."""
         return [Note.read(event) for event in self._events("1")]
 
     def _events(self, where: str, *values: object) -> list[bytes]:
@@ -86,17 +86,17 @@ class RepoNotes:
         return [row[0] for row in self._db.rows(query, str(self._repo), *values) if isinstance(row[0], bytes)]
 
     def bundles(self, *, by: NodeKey | None = None) -> set[Oid]:
-        """The bundles that its patches name, or those of one node."""
+        """The bundles that patches refer to; with `by`, only that node's patches count."""
         notes = map(Note.read, self._events("kind IN (?, ?)", PATCH, UPDATE))
         versions = (version_of(note) for note in notes if by in {None, note.node})
         return {version.bundle.oid for version in versions if version and version.bundle is not None}
 
     def take(self, notes: Sequence[bytes]) -> int:
-        """Keeps those that belong here; returns how many are new.
+        """Stores the notes that belong to this repository. Returns how many are new.
 
         Raises:
-            PolicyError: one is forged; those before it are kept.
-            StoreError, BusyError: the file failed.
+            PolicyError: a note is forged. The notes before it are stored.
+            StoreError, BusyError: the database failed.
         """
         taken: list[Note] = []
         forged: PolicyError | None = None
@@ -105,7 +105,7 @@ class RepoNotes:
             try:
                 if bytes.fromhex(Note.read(text).id) not in here:
                     taken.append(Note.parse(text))
-            except UsageError as error:  # of a newer version, perhaps
+            except UsageError as error:  # perhaps written by a newer version
                 log.debug("a note of %s is passed over: %s", self._repo, error)
             except PolicyError as error:
                 forged = error
@@ -116,15 +116,15 @@ class RepoNotes:
         return count
 
     def write(self, author: NoteAuthor, draft: Draft) -> Note:
-        """Signs a note and keeps it.
+        """Signs and stores a note.
 
         Raises:
-            BusyError: its author has as many notes here as a stranger may have, or the repository is full.
-            UsageError: it is too long.
+            BusyError: the author's quota is used up, or the repository is full.
+            UsageError: the note is too long.
         """
         with self._db.writing() as db:
             about = (draft.about or author.pubkey).encode()
-            counting = "pubkey = ? OR kind = ? OR instr(event, ?)"  # all of them would take long
+            counting = "pubkey = ? OR kind = ? OR instr(event, ?)"  # reading all notes would be slow
             known = [Note.read(event) for event in self._events(counting, author.pubkey, ANNOUNCEMENT, about)]
             place = places(known, self._owner)[-1:]
             common: list[Tag] = [("r", self._root), *(("a", each) for each in place)]
@@ -146,7 +146,7 @@ class RepoNotes:
             return self._insert(db, list(missing_copies(author, self.all(), place[-1])))
 
     def _put(self, notes: Sequence[Note]) -> int:
-        """Writes those that belong here; returns how many stayed."""
+        """Stores the notes that belong to this repository. Returns how many were kept."""
         if not notes:
             return 0
         here = {identity.hex() for identity in self.ids()}
@@ -166,7 +166,7 @@ class RepoNotes:
             return self._insert(db, kept)
 
     def _insert(self, db: Connection, notes: Sequence[Note]) -> int:
-        """Within the quotas."""
+        """Inserts notes and enforces the quotas. Returns how many were kept."""
         repo = str(self._repo)
         strangers = {note.pubkey for note in notes} - self._trusted(notes)
         (size,) = db.execute("SELECT sum(length(event)) FROM notes WHERE repo_id = ?", (repo,)).fetchone()
@@ -198,7 +198,7 @@ class RepoNotes:
         return len(kept)
 
     def _trusted(self, new: Iterable[Note]) -> set[str]:
-        """The Nostr keys of who may push."""
+        """The Nostr keys of the maintainers."""
         rows = self._db.rows(
             "SELECT DISTINCT pubkey, node FROM notes WHERE repo_id = ? AND node != ''", str(self._repo)
         )

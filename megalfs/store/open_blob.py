@@ -1,7 +1,7 @@
-"""A blob opened for serving: a file descriptor that knows which file it must still be.
+"""A blob opened for serving: a file descriptor and the stamp that the file must keep.
 
-It is a file of the store, or the partial of a pull that still runs. The descriptor outlives a rename, so a pull goes
-on serving the file that it has just given its name.
+The file belongs to the store, or is the partial of a running pull. The descriptor survives a rename, so a pull keeps
+serving the file under its final name.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 class OpenBlob:
-    """Serve from `fd`, and call `check` before and after each range: changed bytes were never offered.
+    """An open blob. Serve from `fd`, and call `check` before and after each range to detect changed bytes.
 
-    Safe from any thread. A partial has no stamp: it is ours alone and changes only by verified chunks. From `settle`
-    on it is the user's, and watched like any other file.
+    Thread-safe. A partial has no stamp, since only this process writes it, and only with verified chunks. After
+    `settle` the file belongs to the user, and is checked like any other file.
     """
 
     __slots__ = (
@@ -42,11 +42,11 @@ class OpenBlob:
         withdraw: Callable[[], None] = lambda: None,
         is_same: Callable[[Stamp], bool] = lambda _: True,
     ) -> None:
-        """Takes over `fd`.
+        """Takes ownership of `fd`.
 
         Args:
-            withdraw: called when the file turns out to be another one.
-            is_same: looks at a file that was touched, but not written to as far as its stamp says.
+            withdraw: called when the file turns out to have changed.
+            is_same: checks the content of a file that was touched, but whose stamp shows no write.
         """
         self.fd = fd
         self.oid = oid
@@ -61,19 +61,19 @@ class OpenBlob:
 
     @property
     def size(self) -> int:
-        """Of the file, in bytes."""
+        """The file's size in bytes."""
         return os.fstat(self.fd).st_size if self.stamp is None else self.stamp.size
 
     def settle(self, stamp: Stamp) -> None:
-        """A pulled file has its final name; `stamp` is what it was when its bytes were proven."""
+        """Starts checking a pulled file that has its final name. `stamp` is its stamp at verification."""
         self.stamp = stamp
 
     def check(self) -> None:
-        """That the open file is still the one that was hashed: one fstat.
+        """Checks that the file is unchanged since it was hashed. Costs one fstat.
 
         Raises:
-            ChangedError: it is not, or the disk could not read it; it is withdrawn already, and the connection
-                must be aborted.
+            ChangedError: the file changed or is unreadable. It is already withdrawn; the caller must abort the
+                connection.
         """
         if self._is_spoiled:
             self._withdraw()
@@ -83,26 +83,26 @@ class OpenBlob:
         status = os.fstat(self.fd)
         found = Stamp.of(status)
         if found != self.stamp:
-            # Without a name it was deleted or replaced: nobody is to keep its bytes on the disk.
+            # A file without links was deleted or replaced. Keeping it open would keep its blocks allocated.
             if not status.st_nlink or not self.stamp.is_untouched(found) or not self._is_same(found):
                 self._withdraw()
                 raise ChangedError(f"{str(self.path)!r} changed since it was hashed", hint="publish it again")
             self.stamp = found
 
     def spoil(self) -> None:
-        """The disk could not read it, or read other bytes: the next `check` withdraws it."""
+        """Reports that a read failed or returned wrong bytes. The next `check` withdraws the file."""
         self._is_spoiled = True
 
     def fileno(self) -> int:
-        """The descriptor, for whoever knows that nobody closes it meanwhile."""
+        """The descriptor. The caller must ensure that it is not closed during use."""
         return self.fd
 
     @contextmanager
     def reading(self) -> Iterator[int]:
-        """The descriptor, for any thread: it is this file's until the end, also when `close` is called meanwhile.
+        """Yields the descriptor to any thread. It stays open until the block ends, even if `close` is called.
 
         Raises:
-            OSError: it was closed before.
+            OSError: the blob is already closed.
         """
         with self._lock:
             if self._is_closed:
@@ -116,7 +116,7 @@ class OpenBlob:
                 self._end()
 
     def close(self) -> None:
-        """Closes the file, once nobody reads it."""
+        """Closes the file after the last reader has finished."""
         with self._lock:
             self._is_closed = True
             self._end()

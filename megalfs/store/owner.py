@@ -1,7 +1,7 @@
-"""Which process wrote something, and whether it still runs: the answer that file locks would lie about.
+"""Identifies the process that wrote a file, and tells whether it still runs. File locks are unreliable here.
 
-A pid alone says little: pids are reused, a home directory is mounted on 64 machines, and two containers of
-one machine both have a pid 7. So an owner is machine, boot, pid namespace, pid and the process's start time.
+A pid is not enough: pids are reused, a home directory may be mounted on 64 machines, and two containers on one machine
+may both have a pid 7. So an owner consists of machine, boot, pid namespace, pid and start time.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _boot_id() -> str:
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
-        return sys.platform  # then only the pid speaks, which errs towards "still alive"
+        return sys.platform  # then only the pid decides, which errs towards "still alive"
 
 
 def _pid_namespace() -> int:

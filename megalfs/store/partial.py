@@ -1,12 +1,12 @@
-"""A file being pulled: preallocated beside its target, with a sidecar that says what is verified and written.
+"""A file being pulled. It is preallocated beside its target, and a sidecar lists its verified chunks.
 
-Order is what makes `kill -9` safe: data first, then the sidecar, then the rename. No file lock is trusted (on
-Lustre, GPFS and NFS they are granted to everybody): each pull has a partial of its own name. One whose owner
-is dead, or has not been heard of for 30 s from another machine, is taken over by renaming its sidecar, which
-one process can do. What the sidecar claims is hashed again before it counts.
+The write order makes `kill -9` safe: data first, then the sidecar, then the rename. Each pull has a uniquely named
+partial, because Lustre, GPFS and NFS grant file locks to every process. A partial is abandoned if its owner is dead, or
+runs on another machine and was silent for 30 s. A pull takes it over by renaming the sidecar, which only one process
+can do. The chunks that the sidecar lists are hashed again before they count.
 
-The whole size is allocated first, so a full disk is known before the first byte. When it fills all the same
-(a quota), the partial and its allocation stay, and the next run resumes.
+The whole size is allocated first, so a full disk is detected before the first byte. If space runs out anyway (a quota),
+the partial and its allocation stay, and the next run resumes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from megalfs.store.root import Root
     from megalfs.store.target import Directory
 
-_PUNCH_HOLE = 0x01 | 0x02  # of <linux/falloc.h>: FALLOC_FL_PUNCH_HOLE, which wants FALLOC_FL_KEEP_SIZE
+_PUNCH_HOLE = 0x01 | 0x02  # <linux/falloc.h>: FALLOC_FL_PUNCH_HOLE requires FALLOC_FL_KEEP_SIZE
 RESERVE_BYTES = 64 << 20  # left free for others; a disk filled to the last block breaks more than one pull
 
 
@@ -83,11 +83,11 @@ class Partial:
         self._begin(manifest)
 
     def _begin(self, manifest: Manifest | None) -> None:
-        """Under this manifest nothing is known of parts yet."""
+        """Sets the manifest and clears all records of parts."""
         self.manifest = manifest
         self.proofs = ChunkProofs(manifest) if manifest is not None else None
         self._begun = Bitfield(manifest.parts.count if manifest is not None else 0)
-        """Parts of which records tell."""
+        """The parts that have a record in the sidecar."""
         self._records = bytearray()
         self._records_saved = 0
 
@@ -106,19 +106,19 @@ class Partial:
         size: int | None = None,
         below: Directory | None = None,
     ) -> Self:
-        """Takes over an abandoned partial of this target and blob, or makes a new one.
+        """Takes over an abandoned partial of this target and blob, or creates a new one.
 
-        One that was filled under a manifest has holes that only a manifest tells of: without one it is left alone.
-        After a resume `candidates` are the chunks to pass through `recheck`; `have` is empty until then.
+        A pull without a manifest skips partials that were filled under a manifest, since it cannot locate their holes.
+        After a resume, `candidates` are the chunks to pass through `recheck`; `have` is empty until then.
 
         Args:
-            manifest: None when nobody has one; then bytes are appended in order, and `oid` must be given.
-            size: of the blob in bytes, where known without a manifest.
+            manifest: None if no source has one. Then bytes are appended in order, and `oid` is required.
+            size: the blob's size in bytes, if it is known without a manifest.
             below: the directory of the tree that the target is in.
 
         Raises:
-            SpaceError: the file system has not enough room.
-            PolicyError: the target is something that is never replaced.
+            SpaceError: the file system has too little space.
+            PolicyError: the target is of a file type that is never replaced.
         """
         subject = manifest.oid if manifest is not None else oid
         assert subject is not None
@@ -173,10 +173,10 @@ class Partial:
         return partial
 
     def allocate(self) -> None:
-        """Takes the blocks that are still missing; without a manifest nothing is taken (the file grows).
+        """Allocates the missing blocks. Without a manifest nothing is allocated, and the file grows.
 
         Raises:
-            SpaceError: there are not enough.
+            SpaceError: the file system has too little space.
         """
         if self.manifest is None:
             return
@@ -192,11 +192,11 @@ class Partial:
         for run in runs_of(~holes.bits):
             _fallocate(self.fd, *self.manifest.run_extent(*run))
         holes.bits &= ~self.have.bits
-        self.candidates.bits |= holes.bits  # they are right already, where nothing was written
+        self.candidates.bits |= holes.bits  # unwritten holes already have the right content
         self.candidates.count = int(np.count_nonzero(self.candidates.bits))
 
     def check_room(self, missing: int) -> None:
-        """Raises SpaceError where so many bytes do not fit."""
+        """Raises SpaceError if `missing` more bytes do not fit."""
         free = os.fstatvfs(self.fd)
         available = free.f_bavail * free.f_frsize
         if missing > 0 and missing + min(RESERVE_BYTES, available // 20) > available:
@@ -206,7 +206,7 @@ class Partial:
             )
 
     def _read_records(self, records: bytes) -> None:
-        """Takes up what an earlier pull noted of parts, until it makes no sense."""
+        """Loads an earlier pull's records of parts, up to the first invalid record."""
         parts = None if self.manifest is None else self.manifest.parts
         if isinstance(self.manifest, Growing):
             for run, claim in decode_records(records):
@@ -239,7 +239,7 @@ class Partial:
 
     @property
     def bytes_kept(self) -> int:
-        """Bytes that a later pull can go on with; without a manifest all may be a beginning."""
+        """The bytes that a later pull can reuse. Without a manifest, the whole file may be a valid prefix."""
         if self.manifest is None:
             return os.fstat(self.fd).st_size
         claimed = self._claimed()
@@ -287,10 +287,10 @@ class Partial:
             yield Run(stretch.first, stretch.count), is_good
 
     def rehash_prefix(self, progress: Callable[[int], None] | None = None) -> tuple[hashlib._Hash, int]:
-        """Without a manifest: the SHA-256 of what was appended so far, and how many bytes that is.
+        """Returns the SHA-256 and length of the bytes appended so far, for a pull without a manifest.
 
         Args:
-            progress: called with bytes hashed; what it raises ends the hashing.
+            progress: called with bytes hashed; it may raise to stop the hashing.
         """
         hasher, offset = hashlib.sha256(), 0
         while block := os.pread(self.fd, 1 << 20, offset):
@@ -301,12 +301,12 @@ class Partial:
         return hasher, offset
 
     def rebase(self, manifest: Manifest, *, claimed: Bitfield | None = None) -> Bitfield:
-        """Goes on under another manifest of the same blob; chunks whose bytes were verified stay.
+        """Switches to another manifest of the same blob, and keeps the verified bytes.
 
-        A chunk that both name is kept as it is; one that verified bytes cover in full is hashed in place.
+        A chunk that is in both manifests is kept. A chunk that verified bytes cover completely is hashed in place.
 
         Args:
-            claimed: chunks that were verified when the partial was last under this manifest: they are hashed again.
+            claimed: chunks that were verified when the partial last used this manifest. They are hashed again.
 
         Returns:
             The chunks of the new manifest that are held.
@@ -332,14 +332,14 @@ class Partial:
         return kept.copy()
 
     def go_back(self, manifest: Manifest, claimed: Bitfield) -> None:
-        """Leaves the partial to the next pull under an earlier manifest, with the chunks that were verified then."""
+        """Restores an earlier manifest and the chunks verified under it, for the next pull to resume."""
         self._state = PartialState.of(self.oid, manifest.size, manifest, self._part_name, self._state.owner)
         self.size = manifest.size
         self._begin(manifest)
         self.have, self.candidates = Bitfield(manifest.chunk_count), claimed.copy()
 
     def _covered_runs(self, new: Manifest, claimed: Bitfield | None) -> list[Run]:
-        """Chunks of `new` whose bytes lie in verified chunks or parts of what was fetched so far, or are claimed."""
+        """The chunks of `new` that are in `claimed`, or are covered by verified chunks and parts."""
         old = self.manifest
         if old is None:
             return [Run(0, new.chunk_count)]
@@ -363,7 +363,7 @@ class Partial:
             SpaceError: the disk or a quota is full; what was marked stays for a resume.
         """
         try:
-            # Of a growing blob nobody could say before where its holes are, and all of it was allocated.
+            # A growing blob was allocated in full, because its holes were not known in advance.
             is_hole = isinstance(self.manifest, Growing) and buffer == bytes(len(buffer))
             if not (is_hole and _fallocate(self.fd, offset, len(buffer), mode=_PUNCH_HOLE)):
                 write_all(self.fd, buffer, offset)
@@ -414,7 +414,7 @@ class Partial:
                 save_bits(self._state_fd, bits)
 
     def _claimed(self) -> Bitfield:
-        """What the next pull should look at: what is verified, and what this one had no time to look at."""
+        """The chunks that the next pull should recheck: verified chunks and unchecked candidates."""
         claimed = self.have.copy()
         claimed.bits |= self.candidates.bits
         return claimed
@@ -429,18 +429,18 @@ class Partial:
     # Ending.
 
     def commit(self, *, replace: bool, executable: bool = False, durable: bool = True) -> Stamp:
-        """Gives the whole, proven file its name. The caller proved the SHA-256.
+        """Renames the complete file to its target. The caller has verified the SHA-256.
 
         Args:
-            replace: cover a regular file that stands there.
-            executable: set the x bits beside the r bits.
+            replace: replace an existing regular file.
+            executable: set the x bit wherever the r bit is set.
             durable: bytes and name survive a power cut from now on (fdatasync and fsync of the directory).
 
         Returns:
-            The stamp of the file under its name.
+            The stamp of the renamed file.
 
         Raises:
-            PolicyError: something stands there that must not be replaced.
+            PolicyError: the target exists and must not be replaced.
         """
         check_target(self.target, dir_fd=self._directory_fd)
         with map_os_errors(f"cannot finish {str(self.target)!r}"):
@@ -466,7 +466,7 @@ class Partial:
         self.close()
 
     def close(self) -> None:
-        """Saves what is marked and closes the files; anybody may resume from now on, this process too."""
+        """Saves the progress and closes the files. Any process may then resume, including this one."""
         if self.fd < 0:
             return
         with suppress(OSError):
@@ -489,7 +489,7 @@ class Partial:
 
 
 def _holes(manifest: Manifest) -> Bitfield:
-    """Chunks of nothing but zeros: a long run of them is cut into chunks of the greatest length."""
+    """The all-zero chunks of maximum length. A long run of zeros is cut into such chunks."""
     import megalfs_ext
 
     found = Bitfield(manifest.chunk_count)
@@ -503,10 +503,10 @@ def _holes(manifest: Manifest) -> Bitfield:
 
 
 def _fallocate(fd: int, offset: int, size: int, *, mode: int = 0) -> bool:
-    """Allocates without glibc's emulation, which writes every block where the file system cannot allocate.
+    """Allocates without glibc's emulation, which writes every block if the file system cannot allocate.
 
     Returns:
-        Whether the file system did.
+        Whether the file system supports the call.
     """
     if sys.platform.startswith("linux"):
         import ctypes
@@ -525,7 +525,7 @@ def _fallocate(fd: int, offset: int, size: int, *, mode: int = 0) -> bool:
 
 
 def register_directory(root: Root, directory: Path) -> None:
-    """Remembers that partials may lie in `directory`."""
+    """Records that `directory` may contain partials."""
     name = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
     path = root.partials / name
     if not path.exists():

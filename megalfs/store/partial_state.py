@@ -1,18 +1,20 @@
-"""The sidecar of a partial: whose it is, and which chunks it claims. Hints only: a resume hashes them again.
+"""The sidecar of a partial names its owner and its chunks. These are hints: a resume hashes them again.
 
-A fixed layout, so that saving progress is one pwrite of what changed and a torn write loses hints, not truth:
+The layout is fixed. So saving progress is one pwrite of the changes, and a torn write loses only hints:
 
     0     8  magic
     8    32  SHA-256 of the JSON
     40    4  length of the JSON, little-endian
     44  ...  JSON: oid, manifest, size, pieces (how many chunks), part, owner
-    4096 ..  one bit a chunk, the first in the highest bit
-    ...      records of verified parts of chunks that are not whole, appended: first part, how many, length of the
-             chunk's proof in bytes (u32 each, little-endian; 0 when an earlier record has it), the proof. Of a growing
-             blob, which has no manifest yet: each piece with its claim
+    4096 ..  one bit per chunk, the first in the highest bit
+    ...      appended records
 
-The file's mtime is the heartbeat. It is compared with the mtime of a file made just now in the same
-directory, so both come from one clock, the file server's, and no host's clock matters.
+A record describes verified parts of an incomplete chunk. It has the first part, the part count and the proof's length
+in bytes (u32 each, little-endian), then the chunk's proof. The length is 0 if an earlier record has the proof. A
+growing blob has no manifest yet, so each of its records has a piece and its claim.
+
+The file's mtime is the heartbeat. It is compared with the mtime of a new file in the same directory. So both times come
+from the file server's clock, and no host's clock matters.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ STATE_BYTES_MAX = HEADER_BYTES + (32 << 20)
 
 
 class PartialState(Struct, frozen=True):
-    """What a sidecar says. `chunks` is 0 when the manifest was not known."""
+    """The content of a sidecar. `chunks` is 0 if the manifest was not known."""
 
     oid: Oid
     manifest: ManifestId | None
@@ -54,7 +56,7 @@ class PartialState(Struct, frozen=True):
     part: str  # file name of the data
     owner: Owner
     claimed: bytes = b""  # packed bits
-    records: bytes = b""  # of parts
+    records: bytes = b""  # encoded records of verified parts
 
     @classmethod
     def of(cls, oid: Oid, size: int, manifest: Manifest | None, part: str, owner: Owner) -> PartialState:
@@ -73,7 +75,7 @@ class PartialState(Struct, frozen=True):
 
 
 def write_state(path: Path, state: PartialState) -> None:
-    """Writes a sidecar anew, whole."""
+    """Writes a new sidecar atomically."""
     bits = state.claimed or bytes((state.chunks + 7) // 8)
     write_atomic(path, _header(state) + bits)
 
@@ -105,12 +107,12 @@ def save_bits(fd: int, bits: Bitfield) -> None:
 
 
 def encode_record(run: Run, proof: bytes) -> bytes:
-    """Parts of one chunk are verified and written; the proof of their chunk, or nothing when it was given before."""
+    """Encodes a record of verified, written parts of a chunk. `proof` is empty if it was recorded before."""
     return _RECORD.pack(*run, len(proof)) + proof
 
 
 def decode_records(records: bytes) -> Iterator[tuple[Run, bytes]]:
-    """What `encode_record` made, up to the first that is not whole. Hints: nothing in them is true yet."""
+    """Decodes records up to the first truncated one. They are unverified hints."""
     from megalfs.core.bitfield import Run
 
     at = 0
@@ -123,12 +125,12 @@ def decode_records(records: bytes) -> Iterator[tuple[Run, bytes]]:
 
 
 def append_records(fd: int, chunks: int, at: int, records: bytes) -> None:
-    """Writes records behind the bits, where `at` bytes of them are already."""
+    """Appends records after the bits and the `at` bytes of existing records."""
     write_all(fd, records, HEADER_BYTES + (chunks + 7) // 8 + at)
 
 
 def read_state(path: Path) -> PartialState | None:
-    """What a sidecar says, or None when it is damaged: then nothing is claimed."""
+    """Reads a sidecar. Returns None if it is damaged."""
     try:
         with path.open("rb") as file:
             content = file.read(STATE_BYTES_MAX)

@@ -1,6 +1,6 @@
-"""Publishing a directory: each file where it lies, and the tree blob that names them all.
+"""Publishes a directory: each file in place, and the tree blob that lists them all.
 
-Sharded models of a directory whose index names files that are not there: said before a loader finds out.
+It also warns if the index of a sharded model names missing files, before a loader fails on them.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ def publish_tree(
         progress: called with bytes hashed.
         on_file: called before each file.
         coming: called with the blobs before they are served.
-        below: the files of a `scan`; None: all.
+        below: the files of a `scan`; None means all files.
         confirm: called after the last file. If it raises, no tree is published.
 
     Raises:
-        UsageError: there are none.
+        UsageError: the directory has no files.
         As `scan` and `publish`.
     """
     below = scan(directory).files if below is None else below
@@ -148,7 +148,7 @@ SHOWN_MAX = 3
 
 
 def shard_notes(directory: Path, names: Collection[str]) -> list[str]:
-    """One line for each index below `directory` that names files which are not among `names`, its files."""
+    """One warning for each shard index that names missing files. `names` are the files of `directory`."""
     notes, known = [], frozenset(names)
     for name in names:
         if not name.endswith(INDEX_SUFFIX):

@@ -1,4 +1,4 @@
-"""Publishing as people know it: a file or a directory in, a link out. No event loop, no network.
+"""Publishes a file or a directory and returns its link. Needs no event loop and no network.
 
 A directory becomes a tree blob beside the blobs of its files, so a sharded model is one name and one link.
 """
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 PIPED = "piped"  # the directory of a root that has copies of stdin
 SHOWN_MAX = 3
 NAMES_SHOWN_MAX = 8
-# The first part of a path that begins with a dot; not what each repository has and says nothing.
+# Matches a path up to its first component that starts with a dot. Common, harmless dot files are exempt.
 _HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
 
 
@@ -52,9 +52,9 @@ class PublishedPath(Struct, frozen=True):
     kind: Kind
     files: int
     bytes_total: int
-    notes: tuple[str, ...] = ()  # what looks wrong in a directory, and who gets it
-    readers: tuple[NodeKey, ...] = ()  # none: everybody
-    left_out: int = 0  # files of a directory
+    notes: tuple[str, ...] = ()  # warnings about a directory's content and about the readers
+    readers: tuple[NodeKey, ...] = ()  # empty for a public path
+    left_out: int = 0  # the number of a directory's files that were not published
 
     @property
     def oid(self) -> Oid:
@@ -76,13 +76,13 @@ class PublishedLink(Struct, frozen=True):
     chunks: int
     manifest_id: ManifestId | None
     link: Link
-    files: int  # 1, or those of a directory
-    bytes_total: int  # of these files
+    files: int  # 1, or the number of published files of a directory
+    bytes_total: int  # the size of these files
     left_out: int = 0  # other files of the directory
 
     @classmethod
     def of(cls, entry: PublishedPath, link: Link) -> PublishedLink:
-        """What others get of an entry."""
+        """Combines a published path with its link."""
         blob = entry.blob
         return cls(
             entry.path,
@@ -98,12 +98,12 @@ class PublishedLink(Struct, frozen=True):
 
 
 def size_of(path: Path, exclude: Sequence[str] = (), unpublished: Set[str] = frozenset()) -> int:
-    """Bytes of a file, or of all files of a directory.
+    """The size in bytes of a file, or of all files of a directory.
 
     Raises:
-        NotFoundError: there is nothing.
-        PolicyError, UsageError: a directory that cannot be published, as `scan`; what lies in a root, but for models
-            that are kept there.
+        NotFoundError: the path does not exist.
+        PolicyError, UsageError: `scan` refuses the directory, or the path is inside a root. Models kept in a root are
+            allowed.
     """
     _check_path(path)
     if path.is_dir():
@@ -135,8 +135,8 @@ def publish_path(
     """Publishes and signs a file, or every file of a directory and its tree.
 
     Args:
-        readers: the keys that get it, from now on; none: everybody. None: as before.
-        profile: how files are cut; None: as they are known already, else the default.
+        readers: the keys that may read it from now on. Empty makes it public; None keeps the readers.
+        profile: how files are cut. None keeps the profile of a known file, or uses the default.
         progress: called with bytes hashed.
         at: called with the name of each file before it is read.
         exclude: gitignore patterns for files of a directory.
@@ -193,7 +193,7 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
 
 
 def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
-    """What somebody who publishes may not expect of who gets it."""
+    """Warnings about access rules that the publisher may not expect."""
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all opens it to everybody"
     elif not audience.readers and audience.is_closed(entry.oid):
@@ -214,7 +214,7 @@ def publish_link(
     readers: Sequence[NodeKey] | None = None,
     exclude: Sequence[str] = (),
 ) -> PublishedLink:
-    """As `publish_path` and `link_of`; what looks wrong in a directory is logged."""
+    """Runs `publish_path` and `link_of`, and logs the warnings."""
     entry = publish_path(
         store, path, profile=profile, progress=progress, at=at, readers=readers, exclude=exclude
     )
@@ -256,7 +256,7 @@ def _publish_directory(
 
 
 def left_out_note(found: Scan, count: int) -> str:
-    """Names first what the user did not exclude."""
+    """The message about skipped files. Files that the user did not exclude come first."""
     items = sorted(found.left_out.items(), key=lambda item: item[1] == EXCLUDED)
     names = [name if why == EXCLUDED else f"{name} ({why})" for name, why in items]
     return f"left out {count} file{'s' * (count != 1)}: {_some(names)}"
@@ -275,7 +275,7 @@ def _some(names: Sequence[str]) -> str:
 
 
 def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
-    """Passwords and keys lie in what begins with a dot, which `ls` does not show."""
+    """Warns about dot files. They often hold passwords and keys, and `ls` does not show them."""
     hidden = dict.fromkeys(found[0] for name in names if (found := _HIDDEN.match(name)))
     if hidden:
         yield f"whoever gets {directory.absolute().name} gets its hidden files too: {_some(list(hidden))}"
@@ -286,7 +286,7 @@ def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tupl
     from megalfs.core.pathrules import name_fault
 
     key = _sign_name(store, entry, name) if name is not None else None
-    # As it was typed: in a model cache the file behind it is named by its hash.
+    # Use the name as typed: in a model cache, the symlink's target is named by its hash.
     shown = (name or Path(os.path.abspath(entry.path)).name).rpartition("/")[2]  # noqa: PTH100 - resolve() follows links
     return Link(
         oid=entry.oid,

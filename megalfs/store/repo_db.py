@@ -1,8 +1,8 @@
 """The SQLite file of repositories and nodes: schema, versions, and how several processes share it.
 
-Unlike the index of blobs it cannot be rebuilt (which state was seen last is what protects from rollbacks), so
-it keeps SQLite's rollback journal: safe with several processes, where the WAL of the version here has a bug.
-Commands write to it while a node runs; the node notices by `data_version`.
+Unlike the blob index, this file cannot be rebuilt: the last seen states protect against rollbacks. So it uses SQLite's
+rollback journal, which is safe with several processes. WAL has a bug in the SQLite version used here. Commands write to
+the file while a node runs, and the node detects that by `data_version`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from megalfs.store.database import open_database
 BUSY_S_MAX = 10.0
 SCHEMA_VERSION = 9
 
-# One script per version: the first makes the tables that the system we come from had, the next what we add. Roots are
-# out there that each of them made, so none is ever changed: what is to be different is one more.
+# One script per schema version. The first creates the tables of the predecessor system; the others add ours. Existing
+# roots were made by each of them, so never edit a script. Append a new one instead.
 _MIGRATIONS = (
     """
     CREATE TABLE repos (
@@ -101,7 +101,7 @@ class RepoDb:
         self._path = path
         self._lock = threading.RLock()
         with self._mapped():
-            # synchronous is FULL as long as nobody says otherwise
+            # synchronous defaults to FULL
             self._db = open_database(path, busy_s=BUSY_S_MAX)
             self._db.execute("PRAGMA journal_mode = DELETE")
             self._db.execute("PRAGMA foreign_keys = ON")
@@ -137,7 +137,7 @@ class RepoDb:
 
     @property
     def version(self) -> int:
-        """Another number when another process wrote."""
+        """A number that changes when another process writes."""
         (row,) = self.rows("PRAGMA data_version")
         assert isinstance(row[0], int)
         return row[0]
@@ -172,5 +172,5 @@ class RepoDb:
 
 
 def now_s() -> int:
-    """Seconds since 1970. Rows outlive the process, so its monotonic clock does not do."""
+    """Seconds since 1970. Rows outlive the process, so they cannot use its monotonic clock."""
     return int(time.time())  # noqa: TID251

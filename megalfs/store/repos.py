@@ -1,7 +1,6 @@
-"""The repositories of a root: ours, copies of others' and those that other nodes told of.
+"""The repositories of a root: our own, copies, and those that other nodes announced.
 
-Their access rules, signed states and the nodes behind them have files of their own: `access.py`, `states.py` and
-`known_nodes.py`.
+Access rules are in `access.py`, signed states in `states.py`, and nodes in `known_nodes.py`.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from megalfs.store.states import RepoStates
 REPOS_NAME = "repos.sqlite"
 BRIDGE_SCHEMES = ("matrix:", "mastodon:")
 DHT = "dht"  # in place of a relay's URL
-LISTED_MAX = 20_000  # repositories that strangers told of
+LISTED_MAX = 20_000  # repositories known only from announcements
 FORMER_NAMES_MAX = 16
-LISTED_BYTES_MAX = 64 << 20  # their states
+LISTED_BYTES_MAX = 64 << 20  # the total size of their states
 GONE_MAX = 100_000
-# Repositories that only strangers spoke of, with the size of each state.
+# Repositories known only from announcements, with the size of each state.
 _UNWANTED = """
     SELECT repo_id, size FROM (
         SELECT id AS repo_id, 0 AS size FROM repos UNION ALL SELECT repo_id, length(record) FROM states)
@@ -60,7 +59,7 @@ class Repo(Struct, frozen=True, kw_only=True):
 
 
 class Clone(Struct, frozen=True):
-    """A work tree that `repo clone` made, and the state that it was brought to last."""
+    """A work tree that `repo clone` made, and the state of its last update."""
 
     path: str
     repo: RepoId
@@ -68,7 +67,7 @@ class Clone(Struct, frozen=True):
 
 
 class RepoRelay(Struct, frozen=True):
-    """A Nostr relay that has the notes of a repository; `with_broadcast`: also told of it by events of kind 111."""
+    """A Nostr relay for a repository's notes. With `with_broadcast`, it also gets events of kind 111."""
 
     repo: RepoId
     url: str
@@ -79,9 +78,10 @@ class Repos:
     """The repositories of a root."""
 
     def __init__(self, root: Root, *, is_ours: Callable[[NodeKey | None], bool] = lambda _: False) -> None:
-        """
+        """Opens the repository database of a root.
+
         Args:
-            is_ours: whether a key is of our cluster, which may read everything.
+            is_ours: whether a key belongs to our cluster, which may read everything.
         """
         self.directory = root.host / "repos"
         self.directory.mkdir(mode=0o700, exist_ok=True)
@@ -96,7 +96,7 @@ class Repos:
 
     @property
     def version(self) -> int:
-        """Another number when another process wrote."""
+        """A number that changes when another process writes."""
         return self._db.version
 
     def mirror(self, repo: RepoId) -> Path:
@@ -105,7 +105,7 @@ class Repos:
 
     @property
     def bundles(self) -> Path:
-        """The directory of bundles that are seeded, and of what there is of others."""
+        """The directory of seeded bundles, and of any data of other bundles."""
         directory = self.directory / "bundles"
         directory.mkdir(mode=0o700, exist_ok=True)
         return directory
@@ -115,21 +115,21 @@ class Repos:
         return self.directory / "registry-names" / f"{name}.json"
 
     def bundle_path(self, name: str) -> Path:
-        """Where a bundle lies that is seeded: named by its oid, or by what the owner made it of."""
+        """The path of a seeded bundle. It is named after its oid, or after the input that the owner bundled."""
         return self.bundles / f"{name}.bundle"
 
     # --- repositories ------------------------------------------------------------------------------------
 
     def add(self, repo: Repo) -> None:
-        """Adds a repository of ours, or changes what is known of it.
+        """Adds or updates one of our repositories.
 
         Raises:
-            BusyError: another one of ours has that name.
+            BusyError: another of our repositories has that name.
         """
         self._put(repo)
 
     def learn(self, signed: SignedState) -> None:
-        """Notes what a state says of its repository; ours keep their path."""
+        """Updates a repository's row from a signed state. Our repositories keep their path."""
         known = self.find(signed.state.repo)
         state = signed.state
         if known is None or known.is_external:
@@ -162,7 +162,7 @@ class Repos:
                     f"another repository of this node is named {repo.name!r}",
                     hint="choose a name with --name",
                 )
-            if repo.path:  # clones go on asking for it by the name that it had
+            if repo.path:  # clones keep requesting the former name
                 where = "WHERE id = ? AND name != ?"
                 db.execute(
                     f"INSERT OR REPLACE INTO former_names SELECT id, name FROM repos {where}",  # noqa: S608
@@ -203,13 +203,13 @@ class Repos:
         return rows[0] if rows else None
 
     def all(self) -> list[Repo]:
-        """Ours first, by name."""
+        """All repositories, ours first, then by name."""
         return self._select("ORDER BY is_external, name, id")
 
     def make_room(self) -> None:
-        """Forgets a quarter of the repositories that others told of and nobody here wants, where they are too many.
+        """Drops a quarter of the repositories known only from announcements, if they exceed the limits.
 
-        Chance says which: so a flood of them keeps nobody out, and who is there tells of his again.
+        The choice is random, so a flood of announcements locks out no repository. Live nodes announce theirs again.
         """
         with self._db.writing() as db:
             db.execute("CREATE TEMP TABLE going AS " + _UNWANTED)
@@ -218,10 +218,10 @@ class Repos:
             ).fetchone()
             if count >= LISTED_MAX or size >= LISTED_BYTES_MAX:
                 db.execute("CREATE TEMP TABLE stay AS SELECT DISTINCT repo_id FROM going")
-                db.execute("DELETE FROM stay WHERE random() % 4 = 0")  # who goes
+                db.execute("DELETE FROM stay WHERE random() % 4 = 0")  # these are dropped
                 db.execute("DELETE FROM going WHERE repo_id IN stay")
                 db.execute("DROP TABLE stay")
-                # Readers stay of what was removed here: its large files may still lie about.
+                # A repository that the user removed keeps its readers, since its large files may still exist.
                 db.execute(
                     "DELETE FROM readers WHERE subject IN (SELECT id FROM repos JOIN going ON id = repo_id)"
                 )
@@ -231,10 +231,10 @@ class Repos:
             db.execute("DROP TABLE going")
 
     def served(self, name: str) -> Repo:
-        """The repository that a URL means by a name, one that it had, or an id: a row of the table, never a path.
+        """Finds a served repository by a URL's name, former name or id. The name is never used as a path.
 
         Raises:
-            NotFoundError: there is none, or nothing of it is here yet.
+            NotFoundError: the repository is unknown, or has no local data yet.
         """
         rows = self._select("WHERE path != '' AND (id = ? OR (name = ? AND is_external = 0))", name, name)
         rows = rows or self._select(f"WHERE path != '' AND is_external = 0 AND {_HAD_NAME}", name)
@@ -251,36 +251,36 @@ class Repos:
         return repo
 
     def at(self, path: Path) -> Repo | None:
-        """The repository of ours that lies in a git directory."""
+        """Our repository in a git directory."""
         rows = self._select("WHERE path = ? AND is_external = 0", str(path))
         return rows[0] if rows else None
 
     def copy_named(self, creator: NodeKey, name: str) -> Repo | None:
-        """Somebody's repository by a name, one that it had, or an id; None when there is none, or several."""
+        """Finds an external repository by name, former name or id. None unless exactly one matches."""
         where = "WHERE is_external = 1 AND creator = ? AND"
         rows = self._select(f"{where} ? IN (id, name)", str(creator), name)
         rows = rows or self._select(f"{where} {_HAD_NAME}", str(creator), name)
         return rows[0] if len(rows) == 1 else None
 
     def follows(self, creator: NodeKey) -> bool:
-        """Whether copies of somebody's repositories are kept here."""
+        """Whether this root follows any repository of `creator`."""
         return bool(self._select("WHERE is_followed = 1 AND creator = ? LIMIT 1", str(creator)))
 
     def remove(self, repo: RepoId) -> None:
-        """Forgets a repository, also when others go on telling of it.
+        """Forgets a repository, even if other nodes keep announcing it.
 
-        Its states are kept, so that an older one is refused all the same, and so are its readers.
+        Its states are kept, so that older states are still refused. Its readers are kept too.
         """
         with self._db.writing() as db:
             db.execute("DELETE FROM repos WHERE id = ?", (str(repo),))
             db.execute("INSERT OR IGNORE INTO gone VALUES (?)", (str(repo),))
 
     def is_gone(self, repo: RepoId) -> bool:
-        """Whether it was removed, here or by its owner, and nobody here has asked for it since."""
+        """Whether a repository was removed, here or by its owner, and was not requested here since."""
         return bool(self._db.rows("SELECT 1 FROM gone WHERE repo_id = ?", str(repo)))
 
     def set_gone(self, repo: RepoId, *, is_gone: bool) -> None:
-        """Notes that its owner shares it no longer, or that somebody here asks for it."""
+        """Marks a repository that its owner no longer shares, or clears the mark when a user requests it."""
         with self._db.writing() as db:
             order = (
                 "INSERT OR IGNORE INTO gone VALUES (?)" if is_gone else "DELETE FROM gone WHERE repo_id = ?"
@@ -288,17 +288,17 @@ class Repos:
             db.execute(order, (str(repo),))
 
     def follow(self, repo: RepoId) -> None:
-        """Keeps a repository in step from now on."""
+        """Keeps a repository up to date from now on."""
         with self._db.writing() as db:
             db.execute("UPDATE repos SET is_followed = 1 WHERE id = ?", (str(repo),))
 
     def keep_lfs(self, repo: RepoId) -> None:
-        """Keeps the large files of a copy, whatever they weigh, from now on."""
+        """Keeps the large files of a copy from now on, regardless of their size."""
         with self._db.writing() as db:
             db.execute("UPDATE repos SET keeps_lfs = 1 WHERE id = ?", (str(repo),))
 
     def keeps_lfs(self, repo: RepoId) -> bool:
-        """Whether somebody asked for that."""
+        """Whether `keep_lfs` was called for a repository."""
         return bool(self._db.rows("SELECT 1 FROM repos WHERE id = ? AND keeps_lfs = 1", str(repo)))
 
     def large_files(self, repo: RepoId) -> set[Oid]:
@@ -312,13 +312,13 @@ class Repos:
             db.execute("INSERT OR IGNORE INTO large_files VALUES (?, ?)", (str(repo), str(oid)))
 
     def forget_large_file(self, repo: RepoId, oid: Oid) -> bool:
-        """Takes that back; whether no other copy needs the object."""
+        """Undoes `put_large_file`. Returns True if no other copy needs the object."""
         with self._db.writing() as db:
             db.execute("DELETE FROM large_files WHERE repo_id = ? AND oid = ?", (str(repo), str(oid)))
             return db.execute("SELECT 1 FROM large_files WHERE oid = ?", (str(oid),)).fetchone() is None
 
     def set_copy(self, repo: RepoId, path: Path, refs: dict[str, str]) -> None:
-        """Notes where our copy lies and at which refs it is."""
+        """Records the path and the refs of our copy."""
         with self._db.writing() as db:
             db.execute(
                 "UPDATE repos SET path = ?, updated_at = ? WHERE id = ?", (str(path), now_s(), str(repo))
@@ -329,7 +329,7 @@ class Repos:
             )
 
     def refs(self, repo: RepoId) -> dict[str, str]:
-        """The refs that our copy of a repository, or our last announcement of it, is at."""
+        """The refs of our copy of a repository, or of our last announcement of it."""
         rows = self._db.rows("SELECT ref_name, commit_hash FROM refs WHERE repo_id = ?", str(repo))
         return {str(name): str(commit) for name, commit in rows}
 
@@ -365,7 +365,7 @@ class Repos:
         return {(each.creator, name) for each in (repo, *forks) for name in (each.name, str(each.id))}
 
     def discuss(self, repo: RepoId) -> bool:
-        """Keeps the notes of a repository from now on, whether or not there is a copy of it; False when they were."""
+        """Starts keeping a repository's notes, even without a copy. False if they were already kept."""
         with self._db.writing() as db:
             return (
                 db.execute(
@@ -375,7 +375,7 @@ class Repos:
             )
 
     def discussed(self) -> list[tuple[Repo, int]]:
-        """The repositories whose notes are kept, and how many there are."""
+        """The repositories whose notes are kept, each with its number of notes."""
         rows = self._db.rows("SELECT repo_id, count(*) FROM notes GROUP BY repo_id")
         counts = {str(repo): int(str(count)) for repo, count in rows}
         found = self._select("WHERE is_external = 0 OR is_followed = 1 OR is_discussed = 1")
@@ -385,7 +385,7 @@ class Repos:
         """Publishes the notes of a repository to a relay from now on, and reads them there.
 
         Raises:
-            PolicyError: the repository is private, and a relay is for everybody.
+            PolicyError: the repository is private, and relays are public.
         """
         if self.access.readers(relay.repo):
             raise PolicyError(
@@ -396,7 +396,7 @@ class Repos:
             db.execute("INSERT OR REPLACE INTO relays VALUES (?, ?, ?)", values)
 
     def remove_relay(self, repo: RepoId, url: str) -> bool:
-        """Ends that; whether it was so."""
+        """Undoes `put_relay`. Returns whether the relay was listed."""
         with self._db.writing() as db:
             return (
                 db.execute("DELETE FROM relays WHERE repo_id = ? AND url = ?", (str(repo), url)).rowcount > 0

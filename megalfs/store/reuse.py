@@ -1,8 +1,8 @@
-"""Chunks of a blob that this disk has already: in any blob of the store, or in an older file at the target.
+"""Reuses chunks that are already on this disk: in any blob of the store, or in an older file at the target.
 
-A plan says for every chunk where it lies, as two numpy columns; nothing walks the chunks one by one. It is
-copied in runs that are consecutive in both files, so an unchanged part is a few large preads. What a plan
-says is a hint: every byte is hashed between the read and the write.
+A plan stores the location of every chunk in two numpy columns, so no code loops over single chunks. Chunks are copied
+in runs that are consecutive in both files, so an unchanged region takes a few large preads. The plan is only a hint:
+every byte is hashed between the read and the write.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class FileChunks(Struct, frozen=True):
 
 
 class ReuseRun(Struct, frozen=True):
-    """Consecutive chunks that lie one after the other in one file, from `offset`."""
+    """A run of chunks that is also contiguous in one source file, starting at `offset`."""
 
     run: Run
     source: int
@@ -54,7 +54,7 @@ class ReuseRun(Struct, frozen=True):
 
 
 class ReusePlan(Struct, frozen=True):
-    """For each chunk the source that has it (-1: none) and where in it (bytes)."""
+    """The source file of each chunk (-1 for none), and the byte offset in that file."""
 
     manifest: Manifest
     sources: tuple[Path, ...]
@@ -63,7 +63,7 @@ class ReusePlan(Struct, frozen=True):
 
     @property
     def chunks(self) -> Bitfield:
-        """The chunks that some file here claims to have."""
+        """The chunks that a local file is expected to have."""
         found = Bitfield(len(self.source))
         found.bits[:] = self.source >= 0
         found.count = int(np.count_nonzero(found.bits))
@@ -100,7 +100,7 @@ def plan(
         wanted: the chunks to look for; all when None.
     """
     found = _PlanColumns(manifest, wanted)
-    store.known_chunks.catch_up()  # before a target is cut, which is none of them
+    store.known_chunks.catch_up()  # before cutting the target, which is not a known blob
     for path in extra_paths:
         if store.at(path) is None and not found.is_done:
             with suppress(OSError, MegalfsError):
@@ -132,11 +132,11 @@ class _PlanColumns:
 
     @property
     def open_ids(self) -> Digests:
-        """The chunks that nobody had yet."""
+        """The ids of the chunks that have no source yet."""
         return self._manifest.blake3[self._open]
 
     def add(self, chunks: FileChunks) -> None:
-        """Takes from one file what nobody had yet."""
+        """Makes a file the source of its chunks that have no source yet."""
         places = SortedDigests.of(chunks.blake3).find(self.open_ids)
         hit = places >= 0
         hit[hit] = chunks.lengths[places[hit]] == self._manifest.lengths[self._open[hit]]
@@ -162,10 +162,10 @@ def _chunks_of(store: Store, manifest_id: ManifestId) -> FileChunks:
 def chunk_file(
     path: Path, profile: Profile = DEFAULT_PROFILE, *, should_stop: Callable[[], bool] | None = None
 ) -> FileChunks:
-    """Cuts a file that the store does not know: CDC and BLAKE3 only, some 2 to 3 GB/s on one core.
+    """Cuts a file that the store does not know: CDC and BLAKE3 only, about 2 to 3 GB/s on one core.
 
     Raises:
-        OSError, ChangedError: it cannot be read, or is no regular file.
+        OSError, ChangedError: the file is unreadable, or is not a regular file.
     """
     fd = open_regular(path)
     ends: list[NDArray[np.uint64]] = [np.zeros(1, np.uint64)]

@@ -1,19 +1,19 @@
-"""A root: where one host keeps its key, its token, its index and the sidecars of what it holds.
+"""A root is the directory with one host's key, token, index and sidecars.
 
-A root belongs to one host. A home directory mounted on 64 machines must not become one key, one database and
-one socket: there (a network file system, or a root that another machine uses now) the host's own files live in
-`hosts/<machine-id>/` and the index and the socket in a local directory that only this user can read.
+A root belongs to one host. 64 machines that mount one home directory must not share a key, a database and a socket. A
+root counts as shared if it is on a network file system, or another machine is using it. Then each host's files are in
+`hosts/<machine-id>/`. The index and the socket are in a local directory that only this user can read.
 
-A machine that was installed again with its disk kept, or a container with a new id, goes on with all that the root has.
-It goes by the id of the machine that made the root, so that what is noted of processes stays comparable.
+A reinstalled machine that kept its disk, or a container with a new id, takes over the whole root. It uses the id of the
+machine that created the root, so that process records stay comparable.
 
-    root.json                     version, the machine that made it, and the one that uses it `now`, where that differs
-    manifests/<oid>/<manifest id> what `publish` and `pull` learnt; `.sig` beside it; shared by all hosts
+    root.json                     version, the creating machine, and the machine that uses it `now`, if different
+    manifests/<oid>/<manifest id> from `publish` and `pull`; `.sig` beside it; shared by all hosts
     blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
-    key.pem token node.json       of one host; pull-PID.json and tracker-PID.json of each one that runs
-    places/<oid>.json names/      of one host: which files hold what, signed names and the highest seq seen
-    places/small-1.log            of one host: files and manifests of all small blobs
-    index.sqlite                  of one host, local, thrown away and rebuilt at will
+    key.pem token node.json       per host; also pull-PID.json and tracker-PID.json for running processes
+    places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
+    places/small-1.log            per host: files and manifests of all small blobs
+    index.sqlite                  per host, local; may be deleted and rebuilt at any time
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ if TYPE_CHECKING:
 
 ROOT_VERSION = 1
 _LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
-MOVED = "moved"  # this file says that nobody has looked yet whether another machine has the key
+MOVED = "moved"  # this file exists until we have checked whether another machine has the same key
 LOCK = "node.lock"
 KEY_BYTES = 32
 TOKEN_BYTES = 32
-# PKCS#8 of an Ed25519 key is this and 32 bytes of seed (RFC 8410), so openssl reads key.pem and we need no
+# An Ed25519 key in PKCS#8 is this prefix plus the 32-byte seed (RFC 8410). So openssl reads key.pem, and we need no
 # library to write it.
 _PKCS8_PREFIX = bytes.fromhex("302e020100300506032b657004220420")
 _PEM = re.compile(r"-----BEGIN PRIVATE KEY-----\s+([A-Za-z0-9+/=\s]+)-----END PRIVATE KEY-----\s*\Z")
@@ -79,7 +79,7 @@ class RunningNode(Struct, frozen=True):
     http_port: int
     quic_port: int
     listen: str
-    reached: tuple[str, ...] = ()  # where others were seen to reach it, nearest first
+    reached: tuple[str, ...] = ()  # addresses at which peers have reached it, nearest first
 
 
 class Root(Struct, frozen=True):
@@ -148,7 +148,7 @@ class Root(Struct, frozen=True):
         return root
 
     def other_local_directories(self) -> Iterator[Path]:
-        """Where the index may live when it cannot in `local`: of this machine and this user alone."""
+        """Fallback directories for the index if `local` fails. They are private to this machine and user."""
         return (directory for directory in _private(self.path) if directory != self.local)
 
     def _make_directories(self) -> None:
@@ -160,7 +160,7 @@ class Root(Struct, frozen=True):
 
     @property
     def is_read_only(self) -> bool:
-        """Whether this host can only read it: a snapshot, or an export that is mounted so."""
+        """Whether the root is read-only for this host, such as a snapshot or a read-only mount."""
         return not os.access(self.host if self.host.exists() else self.path, os.W_OK)
 
     def check_writable(self) -> None:
@@ -180,12 +180,12 @@ class Root(Struct, frozen=True):
 
     @property
     def blobs(self) -> Path:
-        """Small blobs of our own making."""
+        """Small blobs that megalfs created itself."""
         return self.path / "blobs"
 
     @property
     def places(self) -> Path:
-        """Which files hold which blob: paths, devices and inodes mean something on one host only."""
+        """The records of each blob's files. Paths, devices and inodes are valid on one host only."""
         return self.host / "places"
 
     @property
@@ -209,7 +209,7 @@ class Root(Struct, frozen=True):
         return self.local / "index.sqlite"
 
     def blob_path(self, oid: Oid) -> Path:
-        """Where a blob lies that is no file of the user's, such as a tree."""
+        """The path of a blob that is not a user's file, such as a tree."""
         return self.blobs / str(oid)
 
     def owner(self) -> Owner:
@@ -217,10 +217,10 @@ class Root(Struct, frozen=True):
         return Owner.here(self.machine)
 
     def check(self) -> None:
-        """That the root is still there and can be written.
+        """Checks that the root still exists and is writable.
 
         Raises:
-            StoreError: it was unmounted or made read-only; it is never made anew on the disk below.
+            StoreError: the root was unmounted or made read-only. It is never recreated under the mount point.
         """
         with map_os_errors(f"the root {str(self.path)!r} is gone or read-only"):
             if _read_marker(self.path) is None:
@@ -272,7 +272,7 @@ class Root(Struct, frozen=True):
         return key
 
     def public_key(self) -> NodeKey:
-        """The public half of this host's key, made when there is none; asking again costs no cryptography."""
+        """This host's public key. The key is created if missing; later calls read it without cryptography."""
         from megalfs.core.node_key import NodeKey
 
         path = self.host / "key.pub"
@@ -300,19 +300,19 @@ class Root(Struct, frozen=True):
             )
         return token
 
-    # A root that came to another machine.
+    # A root that moved to another machine.
 
     @property
     def has_moved(self) -> bool:
-        """Whether another machine may have this one's key: nobody has looked since the root was taken over."""
+        """Whether another machine may have the same key: the root was taken over and not checked since."""
         return (self.host / MOVED).exists()
 
     def keep_key(self) -> None:
-        """No other machine has it."""
+        """Records that no other machine has this key."""
         (self.host / MOVED).unlink(missing_ok=True)
 
     def renew_key(self) -> SigningKey:
-        """Makes another key for this host; the one before stays beside it, under the time of its end."""
+        """Creates a new key for this host. The old key file is kept, with the current time in its name."""
         path = self.host / "key.pem"
         with map_os_errors(f"cannot replace the key {str(path)!r}"):
             if path.exists():
@@ -348,13 +348,13 @@ class Root(Struct, frozen=True):
             write_json(path, {"owner": self.owner().to_json(), **ports, "reached": list(reached)})
 
     def write_pull(self, *, listen: str, http_port: int) -> Path:
-        """Tells other processes where this pull can be asked how far it is; the file is removed when it ends."""
+        """Records where other processes can query this pull's progress. The file is removed when it ends."""
         path = self.host / f"pull-{os.getpid()}.json"
         self._write_running(path, listen, http_port)
         return path
 
     def read_pulls(self) -> list[RunningNode]:
-        """The pulls that run on this root; what killed ones left behind is removed."""
+        """The pulls that run on this root. Records of killed pulls are removed."""
         return self._read_all("pull-*.json")
 
     def write_tracker(self, *, listen: str, http_port: int) -> Path:
@@ -378,7 +378,7 @@ class Root(Struct, frozen=True):
         return found
 
     def read_node(self) -> RunningNode | None:
-        """The node that runs on this root, or None; what a killed one left behind is not believed."""
+        """The node that runs on this root, or None. The record of a killed node is ignored."""
         return self._read_running(self._node)
 
     def _read_running(self, path: Path) -> RunningNode | None:
@@ -407,7 +407,7 @@ class Root(Struct, frozen=True):
 
 
 def is_root(directory: Path) -> bool:
-    """Whether somebody's keys lie there."""
+    """Whether a directory is a megalfs root, and so may contain keys."""
     return (directory / "root.json").is_file() and (directory / "manifests").is_dir()
 
 
@@ -430,9 +430,9 @@ def _read_marker(path: Path, machine: str | None = None) -> str | None:
 
 
 def _take_over(path: Path, maker: str, machine: str) -> str:
-    """Has a root on a local disk be that of this machine; returns whose it is then.
+    """Assigns a root on a local disk to this machine. Returns the machine that owns it afterwards.
 
-    That of the machine before, while a node of it runs: two containers may have one directory.
+    The previous machine keeps the root while its node runs, since two containers may share one directory.
     """
     if not os.access(path, os.W_OK) or _is_in_use(path):
         return maker
@@ -443,13 +443,13 @@ def _take_over(path: Path, maker: str, machine: str) -> str:
 
 
 def _is_in_use(path: Path) -> bool:
-    """Whether a node runs on a root, as far as another machine's name for itself lets us see."""
+    """Whether a node with another machine id runs on a root, as far as this process can tell."""
     document = read_json(path / "node.json")
     owner = None if document is None else Owner.from_json(document.get("owner"))
     if owner is None:
         return False
     here = Owner.here(owner.machine)
-    if owner.boot != here.boot:  # it ran before this machine started, or on the one that had the disk
+    if owner.boot != here.boot:  # it ran before this boot, or on the disk's previous machine
         return False
     if owner.pid_namespace == here.pid_namespace:
         return owner.is_alive(here) is True
@@ -457,14 +457,14 @@ def _is_in_use(path: Path) -> bool:
     return not lock.exists() or not _hold(path, tries=True)
 
 
-_held: dict[Path, int] = {}  # locks that go with this process
+_held: dict[Path, int] = {}  # the locks that this process holds
 
 
 def _hold(host: Path, *, tries: bool = False) -> bool:
-    """Locks a root for the node of this process; False when another one has it. Only for local disks.
+    """Locks a root for this process's node. False if another process has the lock. Only for local disks.
 
     Args:
-        tries: only find out whether that can be done.
+        tries: only test whether the lock is free.
     """
     if host in _held:
         return True
@@ -499,18 +499,18 @@ def _make(path: Path, machine: str) -> str:
         with marker.open("rb"):  # it can be read, so it is damaged
             pass
         if (path / "hosts" / machine).exists():
-            return ""  # another machine made it, and mends it
+            return ""  # another machine created the root, and will repair the marker
         write_atomic(marker, content)
     return _read_marker(path) or machine
 
 
 def _leave_all_to_owner(root: Path) -> None:
-    """What this process made there by other ways than `write_atomic`: directories, databases."""
+    """Applies `leave_to_owner` to the whole root. `write_atomic` does not cover directories and databases."""
     for _, _, names, folder in os.fwalk(root):
         leave_to_owner(folder, root)
         for name in names:
             with suppress(OSError):  # a link, a socket, or it is gone
-                # Opened first: whoever owns the directory may have something else under that name a moment later.
+                # Open first, since the directory's owner could swap the file between the check and the chown.
                 fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
                 try:
                     leave_to_owner(fd, root)
@@ -519,17 +519,17 @@ def _leave_all_to_owner(root: Path) -> None:
 
 
 def _private(path: Path) -> Iterator[Path]:
-    """Directories for the index of the root at `path`, where this machine lets us have one."""
+    """The usable private directories for the index of the root at `path`."""
     for base in _LOCAL_BASES:
         with suppress(OSError, PolicyError):
             yield _local_directory(path, Path(f"{base}/megalfs-{os.getuid()}"))
 
 
 def _local_directory(path: Path, base: Path) -> Path:
-    """A directory of this machine and this user alone, one per root.
+    """A directory that is private to this machine and user, one per root.
 
-    /var/tmp is writable by all: somebody may have made `base` first, so its owner and mode are checked. A root that
-    was removed and made again does not find there what it had.
+    /var/tmp is world-writable, so another user may have created `base`. Its owner and mode are therefore checked. A
+    root that was removed and recreated gets a new directory.
     """
     import hashlib
 

@@ -1,10 +1,10 @@
 """The files from which the index can be rebuilt: manifests, signatures, place records, name records.
 
-A manifest file is named by its SHA-256, so reading one proves it. A damaged one is removed: the blob is
-published or asked for again. A place record repeats what the index says of one blob on this host.
-Small blobs need none of these files: `record_log.py` has their records.
+A manifest file is named by its SHA-256, which is checked on each read. A damaged manifest is removed, and the blob is
+published or requested again. A place record is a copy of the index rows of one blob on this host. Small blobs need none
+of these files: `record_log.py` has their records.
 
-Building an index from the sidecars: what `repair` does, and what happens to a damaged or older database.
+`fill_index` builds an index from the sidecars, for `repair` and to replace a damaged or older database.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Sidecars:
         """The encoded manifest.
 
         Raises:
-            NotFoundError: there is none, or what was there is damaged; then it is removed.
+            NotFoundError: the manifest is missing or damaged. A damaged file is removed.
         """
         path = self._manifest_path(manifest_id, oid)
         with map_os_errors(f"no manifest {manifest_id} of {oid}"):
@@ -68,7 +68,7 @@ class Sidecars:
         return encoded
 
     def mark_refuted(self, manifest_id: ManifestId, oid: Oid) -> None:
-        """Remembers that a manifest lies, and drops its content: a mark of no bytes stays."""
+        """Replaces a manifest that was proven wrong by an empty marker file."""
         path = self._manifest_path(manifest_id, oid)
         with map_os_errors("cannot mark a manifest as refuted"):
             path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -77,14 +77,14 @@ class Sidecars:
             path.with_suffix(".sig").unlink(missing_ok=True)
 
     def manifests(self) -> Iterator[tuple[Oid, ManifestId, bool]]:
-        """Every manifest on disk; True with those that are refuted."""
+        """Every manifest on disk, and whether it is refuted."""
         for directory in _hex_entries(self._root.manifests):
             for path in sorted(directory.iterdir()):
                 if _HEX.match(path.stem) and path.suffix in ("", ".refuted"):
                     yield Oid.parse(directory.name), ManifestId.parse(path.stem), path.suffix == ".refuted"
 
     def oids(self) -> list[Oid]:
-        """Every blob that has a manifest here, or lies among the small blobs."""
+        """Every blob that has a manifest here, or a file in the root's `blobs` directory."""
         paths = [*_hex_entries(self._root.manifests), *_hex_entries(self._root.blobs)]
         return [Oid.parse(name) for name in sorted({path.name for path in paths})]
 
@@ -93,7 +93,7 @@ class Sidecars:
         return any(os.access(f"{directory}/{oid}", os.F_OK) for directory in self._shared)
 
     def files_of(self, oid: Oid) -> list[Path]:
-        """The files that are ours: manifests, signatures, marks, and the small blob itself."""
+        """A blob's files in the root: manifests, signatures, marks, and the small blob itself."""
         with suppress(OSError):
             return [*(self._root.manifests / str(oid)).iterdir(), self._root.blob_path(oid)]
         return [self._root.blob_path(oid)]
@@ -143,7 +143,7 @@ class Sidecars:
     # Place records, of this host.
 
     def write_blob(self, blob: Blob, computed: list[KnownManifest]) -> None:
-        """Repeats what the index says of one blob."""
+        """Writes the place record of a blob."""
         places: list[Json] = [
             {
                 "path": str(place.path),
@@ -185,7 +185,7 @@ class Sidecars:
     # Name records, of this host: rollback protection must not depend on what another host wrote.
 
     def write_name(self, key: bytes, name: str, record: bytes) -> None:
-        """Keeps a signed name record; survives a power cut, for a lost seq would let an old record in."""
+        """Stores a signed name record durably. After a lost seq, an old record would be accepted."""
         file_name = hashlib.sha256(key + b"\0" + name.encode()).hexdigest()
         with map_os_errors("cannot store the name record"):
             write_atomic(self._root.names / file_name, record, durable=True)
@@ -205,7 +205,7 @@ def _hex_entries(directory: Path) -> list[Path]:
 
 
 def _blob_of(document: dict[str, Json]) -> tuple[Blob, list[KnownManifest]] | None:
-    """Reads a place record, which anybody with an editor may have changed."""
+    """Parses and validates a place record, which a user may have edited."""
     match document:
         case {
             "oid": str(oid_text), "size": int(size), "pinned": bool(pinned), "added": int(added),
@@ -244,7 +244,7 @@ def _place_of(entry: Json) -> Place | None:
 
 
 def fill_index(index: Index, sidecars: Sidecars) -> None:
-    """Puts in an empty index what the sidecars say; what cannot be read is left out."""
+    """Fills an empty index from the sidecars. Unreadable sidecars are skipped."""
     with index.change():
         _fill_blobs(index, sidecars)
         for oid, manifest_id, is_refuted in sidecars.manifests():
@@ -253,7 +253,7 @@ def fill_index(index: Index, sidecars: Sidecars) -> None:
 
 
 def _fill_blobs(index: Index, sidecars: Sidecars) -> None:
-    now_s = time.time_ns() // 10**9  # a record of the future would stay the newest for ever
+    now_s = time.time_ns() // 10**9  # a record with a future date would always stay the newest
     for blob, computed in sidecars.blobs():
         index.put_blob(blob.oid, blob.size, is_pinned=blob.is_pinned, added_s=min(blob.added_s, now_s))
         for place in blob.places:

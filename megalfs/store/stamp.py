@@ -1,8 +1,8 @@
-"""A file's stamp: what changes when its bytes may have, asked before and after they are served.
+"""A file's stamp changes whenever its bytes may have changed. It is checked before and after serving.
 
-Size and mtime can be put back by anybody (`touch -r`); ctime cannot. ctime has the resolution of the kernel's
-tick, so a write in the tick in which the stamp was taken would leave no trace: `settle` waits that tick
-out (git calls such entries racily clean).
+Any program can restore size and mtime (`touch -r`), but not ctime. ctime has the resolution of the kernel's tick, so a
+write in the same tick as the stamp would leave no trace. `settle` waits until that tick is over. Git calls such entries
+racily clean.
 """
 
 from __future__ import annotations
@@ -50,21 +50,20 @@ class Stamp(Struct, frozen=True):
         return cls.of(os.fstat(fd))
 
     def is_untouched(self, found: Stamp) -> bool:
-        """Whether `found`, taken now, has the same inode, size and mtime: at most ctime or the device are others.
+        """Whether the current stamp `found` has the same inode, size and mtime. Ignores ctime and device.
 
-        A link, a backup, chmod and a rename change ctime and not one byte; a reboot renumbers devices. Who writes and
-        then puts mtime back leaves the same trace, so a few chunks are looked at (`Store.open`), and peers verify
-        all that they get.
+        A link, a backup, chmod and a rename change ctime but not the content. A reboot renumbers devices. A write that
+        restores mtime looks the same, so `Store.open` samples a few chunks, and peers verify all that they receive.
         """
         return (self.ino, self.size, self.mtime_ns) == (found.ino, found.size, found.mtime_ns)
 
     def fields(self) -> tuple[int, int, int, int, int]:
-        """As records keep it, in the order of `Stamp`'s arguments."""
+        """The fields as records store them, in the order of `Stamp`'s arguments."""
         return self.dev, self.ino, self.size, self.mtime_ns, self.ctime_ns
 
 
 def settle(found: os.stat_result) -> None:
-    """Waits until a later change must show in ctime: not at all for a file that is 12 ms old."""
+    """Waits until any later change must show in ctime. Returns at once for a file older than 12 ms."""
     age_ns = time.time_ns() - found.st_ctime_ns
     if 0 <= age_ns < SETTLE_NS:
         time.sleep((SETTLE_NS - age_ns) / 1e9)
@@ -74,8 +73,8 @@ def open_regular(path: Path | str) -> int:
     """Opens a regular file for reading, following no symlink and never waiting for a FIFO's writer.
 
     Raises:
-        OSError: there is none, or it may not be read.
-        ChangedError: something else has its name now.
+        OSError: the file is missing or unreadable.
+        ChangedError: the path is no longer a regular file.
     """
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     mode = os.fstat(fd).st_mode

@@ -1,4 +1,4 @@
-"""Whether a blob can be served now, by a look at its files: what `ls`, `status` and a running node say of it."""
+"""Checks a blob's files to tell whether it can be served. `ls`, `status` and nodes report this state."""
 
 from __future__ import annotations
 
@@ -18,12 +18,11 @@ if TYPE_CHECKING:
 
 
 class FileState(Enum):
-    """Best first. The values are for people."""
+    """The states of a file, best first. The values are shown to users."""
 
     WHOLE = "whole"  # served by every node of this root
-    SUSPECT = (
-        "being hashed"  # written to or replaced: a running node hashes it, and serves it when it is whole
-    )
+    # Modified or replaced. A running node hashes the file, and serves it again if it matches.
+    SUSPECT = "being hashed"
     UNREADABLE = "not readable"  # whole, but this user may not read it
     CHANGED = "changed"  # holds other bytes
     MISSING = "missing"  # looked for again now and then
@@ -60,7 +59,7 @@ def _file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> F
     try:
         found = os.lstat(path)
         is_link = stat.S_ISLNK(found.st_mode)
-        if is_link:  # moved, and a link left behind: served once it was hashed where it lies now
+        if is_link:  # moved and symlinked: served again after it is hashed at its new path
             found = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
     except OSError:
         return FileState.MISSING

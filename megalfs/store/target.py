@@ -1,8 +1,7 @@
-"""Where a pull may put a file: nothing that stands there is followed, and only regular files are replaced.
+"""Rules for a pull's target: symlinks are not followed, and only regular files are replaced.
 
-A path that was looked at may lead elsewhere a moment later. So the directory of a tree is held open while its files
-come, and each file's own directory from the look at the target to the rename: whoever swaps one for a link is not
-followed.
+A path may lead elsewhere right after it was checked. So a tree's directory stays open while its files arrive, and each
+file's directory stays open from the check to the rename. Swapping a directory for a symlink then redirects nothing.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def check_target(path: Path, *, dir_fd: int | None = None) -> bool:
-    """Whether a regular file stands at `path`; False when nothing does.
+    """True if `path` is a regular file, False if it does not exist.
 
     Args:
-        dir_fd: the directory that it is in.
+        dir_fd: the parent directory.
 
     Raises:
-        PolicyError: a symlink, a directory, a FIFO, a socket or a device stands there.
+        PolicyError: the path is a symlink, directory, FIFO, socket or device.
     """
     try:
         found = os.stat(path if dir_fd is None else path.name, dir_fd=dir_fd, follow_symlinks=False)
@@ -45,14 +44,14 @@ def check_target(path: Path, *, dir_fd: int | None = None) -> bool:
 
 
 def give_name(part: str | Path, target: Path, *, replace: bool, dir_fd: int | None = None) -> None:
-    """Renames a whole file to its target.
+    """Renames a complete file to its target.
 
     Args:
         dir_fd: the target's directory, which `part` is relative to.
-        replace: cover what stands there.
+        replace: replace an existing target.
 
     Raises:
-        PolicyError: something stands there and is not to be replaced.
+        PolicyError: the target exists and must not be replaced.
         OSError: as rename(2).
     """
     name = target if dir_fd is None else target.name
@@ -66,7 +65,7 @@ def give_name(part: str | Path, target: Path, *, replace: bool, dir_fd: int | No
 
 
 def in_the_way(target: Path) -> PolicyError:
-    """What stands there is somebody's own work, or became it since it was pulled."""
+    """The error for a target that the user created, or edited after it was pulled."""
     return PolicyError(
         f"{str(target)!r} exists, and its bytes were never published or pulled",
         hint="--force replaces it, -o DEST takes another place",
@@ -74,13 +73,13 @@ def in_the_way(target: Path) -> PolicyError:
 
 
 def held_path(fd: int, path: Path) -> Path:
-    """A path to an open directory that leads there whatever its name does; `path` itself where there is no /proc."""
+    """A path to an open directory that survives renames. Without /proc, returns `path` itself."""
     found = path.__class__(f"/proc/self/fd/{fd}")
     return found if found.exists() else path
 
 
 class Directory:
-    """An open directory, and the way to files below it that follows no link."""
+    """An open directory. It reaches the files below it without following symlinks."""
 
     def __init__(self, path: Path) -> None:
         """Raises OSError."""
@@ -88,10 +87,10 @@ class Directory:
         self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def open_parent(self, target: Path) -> int:
-        """Opens the directory of a file below, made where there is none; the caller closes it.
+        """Opens the parent directory of `target`, creating it if needed. The caller closes it.
 
         Raises:
-            PolicyError: a symlink or a file stands where a directory must be.
+            PolicyError: a symlink or a file is in the place of a directory.
         """
         relative = target.relative_to(self.path).as_posix()
         fd = os.dup(self._fd)
@@ -105,7 +104,7 @@ class Directory:
 
     @contextmanager
     def held(self, target: Path) -> Iterator[Path]:
-        """A path to a file below that stays what it is meanwhile; errors name it as people know it."""
+        """Yields a path to `target` through its open parent directory. Errors show the normal path."""
         with map_os_errors(f"cannot use the directory of {str(target)!r}"):
             fd = self.open_parent(target)
         place = held_path(fd, target.parent)
@@ -118,7 +117,7 @@ class Directory:
             os.close(fd)
 
     def close(self) -> None:
-        """Lets go of it."""
+        """Closes the directory."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -141,10 +140,10 @@ def held_target(target: Path, below: Directory | None) -> Iterator[Path]:
 
 
 def make_parent(base: Path, relative: str) -> Path:
-    """The path of `relative` below `base`, its directories made; no symlink is followed below `base`.
+    """Creates the parents of `relative` below `base`, following no symlink there. Returns the full path.
 
     Raises:
-        PolicyError: the path breaks the rules, or a symlink or a file stands where a directory must be.
+        PolicyError: the path breaks the rules, or a symlink or a file is in the place of a directory.
     """
     fault = path_fault(relative)
     if fault is not None:
@@ -160,7 +159,7 @@ def make_parent(base: Path, relative: str) -> Path:
 
 
 def _enter(parent: int, name: str, relative: str) -> int:
-    """Opens a directory of `parent`, made when there is none; closes `parent` when it succeeds."""
+    """Opens a subdirectory of `parent`, creating it if needed. Closes `parent` on success."""
     with suppress(FileExistsError):
         os.mkdir(name, dir_fd=parent)
     found = os.stat(name, dir_fd=parent, follow_symlinks=False)

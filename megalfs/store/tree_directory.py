@@ -1,7 +1,7 @@
-"""A directory that a tree is pulled into: what may stand there, whether it fits, and what later versions dropped.
+"""The target directory of a tree: checks its content and free space, and removes files of old versions.
 
-Which versions were begun there is noted before the first file is made. So whoever comes after a killed pull may go on
-there, and an update takes away what only an earlier version had.
+A version is recorded before its first file is created. So a later pull can resume a killed one, and an update can
+remove the files that only earlier versions had.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ class TreeDirectory:
     """One directory and the tree that it is to hold. Methods block."""
 
     def __init__(self, store: Store, path: Path, name: str, oid: Oid, tree: Tree) -> None:
-        """
+        """Prepares to pull a tree into `path`.
+
         Args:
-            name: of the tree; a tree of another name is no later version.
+            name: the tree's name. Only trees of the same name count as versions of each other.
         """
         self.path = path.absolute()
         self.tree = tree
@@ -49,13 +50,13 @@ class TreeDirectory:
         self._note = _note_of(store.root, self.path)
 
     def begin(self, *, may_mix: bool) -> None:
-        """Makes the directory, unless other things stand in it.
+        """Creates the directory, or checks that it holds no unrelated files.
 
         Args:
-            may_mix: other files there do not matter.
+            may_mix: allow unrelated files.
 
         Raises:
-            PolicyError: it holds what is not of this tree.
+            PolicyError: the directory holds files that are not in this tree.
             SpaceError: the files do not fit on the disk.
         """
         earlier = self._earlier()
@@ -79,7 +80,7 @@ class TreeDirectory:
         """Makes the subdirectories. Returns the path of each file, in the order of the tree.
 
         Raises:
-            PolicyError: a symlink or a file stands where a directory must be.
+            PolicyError: a symlink or a file is in the place of a directory.
         """
         parents: dict[str, Path] = {}
         targets = []
@@ -91,7 +92,7 @@ class TreeDirectory:
         return targets
 
     def finish(self) -> list[str]:
-        """All files are there: takes away what only earlier versions had, and says what else is in the directory."""
+        """Removes files that only earlier versions had, after the pull. Returns a warning about extra files."""
         earlier = self._earlier()
         for path, oids in self._dropped(earlier).items():
             self._remove(path, oids)
@@ -106,7 +107,7 @@ class TreeDirectory:
         return [f"not of this version, but in {self.path.name} all the same: {shown}{more}"]
 
     def close(self) -> None:
-        """Lets go of the directory."""
+        """Closes the directory."""
         if self.directory is not None:
             self.directory.close()
 
@@ -121,7 +122,7 @@ class TreeDirectory:
                     note.unlink()
 
     def _is_folder(self, path: str) -> bool:
-        """Whether the tree has files below a path. What is below it follows it: sets of all parents fill the memory."""
+        """Whether the tree has files below a path. Bisects, since a set of all parents needs too much memory."""
         inside = f"{path}/"
         at = bisect_left(self._paths, inside)
         return at < len(self._paths) and self._paths[at].startswith(inside)
@@ -168,7 +169,7 @@ class TreeDirectory:
             )
 
     def _dropped(self, earlier: Iterable[Oid]) -> dict[str, set[Oid]]:
-        """What only earlier versions have: each path with the blobs that they had there."""
+        """The paths that only earlier versions have, each with its blobs in those versions."""
         found: dict[str, set[Oid]] = {}
         for oid in set(earlier) - {self.oid}:
             with suppress(MegalfsError):
@@ -178,7 +179,7 @@ class TreeDirectory:
         return found
 
     def _remove(self, path: str, oids: set[Oid]) -> None:
-        """Removes a file that is still what an earlier version put there, and directories that it leaves empty."""
+        """Removes an earlier version's file if it is unchanged, and the directories that become empty."""
         file = self.path / path
         blob = self._store.at(file)
         if blob is None or blob.oid not in oids:

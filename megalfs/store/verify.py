@@ -1,9 +1,9 @@
-"""Hashing what is on disk against a manifest: pread into one reused buffer, never mmap.
+"""Verifies files against a manifest. It uses pread into one reused buffer, never mmap.
 
-One C call checks a window of whole chunks with the GIL released; what it returns are the chunks that do not
-fit. A window is a few MiB, so memory does not depend on the file's size.
+One C call checks a window of whole chunks with the GIL released, and returns the chunks that do not match. A window is
+a few MiB, so memory does not depend on the file's size.
 
-Hashing a user's file again: does it still hold the blob that it held?
+`holds_blob` hashes a user's file again to check that it still holds its blob.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
     from megalfs.store.index import Blob
 
-WINDOW_BYTES = 4 << 20  # reading in 256 KiB to 8 MiB costs the same
+WINDOW_BYTES = 4 << 20  # reads of 256 KiB to 8 MiB are equally fast
 SAMPLES = 16  # chunks looked at when only the device number changed
 
 
@@ -45,7 +45,7 @@ def windows(manifest: Manifest, run: Run) -> Iterator[Run]:
 
 
 class ChunkReader:
-    """Reads chunks of one file through one buffer and says which of them fit the manifest."""
+    """Reads chunks of one file through one buffer and checks them against the manifest."""
 
     def __init__(self, fd: int, manifest: Manifest) -> None:
         self._fd, self._manifest = fd, manifest
@@ -53,12 +53,12 @@ class ChunkReader:
         self._buffer = read_buffer(min(max(WINDOW_BYTES, largest), max(manifest.size, 1)))
 
     def read(self, run: Run, *, offset: int | None = None) -> tuple[memoryview, list[int]]:
-        """The bytes of one window, and the indices (from `run.first`) of chunks that do not fit.
+        """The bytes of one window, and the indices (from `run.first`) of chunks that do not match.
 
-        The view is overwritten by the next call. Chunks beyond the end of the file do not fit.
+        The view is overwritten by the next call. Chunks beyond the end of the file do not match.
 
         Args:
-            offset: where the run lies in the file, when not where the manifest puts it.
+            offset: the run's position in the file, if it differs from the manifest's.
         """
         start, length = self._manifest.run_extent(*run)
         view = self._buffer[:length]
@@ -68,7 +68,7 @@ class ChunkReader:
         chosen = slice(run.first, run.end)
         lengths, ids = self._manifest.lengths[chosen], self._manifest.blake3[chosen]
         bad = megalfs_ext.verify_chunks(view, lengths.data, ids.data)
-        if filled < length:  # zeros might be right by chance of content; the file has none there
+        if filled < length:  # the padding could match a chunk of zeros that the file lacks
             ends = self._manifest.offsets[run.first + 1 : run.end + 1] - np.uint64(start)
             bad = sorted({*bad, *np.flatnonzero(ends > filled).tolist()})
         return view, bad
@@ -119,11 +119,11 @@ def sha256_of_fd(fd: int, *, progress: Callable[[int], None] | None = None) -> t
 def stamp_holding(
     path: Path, oid: Oid, *, size: int | None = None, progress: Callable[[int], None] | None = None
 ) -> Stamp | None:
-    """The stamp of a file that holds a blob; None when it holds something else, or is not to be followed.
+    """The stamp of a file that holds a blob. None for other content, or for a symlink or special file.
 
     Args:
-        size: of the blob, where it is known: a file of another size is not read.
-        progress: called with bytes hashed; what it raises ends the hashing.
+        size: the blob's size, if known. A file of another size is not read.
+        progress: called with bytes hashed; it may raise to stop the hashing.
     """
     try:
         fd = open_regular(path)
@@ -142,13 +142,13 @@ def stamp_holding(
 def holds_blob(
     path: Path, blob: Blob, manifest: Manifest | None, progress: Callable[[int], None] | None = None
 ) -> tuple[Stamp, bool] | None:
-    """What a file was when it was read, and whether every byte of the blob is in it.
+    """Hashes a file. Returns its stamp at that time, and whether it holds the whole blob.
 
     Args:
-        manifest: checked chunk by chunk; the whole file's SHA-256 when None.
+        manifest: used to check each chunk. With None, the whole file's SHA-256 is checked.
 
     Returns:
-        None when it cannot be opened, or was written to meanwhile: then nothing is known of it.
+        None if the result is unknown: the file cannot be opened, or was written to meanwhile.
     """
     try:
         fd = open_regular(path)
@@ -170,7 +170,7 @@ def _reads_right(
         if manifest is not None:
             return _fits(fd, manifest, progress)
         return sha256_of_fd(fd, progress=progress)[0] == blob.oid.raw
-    except OSError:  # a disk that cannot read it has it no more
+    except OSError:  # an unreadable file counts as lost
         return False
 
 

@@ -1,11 +1,11 @@
-"""Versions of kept names on the disk: what is noted of them, the links that lead to them, room for more, their end.
+"""Versions of kept names on the disk: their records, symlinks, disk space and removal.
 
     /srv/models/llama -> .versions/llama/7b2311e531ee       relative: containers mount the directory elsewhere
-    /srv/models/.versions/llama/133960a909eb                the version before, while somebody has it open
+    /srv/models/.versions/llama/133960a909eb                the previous version, while a program has it open
 
-A program sees the old version or the new one, since one rename changes the link. Versions share files that are the same
-(hard links, where the file system has no reflinks), so nobody may write to them. What is not noted here is not ours,
-and is never removed.
+A program sees the old version or the new one, since one rename changes the link. Versions share identical files, by
+hard links if the file system has no reflinks. So these files must not be written to. Only recorded versions are ever
+removed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Inode: TypeAlias = tuple[int, int]
 
 
 class Hook(Struct, frozen=True):
-    """The program of the configuration is to hear of a switch; `at` in seconds since 1970."""
+    """A pending call of the configured program after a version switch. `at` is in seconds since 1970."""
 
     directory: str
     name: str
@@ -52,9 +52,9 @@ class Hook(Struct, frozen=True):
 
 
 class KeepRecords(Struct):
-    """What outlives the node: wishes of people and jobs, the versions that are here, and hooks that are to be run.
+    """The state that survives a restart: subscriptions of users and jobs, local versions and pending hooks.
 
-    `answered`: when those who tell of newer versions did so last, in seconds since 1970.
+    `answered` has the time of the last answer from each source of updates, in seconds since 1970.
     """
 
     subscriptions: list[Subscription] = field(default_factory=list, name="wishes")  # its name on disk
@@ -64,10 +64,10 @@ class KeepRecords(Struct):
 
     @classmethod
     def read(cls, root: Root) -> KeepRecords:
-        """Those of a root; none yet when nothing was kept.
+        """Reads the records of a root. They are empty if no name was kept yet.
 
         Raises:
-            StoreError: they are damaged. Without them nobody knows which versions may go.
+            StoreError: the records are damaged. The node needs them to decide which versions to remove.
         """
         path = root.host / "keep.json"
         try:
@@ -80,22 +80,26 @@ class KeepRecords(Struct):
             ) from error
 
     def encode(self) -> bytes:
-        """As `write` takes them."""
+        """Encodes the records for `write`."""
         return msgspec.json.encode(self)
 
     @staticmethod
     def write(root: Root, encoded: bytes) -> None:
-        """Keeps them, also through a power cut."""
+        """Stores encoded records so that they survive a power cut."""
         path = root.host / "keep.json"
         with map_os_errors(f"cannot write {str(path)!r}"):
             write_atomic(path, encoded, durable=True)
 
 
-# The name, and what it leads to.
+# The symlink of a name.
 
 
 def changed_links(links: Mapping[Spot, Version | None]) -> tuple[dict[Spot, str], dict[Spot, MegalfsError]]:
-    """Of the names that are to lead to versions: where others lead now ("" for nowhere), and which places are taken."""
+    """Compares the symlinks on disk with the wanted versions.
+
+    Returns:
+        The current target of each link that differs ("" for a missing link), and an error for each blocked path.
+    """
     changed: dict[Spot, str] = {}
     blocked: dict[Spot, MegalfsError] = {}
     for spot, version in links.items():
@@ -129,10 +133,10 @@ def _target_of(link: Path, version: Version | None) -> str | None:
 
 
 def lead_to(spot: Spot, version: Version | None) -> None:
-    """Makes a name lead to a version, or to nothing.
+    """Points a name's symlink to a version. With None, removes the symlink.
 
     Raises:
-        PolicyError: something else has that name.
+        PolicyError: another file is at that path.
     """
     link = Path(*spot)
     target = _target_of(link, version)
@@ -149,7 +153,7 @@ def lead_to(spot: Spot, version: Version | None) -> None:
 
 
 def _leads_to(link: Path) -> str | None:
-    """Where our link leads; None where nothing stands."""
+    """The target of our symlink; None if the path does not exist."""
     if not os.path.lexists(link):
         return None
     if link.is_symlink() and VERSIONS in Path(target := link.readlink()).parts:
@@ -159,11 +163,11 @@ def _leads_to(link: Path) -> str | None:
     )
 
 
-# What a version consists of.
+# The files of a version.
 
 
 def is_whole(store: Store, version: Version) -> bool:
-    """Whether every file of a version is there, as it was when it was proven."""
+    """Whether every file of a version exists and is unchanged since it was verified."""
     with suppress(MegalfsError):
         return all(store.holds(oid, at=path) for path, oid in _files(store, version))
     return False
@@ -179,12 +183,12 @@ def _files(store: Store, version: Version) -> Iterator[tuple[Path, Oid]]:
 
 
 def make_read_only(version: Version) -> None:
-    """Nobody writes to what other versions and other machines share."""
+    """Write-protects a version's files, since other versions and machines share them."""
     with map_os_errors(f"cannot set the modes of {version.path!r}"):
         files = list(_stats(Path(version.path)))
         names = Counter(_inode(found) for _, found in files)
         for path, found in files:
-            # A file that has a name elsewhere too was here before, and its mode is its user's.
+            # A file with a hard link elsewhere existed before, so it keeps the mode that the user chose.
             if found.st_mode & 0o222 and found.st_nlink == names[_inode(found)]:
                 path.chmod(found.st_mode & 0o555 | 0o444)
 
@@ -200,13 +204,14 @@ def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
         yield path, path.lstat()
 
 
-# Its end.
+# Removing a version.
 
 
 def is_open(version: Version, others: Collection[Version]) -> bool:
-    """Whether a program has a file of it open or mapped that no other version has too.
+    """Whether a program has opened or mapped a file that only this version has.
 
-    A write lease is refused while anybody has the file open. It needs neither root nor /proc, and sees containers too.
+    The kernel refuses a write lease while any process has the file open. This test needs neither root nor /proc, and
+    also detects processes in containers.
     """
     files = list(_stats(Path(version.path)))
     is_sharing = any(found.st_nlink > 1 for _, found in files)
@@ -224,7 +229,7 @@ def _is_file_open(path: Path) -> bool:
     except OSError:
         return False
     try:
-        # Who opens the file meanwhile sends us a signal: SIGIO would end this process, SIGURG does nothing.
+        # An open during the lease sends us a signal. SIGIO would end this process; SIGURG is ignored.
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
@@ -238,7 +243,7 @@ def _is_file_open(path: Path) -> bool:
 
 
 def remove_version(store: Store, version: Version) -> None:
-    """Removes the files of a version; what others share stays theirs. After a crash it goes on."""
+    """Removes the files of a version. Other versions keep shared files. Can be repeated after a crash."""
     path = Path(version.path)
     # The version's pull has ended, but a cancelled one may have left partials that still name this process.
     below = (
@@ -260,17 +265,17 @@ def remove_version(store: Store, version: Version) -> None:
                 folder.rmdir()
 
 
-# Room.
+# Disk space.
 
 
 class Room(Struct, frozen=True):
-    """What a directory of models may still take, in bytes."""
+    """The space left for a directory of models, in bytes."""
 
     free: int
     quota: int | None
 
     def check(self, size: int, *, promised: int) -> None:
-        """Raises SpaceError when `size` more bytes do not fit, beside those that were promised to others."""
+        """Raises SpaceError if `size` more bytes do not fit. `promised` bytes are already reserved."""
         for left, what, hint in (
             (self.free, "free", "free some, or let keep_dir name a larger disk"),
             (self.quota, "left of keep_quota", "raise that, or keep less"),
@@ -284,7 +289,7 @@ def disk_of(directory: Path, *, counts: bool = True) -> Disk:
     """The disk of a directory of models.
 
     Args:
-        counts: look up file by file what they take; else `ours` is 0.
+        counts: add up the disk usage of all versions' files; otherwise `ours` is 0.
     """
     with map_os_errors(f"cannot use {str(directory)!r}"):
         directory.mkdir(parents=True, exist_ok=True)
@@ -300,13 +305,13 @@ def disk_of(directory: Path, *, counts: bool = True) -> Disk:
 
 
 def free_space(disk: Disk, *, quota: int | None) -> Room:
-    """The room there is, less the twentieth of a disk that is never taken."""
+    """The available space, minus a reserve of a twentieth of the disk."""
     left = None if quota is None else max(0, quota - disk.ours)
     return Room(max(0, disk.free - disk.total // FREE_SHARE_MIN), left)
 
 
 def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> int:
-    """How many bytes a version still takes from the disk: neither what another version has, nor what came already."""
+    """The disk space that a version still needs, without files of other versions and data already pulled."""
     versions = Path(version.directory, VERSIONS)
     missing = 0
     for oid, size in sizes.items():
@@ -327,14 +332,14 @@ def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> i
 
 
 def _begun(store: Store, path: Path) -> int:
-    """What a partial takes already; a finished file is not missing any more."""
+    """The disk usage of a partial. 0 for a finished file, which no longer counts as missing."""
     with suppress(FileNotFoundError):
         return 0 if store.at(path) is not None else path.lstat().st_blocks * 512
     return 0
 
 
 def _text(size: int) -> str:
-    """`217 GB`, as disks are sold."""
+    """Formats a size in decimal units, such as `217 GB`."""
     for unit, power in (("TB", 4), ("GB", 3), ("MB", 2), ("kB", 1)):
         if size >= 1000**power:
             shown = size / 1000**power

@@ -53,7 +53,7 @@ class NewFile(Struct, frozen=True):
     content: bytes
     is_executable: bool
     may_replace: bool
-    below: Directory | None = None  # of the tree that it is in
+    below: Directory | None = None  # the directory of the file's tree
 
 
 class _TemporaryFile(Struct, frozen=True):
@@ -197,7 +197,7 @@ def _write(part: _TemporaryFile) -> tuple[EncodedManifest, Stamp]:
     from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 
     file, size = part.file, len(part.file.content)
-    if file.may_replace:  # else the rename refuses whatever stands there
+    if file.may_replace:  # otherwise the rename refuses any existing target
         check_target(file.target, dir_fd=part.dir_fd)
     with map_os_errors(f"cannot write beside {str(file.target)!r}"):
         fd = os.open(part.name, _NEW, 0o777 if file.is_executable else 0o666, dir_fd=part.dir_fd)
