@@ -1,10 +1,10 @@
-"""What nodes tell each other: who is there, which repositories they own, which files they hold, and states.
+"""Gossip announcements: a node's presence, the repositories it owns, the files it holds, and states.
 
     payload    canonical JSON {"body": {...}, "key": did, "kind": "node", "time": milliseconds since 1970}
-    signature  over `megalfs:gossip:v1` NUL payload, by `key`: everybody speaks for himself only
+    signature  over `megalfs:gossip:v1` NUL payload, by `key`, so a node can announce only itself
 
-A repository's state is an announcement too: its payload is the state's own signed text, its key the creator.
-Liveness is ordered by time and forgotten when it is old; states are ordered by sequence number and kept.
+A repository's state is an announcement too. Its payload is the state's signed text, and its key is the creator's.
+States are ordered by sequence number and kept. The other kinds are ordered by time and expire.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PAYLOAD_BYTES_MAX = 48 << 10  # a state of some 400 refs; larger ones are fetche
 ADDRESSES_MAX = 16
 ALIAS_CHARS_MAX = 64
 WORD_CHARS_MAX = 64
-TIME_MAX = 1 << 53  # what every JSON parser keeps exactly
+TIME_MAX = 1 << 53  # every JSON parser keeps integers exact up to here
 _KIND = "gossip"
 _STATE_MAGIC = b"megalfs-state-v1\n"
 
@@ -58,7 +58,7 @@ class NodeAddress(Struct, frozen=True):
 
 
 class NodeBody(Struct, frozen=True):
-    """Who is there: `digest` sums up everything else that the node says."""
+    """A node's presence. `digest` covers all other announcements of the node."""
 
     alias: str
     addresses: tuple[HostPort, ...]
@@ -109,7 +109,7 @@ class Announcement(Struct, frozen=True):
 
     @property
     def subject(self) -> str:
-        """What it is about: of one key, kind and subject only the newest counts."""
+        """The repository or blob that is announced. Only the newest per key, kind and subject counts."""
         match self.body:
             case NodeBody():
                 return ""
@@ -140,7 +140,7 @@ def announce(private: SigningKey, time_ms: int, body: NodeBody | RepoBody | File
 
 
 def announce_state(signed: SignedState) -> Announcement:
-    """A state as an announcement; it brings its creator's signature."""
+    """Wraps a state as an announcement. The payload already contains the creator's signature."""
     payload = signed.encode()
     return Announcement(
         "state", signed.state.creator, signed.state.seq, signed, payload, bytes(SIGNATURE_BYTES)
@@ -148,11 +148,11 @@ def announce_state(signed: SignedState) -> Announcement:
 
 
 def parse_announcement(payload: bytes, signature: bytes) -> Announcement:
-    """Reads and verifies.
+    """Parses and verifies an announcement.
 
     Raises:
-        UsageError: malformed.
-        PolicyError: not signed by the key that it speaks for, or a repository that is not this key's.
+        UsageError: it is malformed.
+        PolicyError: its key did not sign it, or it announces a repository of another key.
     """
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise UsageError(f"an announcement of {len(payload)} bytes")

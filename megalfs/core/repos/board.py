@@ -1,7 +1,8 @@
-"""What a set of notes amounts to: issues and patches with their comments, labels and status.
+"""Builds a board from a set of notes: issues and patches with their comments, labels and status.
 
-Depends on the set alone, and on who may push: whoever has the same notes sees the same board. Ids are shown and typed
-as their first seven digits, like those of commits; there are no numbers, since two who are offline would both take 17.
+The board depends only on the notes and on the keys that may push, so nodes with the same notes show the same board. Ids
+are shown and typed as their first seven digits, like commit ids. Items are not numbered, because two offline users
+would take the same number.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ from megalfs.errors import NotFoundError, UsageError
 
 SHORT_DIGITS, DIGITS_MIN = 7, 4
 STATUSES = {OPEN: "open", MERGED: "merged", CLOSED: "closed", DRAFT: "draft"}
-LABELS, HIDDEN = "#t", "megalfs"  # the namespaces (NIP-32) of labels that people give, and of ours
+LABELS, HIDDEN = "#t", "megalfs"  # NIP-32 namespaces: users' labels, and those of megalfs
 HIDDEN_WORD = "hidden"
 UNDONE = "undone"  # the tag of a label note that takes back an earlier one
 
 
 class Author(Struct, frozen=True):
-    """Who wrote a note. `name` is what he calls himself, which proves nothing; the keys do."""
+    """The author of a note. `name` is self-chosen; only the keys prove an identity."""
 
     pubkey: str
     node: NodeKey | None
@@ -64,10 +65,10 @@ class Comment(Struct, frozen=True):
 
 
 class Item(Struct, frozen=True, kw_only=True):
-    """An issue, or a patch: that has versions, the newest last."""
+    """An issue or a patch. Only a patch has versions, the newest last."""
 
     id: str
-    kind: int  # of the note that began it
+    kind: int  # the kind of its root note
     short: str
     author: Author
     created: int
@@ -78,14 +79,14 @@ class Item(Struct, frozen=True, kw_only=True):
     comments: tuple[Comment, ...]
     is_hidden: bool
     versions: tuple[PatchVersion, ...] = ()
-    revision: str = ""  # the pull request as which other programs have continued a patch of mails
+    revision: str = ""  # the pull request with which another Nostr client continued a mailed patch
     branch: str = ""
     merge_commit: str = ""
     status_note: Note | None = None  # the note that set `status`
 
     @property
     def is_patch(self) -> bool:
-        """Whether it brings commits."""
+        """Whether the item has commits."""
         return bool(self.versions)
 
     @property
@@ -95,11 +96,11 @@ class Item(Struct, frozen=True, kw_only=True):
 
 
 class Board(Struct, frozen=True):
-    """All of it, the newest first.
+    """All items of a repository, the newest first.
 
-    `missing` are notes that a later one of the same author names, and that are not here: somebody keeps them back, or
-    they are still under way. `forked` are nodes that wrote two notes after the same one: a key is on two machines, or
-    somebody tells two stories.
+    `missing` lists absent notes that a later note of the same author refers to. They are withheld, or still in transit.
+    `forked` lists nodes that wrote two notes with the same predecessor. Such a key is used on two machines, or its
+    owner equivocates.
     """
 
     items: tuple[Item, ...]
@@ -107,22 +108,22 @@ class Board(Struct, frozen=True):
     forked: tuple[Author, ...]
 
     def find(self, text: str) -> Item:
-        """The item with an id, or the only one whose id begins so.
+        """The only item whose id is `text` or starts with it.
 
         Raises:
-            UsageError: too short to be meant, or several begin so.
-            NotFoundError: none does.
+            UsageError: the prefix is too short or ambiguous.
+            NotFoundError: no id matches.
         """
         identity = find_id([item.id for item in self.items], text)
         return next(item for item in self.items if item.id == identity)
 
 
 def find_id(ids: Iterable[str], text: str) -> str:
-    """The only id that begins so.
+    """The only id that starts with `text`.
 
     Raises:
-        UsageError: too short to be meant, or several begin so.
-        NotFoundError: none does.
+        UsageError: the prefix is too short or ambiguous.
+        NotFoundError: no id matches.
     """
     if len(text) < DIGITS_MIN or text.strip("0123456789abcdef"):
         raise UsageError(f"not an id: {text[:80]!r}", hint="the digits that the list shows")
@@ -135,17 +136,17 @@ def find_id(ids: Iterable[str], text: str) -> str:
 
 
 def places(notes: Iterable[Note], owner: NodeKey) -> list[str]:
-    """By what `a` tags on Nostr name a repository, as its owner announced it there; the latest last."""
+    """The repository's Nostr addresses (values of `a` tags) that its owner announced, the latest last."""
     found = [note for note in notes if note.kind == ANNOUNCEMENT and note.node == owner]
     return [f"{ANNOUNCEMENT}:{note.pubkey}:{note.first('d')}" for note in sorted(found, key=_age)]
 
 
 def fold(notes: Iterable[Note], maintainers: Container[NodeKey]) -> Board:
-    """Makes a board of notes.
+    """Builds the board from notes.
 
     Args:
-        maintainers: the owner, and who may push beside him. They and the author of an item set its status; only they
-            hide and label.
+        maintainers: the owner and the other keys that may push. Only they can hide and label. They and an
+            item's author can set its status.
     """
     notes = list(notes)
     talk = _Threads(sorted(notes, key=_age), maintainers, originals(notes))
@@ -160,14 +161,14 @@ def fold(notes: Iterable[Note], maintainers: Container[NodeKey]) -> Board:
 
 
 class _Threads:
-    """Notes, the oldest first, by what they are about and by what their authors may say."""
+    """Groups notes by item, the oldest first, and checks the permissions of their authors."""
 
     def __init__(
         self, notes: Sequence[Note], maintainers: Container[NodeKey], firsts: Mapping[str, str]
     ) -> None:
         """
         Args:
-            firsts: the first note of each copy.
+            firsts: maps the id of each copy to the id of its original.
         """
         self.notes = notes = [note for note in notes if note.id not in firsts]
         self._firsts = firsts
@@ -185,11 +186,11 @@ class _Threads:
         self._is_revision = {note.id for _, note in continuing}
 
     def _root(self, note: Note) -> str:
-        """The id of the issue or patch that a note is about, also where it names the copy."""
+        """The id of the issue or patch that a note is about. A copy's id resolves to the original's."""
         return self._firsts.get(note.root, note.root)
 
     def _marks_of(self, notes: Iterable[Note]) -> dict[tuple[str, str, str], bool]:
-        """Whether a label holds, as the latest note says: by what is labelled, the namespace, and the word."""
+        """Maps (note id, namespace, label) to whether the label is set. The latest note wins."""
         return {
             (self._root(note), tag[2], tag[1]): (UNDONE,) not in note.tags
             for note in notes
@@ -198,7 +199,7 @@ class _Threads:
         }
 
     def _continuing(self) -> Iterator[tuple[str, Note]]:
-        """Patches of mails, by id, and the pull requests that continue them: these name them in `e` (NIP-34)."""
+        """Pairs the id of a mailed patch with each pull request that continues it (`e` tag, NIP-34)."""
         mails = {note.id: note for note in self.notes if note.kind == MAIL and _begins(note)}
         for note in self.notes:
             root = mails.get(self._root(note)) if note.kind == PATCH else None
@@ -206,7 +207,7 @@ class _Threads:
                 yield root.id, note
 
     def author(self, note: Note) -> Author:
-        """Who wrote it."""
+        """The author of a note."""
         return self._authors[note.pubkey, note.first("did")]
 
     def _is_maintainer(self, note: Note) -> bool:
@@ -222,7 +223,7 @@ class _Threads:
         return self._marks.get((identity, HIDDEN, HIDDEN_WORD), False)
 
     def items(self) -> list[Item]:
-        """Issues and patches, the newest first; a patch whose commits nobody can fetch is none."""
+        """Issues and patches, the newest first. Patches whose commits cannot be fetched are left out."""
         roots = [note for note in self.notes if _begins(note) and note.id not in self._is_revision]
         shorts = _short_ids([note.id for note in roots])
         found = ((root, self._versions(root)) for root in reversed(roots))
@@ -262,7 +263,10 @@ class _Threads:
         )
 
     def _status(self, root: Note, said: Sequence[Note], revision: Note | None) -> Note | None:
-        """The last word on an item. Programs that continue a patch close the mails, and go on with the pull request."""
+        """The latest valid status note of an item.
+
+        A client that continues a mailed patch closes the mails, so the pull request's status counts then.
+        """
         words = [
             note
             for note in said
@@ -273,12 +277,12 @@ class _Threads:
         return words[-1] if words else None
 
     def _is_comment(self, note: Note, root: Note) -> bool:
-        """What an author says of other commits is one too, for who has read the first ones."""
+        """The text of an author's update also counts as a comment, for readers of the earlier commits."""
         is_update = note.kind == UPDATE and note.content != "" and self._is_by_author(note, root)
         return note.kind == COMMENT or is_update
 
     def _labels(self, root: Note) -> tuple[str, ...]:
-        # there they are for programs
+        # The `t` tags of a mail are markers for programs, not labels.
         labels = dict.fromkeys(root.all("t"), True) if root.kind != MAIL else {}
         labels |= {
             word: holds
@@ -306,15 +310,16 @@ def _is_patch(root: Note) -> bool:
 
 
 def _begins(note: Note) -> bool:
-    """Whether it is an issue or a patch, not something about one."""
+    """Whether a note starts an issue or a patch."""
     is_first_mail = note.kind == MAIL and "root" in note.all("t") and not is_revision(note)
     return note.kind in {ISSUE, PATCH} or is_first_mail or begins_item(note)
 
 
 def _authors(notes: Iterable[Note]) -> dict[tuple[str, str], Author]:
-    """By Nostr key and node. Who has one Nostr key on two machines is two nodes, which may do different things.
+    """Maps (Nostr key, node key) to authors.
 
-    What other programs write names no node: it is by the one that showed that key last.
+    One Nostr key on two machines gives two authors, whose permissions may differ. Notes of other Nostr clients name no
+    node. They are attributed to the node that used their Nostr key last.
     """
     authors: dict[tuple[str, str], Author] = {}
     for note in notes:
@@ -336,7 +341,7 @@ def _status_text(status: Note | None, root: Note) -> str:
 
 
 def _short_ids(ids: Sequence[str]) -> dict[str, str]:
-    """Of each id its first digits, as many as no other one has."""
+    """Maps each id to its shortest unique prefix of at least `SHORT_DIGITS` digits."""
     ordered = sorted(ids)
     shorts: dict[str, str] = {}
     for index, identity in enumerate(ordered):

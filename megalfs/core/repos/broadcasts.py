@@ -1,9 +1,9 @@
-"""Events of kind 111, by which the first system of this kind told others of repositories.
+"""Broadcasts: events of kind 111, with which the first system of this type announced repositories.
 
-    p   a key of who speaks          n, k  the repository's name       t  origin or fork
+    p   the sender's key             n, k  the repository's name       t  origin or fork
     u   p2p://KEY/pack/NAME.git      c     its latest commit           a  update, issue or request; i  the issue
 
-Each stands beside an event of NIP-34 that says the same, and names it in `e`; one without `e` is a note like others.
+A broadcast accompanies an equivalent NIP-34 event and names it in `e`. A broadcast without `e` is an ordinary note.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from megalfs.errors import UsageError
 def broadcast(
     action: str, *, pubkey: str, url: str, name: str, commit: str, of: Note | None = None
 ) -> tuple[Tag, ...]:
-    """The tags of one event; `p` is a Nostr key, since relays refuse anything else there.
+    """The tags of one event. `p` is a Nostr key, since relays refuse any other value there.
 
     Args:
-        of: the issue or patch that it stands beside.
+        of: the issue or patch that the event accompanies.
     """
     tags: list[Tag] = [
         ("p", pubkey),
@@ -41,12 +41,12 @@ def broadcast(
 
 
 def begins_item(event: Note) -> bool:
-    """Whether it is an issue or a request of a program that writes nothing else."""
+    """Whether the event is an issue or a request from a client that writes only kind 111."""
     return event.kind == BROADCAST and not event.root and event.first("a") in {"issue", "request"}
 
 
 def is_about_one(event: Note, names: Container[tuple[NodeKey, str]]) -> bool:
-    """Whether it is for one of these repositories, by owner and name."""
+    """Whether the event starts an item in one of these repositories, given as (owner, name)."""
     try:
         url = RepoUrl.parse(event.first("u"))
     except UsageError:
@@ -55,7 +55,7 @@ def is_about_one(event: Note, names: Container[tuple[NodeKey, str]]) -> bool:
 
 
 def last_update(events: Iterable[Note], owner: NodeKey) -> str:
-    """The commit that a repository is at, as its owner told last; empty when he did not.
+    """The commit in the owner's latest update event; empty if there is none.
 
     Raises:
         PolicyError: that event is forged.
@@ -70,7 +70,7 @@ def last_update(events: Iterable[Note], owner: NodeKey) -> str:
 
 
 def as_nostr(text: bytes) -> bytes:
-    """An event with the fields of that system, `peer` and `timestamp`, in those of Nostr; any other text as it is."""
+    """Copies the legacy fields `peer` and `timestamp` to their Nostr names. Other input is unchanged."""
     try:
         event = msgspec.json.decode(text, type=dict[str, object])
     except (msgspec.DecodeError, RecursionError):

@@ -1,13 +1,13 @@
-"""A bundle over one stream of a link, for peers whose swarm port cannot be reached.
+"""Transfers a bundle over one stream of a link, for peers whose swarm port cannot be reached.
 
-    -> Request  u8 1, 32 bytes oid[, u32 index]      of the first chunk that is wanted; left out where it is 0
+    -> Request  u8 1, 32 bytes oid[, u32 index]      the first wanted chunk; left out if it is 0
     <- Start    u8 2, u64 size, name                 of the whole bundle
-    <- Chunk    u8 3, u32 index, at most 64 KiB      each full but the last, in their order
+    <- Chunk    u8 3, u32 index, at most 64 KiB      in order; only the last may be shorter
     <- Done     u8 4, 32 bytes SHA-256               of the whole bundle
 
-Chunks come in order on one stream, so there is nothing to seek and nothing to leave out. What came before a
-break is kept, and the next request names the chunk to go on with, to whichever peer it goes. The name is for
-people; the oid that was asked for is what all of the bytes must hash to, whatever `Done` says.
+Chunks arrive in order on one stream, so the receiver never seeks or skips. After an interruption it keeps its chunks
+and requests the rest from any peer. The name is only for display. The bytes must hash to the requested oid, regardless
+of the hash in `Done`.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _U32, _U64 = struct.Struct(">I"), struct.Struct(">Q")
 
 
 class BundleRequest(Struct, frozen=True, gc=False):
-    """Asks for one bundle, or for what follows the chunks that are here."""
+    """Requests a bundle, starting at chunk `first`."""
 
     oid: Oid
     first: int = 0
 
 
 class Start(Struct, frozen=True, gc=False):
-    """How long it is."""
+    """The size and name of the bundle."""
 
     size: int
     name: str
@@ -49,7 +49,7 @@ class Chunk(Struct, frozen=True, gc=False):
 
 
 class Done(Struct, frozen=True, gc=False):
-    """That was all."""
+    """Marks the end of the bundle."""
 
     sha256: Oid
 
@@ -92,33 +92,33 @@ def decode(frame: bytes) -> Message:
 
 
 class BundleReceiver:
-    """Takes the answer to one request; whatever is out of order, too long or of other bytes ends it."""
+    """Receives the answer to one request. Fails if it is out of order, too long or has the wrong hash."""
 
     def __init__(self, oid: Oid, size: int) -> None:
         self.received = 0
         self._oid = oid
         self._size = size
         self._hash = hashlib.sha256()
-        self._index: int | None = None  # of the chunk that must come next, once the answer has begun
+        self._index: int | None = None  # the next expected chunk; None before `Start`
         self.is_done = False
 
     def resume(self, kept: bytes) -> None:
-        """Takes full chunks that an answer before this one brought; they are proven with all the others."""
+        """Adds full chunks from an earlier answer. The final hash verifies them too."""
         assert self._index is None
         assert len(kept) % CHUNK_BYTES == 0
         self._take(kept)
 
     @property
     def request(self) -> BundleRequest:
-        """What to ask for."""
+        """The request for the missing chunks."""
         return BundleRequest(self._oid, self.received // CHUNK_BYTES)
 
     def feed(self, message: Message) -> bytes:
-        """The bytes to append; none with `Start` and `Done`.
+        """Returns the bytes to append; empty for `Start` and `Done`.
 
         Raises:
-            RemoteProtocolError: not what must come now.
-            IntegrityError: the bundle is complete, and is another one.
+            RemoteProtocolError: the message is unexpected.
+            IntegrityError: the complete bundle has the wrong hash.
         """
         match message:
             case Start(size) if self._index is None:

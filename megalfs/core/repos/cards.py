@@ -42,7 +42,7 @@ class Card(Struct, frozen=True):
 
     @classmethod
     def of(cls, name: str, email: str, addresses: Iterable[HostPort], states: Iterable[RepoState]) -> Card:
-        """Our card: only global and relayed addresses, and the repository that changed last first."""
+        """Builds our card, with only global and relayed addresses. Recently changed repositories come first."""
         shown = tuple(each for each in addresses if is_public(each.host) or split_relayed(each))
         newest_first = sorted(states, key=lambda state: (-state.created, state.name))
         return cls(name, email, shown, {state.name: _branches(state) for state in newest_first})

@@ -1,12 +1,12 @@
-"""Notes from before their repository had a place on Nostr, written once more with it.
+"""Re-signs notes that were written before their repository had an address (a place) on Nostr.
 
-Programs for Nostr find issues and patches by the `a` tag, which names the owner's announcement. A note that was signed
-before there was one lacks that tag, and cannot get it. So its author's node signs a copy that has it:
+Nostr clients find issues and patches by the `a` tag, which names the owner's announcement. A note that was signed
+before the announcement lacks that tag and cannot be changed. So its author's node signs a copy with these tags:
 
-    ["a", place]  ["copy", id of the first note]  ["repo", "copy"]
+    ["a", place]  ["copy", id of the original]  ["repo", "copy"]
 
-Relays get the copy instead of the first note. Nodes keep both, and show one: what is said about either is about both.
-Versions that know no copies take the `repo` tag for that of another repository, and pass over them.
+Relays get the copy instead of the original. Nodes keep both and show one. A reply to either applies to both. Older
+versions of megalfs skip a copy, because its `repo` tag seems to name another repository.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ _IDS = frozenset({"e", "E"})  # tags that name other notes
 
 
 def originals(notes: Iterable[Note]) -> dict[str, str]:
-    """The first note of each copy, both by id. A copy counts only where its author wrote both."""
+    """Maps the id of each copy to the id of its original. Both must have the same author."""
     notes = list(notes)
     authors = {note.id: note.pubkey for note in notes}
     return {note.id: of for note in notes if (of := note.first(COPY)) and authors.get(of) == note.pubkey}
 
 
 def missing_copies(author: NoteAuthor, notes: Sequence[Note], place: str) -> Iterator[Note]:
-    """Signs the copies that the notes of one author lack, the oldest first.
+    """Signs the missing copies of one author's notes, the oldest first.
 
-    What he said about the note of somebody else waits until that has its place, so that the copy can name it.
+    A reply to another author's note waits until that note has the `a` tag or a copy, so that the reply's copy can refer
+    to it.
 
     Args:
-        place: as `a` tags name the repository.
+        place: the repository's address in `a` tags.
     """
     here = {note.id: note for note in notes}
     copies = {first: copy for copy, first in originals(notes).items()}

@@ -1,4 +1,4 @@
-"""What people do to issues and patches, as the notes that say it: kinds and tags of NIP-34, NIP-22 and NIP-32."""
+"""Builds the notes for actions on issues and patches, with the kinds and tags of NIP-34, 22 and 32."""
 
 from __future__ import annotations
 
@@ -44,27 +44,27 @@ class Draft(Struct, frozen=True):
 
 
 def issue(message: str, labels: Iterable[str]) -> Draft:
-    """An issue: as in a commit, the first line is what it is about. Raises UsageError when that is empty."""
+    """Opens an issue. The first line is the subject, as in a commit. Raises UsageError if it is empty."""
     subject, text = _parts(message)
     tags = (("t", word) for word in _labels(labels))
     return Draft(ISSUE, text, (("subject", subject), *tags, ("alt", f"issue: {subject}")))
 
 
 def patch(message: str, version: PatchVersion, *, branch: str, clone: str) -> Draft:
-    """A patch, with where its commits are to be had."""
+    """Opens a patch whose commits can be fetched from `clone`."""
     subject, text = _parts(message)
     tags = (("subject", subject), ("branch-name", branch), ("clone", clone), ("alt", f"patch: {subject}"))
     return Draft(PATCH, text, (*tags, *_version(version)))
 
 
 def update(of: Item, version: PatchVersion, message: str, *, clone: str) -> Draft:
-    """Other commits for a patch, with where they are to be had."""
+    """Adds a version to a patch. Its commits can be fetched from `clone`."""
     tags = (("E", of.id), ("P", of.author.pubkey), ("clone", clone), *_version(version))
     return Draft(UPDATE, message, tags, of.id)
 
 
 def comment(of: Item, message: str) -> Draft:
-    """An answer."""
+    """Comments on an item."""
     if not message.strip():
         raise UsageError("an empty comment")
     kind = str(of.kind)
@@ -74,39 +74,39 @@ def comment(of: Item, message: str) -> Draft:
 
 
 def close(of: Item) -> Draft:
-    """It is settled: an issue is done, a patch is not wanted."""
+    """Closes an issue as done, or a patch as rejected."""
     return _status(CLOSED, of)
 
 
 def reopen(of: Item) -> Draft:
-    """It is not settled after all."""
+    """Reopens an item."""
     return _status(OPEN, of)
 
 
 def merged(of: Item, commit: str) -> Draft:
-    """The commits of a patch are in the repository, `commit` being the newest there."""
+    """Marks a patch as merged. `commit` is the repository's newest commit."""
     return _status(MERGED, of, ("merge-commit", commit))
 
 
 def label(of: Item, words: Sequence[str], *, is_undone: bool) -> Draft:
-    """Labels given, or taken away. Raises UsageError for what is none."""
+    """Adds or removes labels. Raises UsageError for an invalid label."""
     return _labelled(of.id, LABELS, _labels(words), is_undone=is_undone)
 
 
 def hide(identity: str, *, is_undone: bool) -> Draft:
-    """A note that nobody should have to read, or may again."""
+    """Hides a note, or shows it again."""
     return _labelled(identity, HIDDEN, [HIDDEN_WORD], is_undone=is_undone)
 
 
 def sign(
     author: NoteAuthor, draft: Draft, *, repo: RepoId, common: Sequence[Tag], known: Sequence[Note], now: int
 ) -> Note:
-    """Makes a note of a draft.
+    """Signs a draft and returns the note.
 
     Args:
         common: tags that all notes of this repository have.
-        known: the notes that are here: the new one names its node's last, and is later than what it answers, so that
-            the last word of a minute is the last one for everybody.
+        known: the stored notes. The new note names this node's previous note. It is dated after the notes
+            that it answers, so that all nodes put quick replies in the same order.
         now: in seconds since 1970.
     """
     own = [note for note in known if note.first("did") == author.did[1] and not note.first(COPY)]
@@ -131,7 +131,7 @@ def _parts(message: str) -> tuple[str, str]:
 
 
 def _labels(words: Iterable[str]) -> list[str]:
-    """They are shown in one line, between commas."""
+    """Validates labels, which must be fit for a comma-separated line."""
     found = [word.strip() for word in words]
     for word in found:
         if not 0 < len(word) <= LABEL_CHARS_MAX or "," in word or not word.isprintable():

@@ -1,14 +1,15 @@
-"""Gossip: what anybody announces reaches everybody, over any links, and nobody can be made to repeat himself.
+"""The gossip protocol: it delivers each announcement to all nodes over any links, and rejects replays.
 
-    announced -> relayed to every neighbour but the one it came from, with one hop less to go
-    neighbours compare one digest an interval; where it differs, one per key, then what is missing
+    flooding      a node relays an announcement to every neighbour but the sender, with the TTL reduced by one
+    anti-entropy  neighbours compare one digest per interval. If it differs, they compare one digest per key
+                  and request the missing announcements
 
-The first is quick, the second is sure: it reaches who was away, and who is more hops away than an announcement
-travels. Told what happened, with the time (seconds since 1970, as announcements carry it), it returns what to do.
+Flooding is fast. Anti-entropy is reliable: it also reaches nodes that were offline or are beyond the TTL. `Gossip`
+takes events with the wall-clock time (seconds since 1970) and returns effects.
 
-Liveness must be newer than the last of its key, kind and subject, and no older than an hour: a replay fails the
-one or the other, whenever it comes. States are ordered by their numbers and kept; two that contradict each
-other are both passed on, since the proof of a lie is for all.
+An announcement other than a state must be newer than the last one with its key, kind and subject. It must also be at
+most an hour old. A replay always fails one of the two checks. States are ordered by sequence number and kept. Two
+conflicting states are both relayed, so that every node gets the proof of equivocation.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from megalfs.errors import PolicyError, RemoteProtocolError, UsageError
 
 
 class TokenBucket(Struct):
-    """Lets `rate` a second through, and `burst` at once."""
+    """A rate limit of `rate` tokens per second, with bursts of up to `burst`."""
 
     rate: float
     burst: float
@@ -44,11 +45,11 @@ class TokenBucket(Struct):
 
     @classmethod
     def full(cls, rate: float, burst: float, now: float) -> TokenBucket:
-        """One that was not used for long."""
+        """A bucket with all its tokens."""
         return cls(rate, burst, burst, now)
 
     def take(self, now: float, count: float) -> bool:
-        """Whether there were so many tokens; they are gone then. A clock that went back fills nothing."""
+        """Takes `count` tokens, or returns False if there are too few. A clock set back adds no tokens."""
         self.tokens = min(self.burst, self.tokens + max(0.0, now - self.at) * self.rate)
         self.at = now
         if self.tokens < count:
@@ -57,19 +58,19 @@ class TokenBucket(Struct):
         return True
 
 
-FUTURE_S_MAX = 600.0  # clocks that nobody set
-AGE_S_MAX = 3600.0  # liveness is forgotten then; owners renew it thrice as often
-ASK_AGAIN_S = 60.0  # for what a neighbour said it had and did not give
-INTERVAL_S_MAX = 600.0  # who says less often than that is asked to say it elsewhere
+FUTURE_S_MAX = 600.0  # tolerance for clocks that are wrong
+AGE_S_MAX = 3600.0  # all but states expire at this age; nodes renew them three times as often
+ASK_AGAIN_S = 60.0  # before repeating a request that a neighbour did not answer
+INTERVAL_S_MAX = 600.0  # caps the digest interval that a neighbour may claim
 ORIGINS_MAX = 10_000
-SUBJECTS_MAX = 5_000  # of one key and kind
-KNOWN_BYTES_MAX = 32 << 20  # of all that others said; in memory it is four times as much
-ASKED_MAX = 20_000  # of one neighbour, within `ASK_AGAIN_S`
+SUBJECTS_MAX = 5_000  # per key and kind
+KNOWN_BYTES_MAX = 32 << 20  # payloads of all other nodes; they take four times as much memory
+ASKED_MAX = 20_000  # keys requested from one neighbour within `ASK_AGAIN_S`
 SEEN_MAX = 200_000
 PEER_MESSAGES_S, PEER_MESSAGES_BURST = 500.0, 20_000.0
 PEER_BYTES_S, PEER_BYTES_BURST = float(1 << 20), float(32 << 20)
 ORIGIN_MESSAGES_S, ORIGIN_MESSAGES_BURST = 50.0, 10_000.0
-FAULTS_MAX = 16  # malformed or forged, in a row of none good: then the link is no use
+FAULTS_MAX = 16  # a neighbour is dropped after this many bad frames without a valid announcement
 
 
 class GossipParams(Struct, frozen=True, kw_only=True):
@@ -88,7 +89,7 @@ class SendFrame(Struct, frozen=True):
 
 
 class Learned(Struct, frozen=True):
-    """Something new, and which neighbour brought it."""
+    """A new announcement, and the neighbour that sent it."""
 
     announcement: Announcement
     peer: NodeKey
@@ -109,20 +110,20 @@ _REFUSALS = {Verdict.SAME: "duplicate", Verdict.OLDER: "rollback"}
 class _GossipPeer(Struct):
     messages: TokenBucket
     octets: TokenBucket
-    gifts: TokenBucket  # bytes: no more than it would take of us
+    gifts: TokenBucket  # limits our answers to the bytes that the neighbour would accept
     interval_s: float = 10.0
     faults: int = 0
     asked: dict[tuple[NodeKey, bytes], float] = field(default_factory=dict)
 
 
 class _Origin(Struct):
-    """What is known of one key. States that contradict each other stand side by side."""
+    """The announcements of one key. Conflicting states are kept side by side."""
 
     bucket: TokenBucket
-    teller: NodeKey  # who told of it first
+    teller: NodeKey  # the neighbour that first sent us this key
     known: dict[tuple[Kind, str], list[Announcement]] = field(default_factory=dict)
     counts: Counter[Kind] = field(default_factory=Counter)
-    size: int = 0  # of their payloads
+    size: int = 0  # payload bytes
     digest: bytes | None = None
 
 
@@ -136,7 +137,7 @@ class Gossip:
         self._parse = parse
         self._peers: dict[NodeKey, _GossipPeer] = {}
         self._origins: dict[NodeKey, _Origin] = {}
-        self._size = 0  # of what is known of others
+        self._size = 0  # payload bytes of other nodes' announcements
         self._seen: dict[bytes, float] = {}
         self._digest: bytes | None = None
 
@@ -148,7 +149,7 @@ class Gossip:
         return tuple(self._peers)
 
     def interval_of(self, peer: NodeKey) -> float:
-        """How often a neighbour says something."""
+        """The seconds between a neighbour's digests."""
         return self._peers[peer].interval_s
 
     def known(self, kind: Kind) -> list[Announcement]:
@@ -162,17 +163,17 @@ class Gossip:
         ]
 
     def about(self, kind: Kind, subject: str) -> list[Announcement]:
-        """As `known`, of one subject."""
+        """Like `known`, for one subject."""
         return [each for origin in self._origins.values() for each in origin.known.get((kind, subject), ())]
 
     def inventory(self, key: NodeKey) -> bytes:
-        """The digest of what is known of a key, but for its being there."""
+        """The digest of a key's announcements, except the one of kind `node`."""
         origin = self._origins.get(key)
         return _digest_of(origin) if origin is not None else bytes(32)
 
     @property
     def digest(self) -> bytes:
-        """The digest of what is known of all keys."""
+        """The digest over the inventories of all keys."""
         if self._digest is None:
             parts = sorted((key.raw, self.inventory(key)) for key in self._origins)
             self._digest = hashlib.sha256(b"".join(key + part for key, part in parts if any(part))).digest()
@@ -181,7 +182,7 @@ class Gossip:
     # --- what happened ---------------------------------------------------------------------------------------
 
     def connected(self, now: float, peer: NodeKey) -> list[Effect]:
-        """A new neighbour; it hears our digest, and who we know to be there."""
+        """Adds a neighbour, and sends it our digest and all `node` announcements."""
         self._peers[peer] = _GossipPeer(
             TokenBucket.full(PEER_MESSAGES_S, PEER_MESSAGES_BURST, now),
             TokenBucket.full(PEER_BYTES_S, PEER_BYTES_BURST, now),
@@ -196,7 +197,7 @@ class Gossip:
         self._peers.pop(peer, None)
 
     def publish(self, now: float, announcement: Announcement) -> list[Effect]:
-        """Something of our own, or a state from our disk: kept, and told to all neighbours when it is news."""
+        """Stores our own announcement or a state from disk. Sends it to all neighbours if it is new."""
         if refusal := self._keep(now, announcement, self._own):
             self.counters[refusal] += 1
             return []
@@ -204,7 +205,7 @@ class Gossip:
         return [SendFrame(peer, _frame(announcement, ttl=self._params.ttl)) for peer in self._peers]
 
     def tick(self, now: float) -> list[Effect]:
-        """An interval passed: what is too old is forgotten, neighbours hear our digest."""
+        """Runs once per interval: expires old announcements and sends our digest to the neighbours."""
         self._seen = {each: at for each, at in self._seen.items() if now - at < self._params.seen_s}
         self._forget(now)
         frame = self._digest_frame()
@@ -212,7 +213,7 @@ class Gossip:
         return [SendFrame(peer, frame) for peer in self._peers]
 
     def receive(self, now: float, peer: NodeKey, frame: bytes) -> list[Effect]:  # noqa: PLR0911 - a table
-        """A neighbour's frame. Too much, malformed, forged, old or known: counted and dropped."""
+        """Handles a frame. Excess, malformed, forged, old and duplicate frames are counted and dropped."""
         state = self._peers.get(peer)
         if state is None:
             return []
@@ -252,7 +253,7 @@ class Gossip:
 
     def _announced(self, now: float, peer: NodeKey, message: Announce) -> list[Effect]:
         name = hashlib.sha256(message.payload).digest()
-        if name in self._seen:  # before the signature is checked: this is the common case
+        if name in self._seen:  # duplicates are common, so they skip the signature check
             self.counters["duplicate"] += 1
             return []
         announcement = self._parse(message.payload, message.signature)
@@ -274,7 +275,7 @@ class Gossip:
         return effects
 
     def _keep(self, now: float, new: Announcement, teller: NodeKey) -> str | None:
-        """Puts it in the place of what it follows; when it is refused, the counter that says why."""
+        """Stores an announcement in place of its predecessor. If it is refused, returns the counter's name."""
         age = now - new.time / 1000
         if new.kind != "state" and not -FUTURE_S_MAX <= age <= AGE_S_MAX:
             return "expired" if age > 0 else "future"
@@ -304,7 +305,7 @@ class Gossip:
         return None
 
     def _origin_of(self, key: NodeKey, teller: NodeKey, more_bytes: int, now: float) -> _Origin:
-        """What is known of a key, with room for more."""
+        """Makes room for `more_bytes`, then finds or creates the entry of a key."""
         if self._size + more_bytes > KNOWN_BYTES_MAX:
             self._make_room(lambda origin: origin.size)
         if key not in self._origins:
@@ -316,9 +317,10 @@ class Gossip:
         return self._origins[key]
 
     def _make_room(self, weigh: Callable[[_Origin], int]) -> None:
-        """The neighbour that told of most loses a tenth of it, the heaviest keys first and then the oldest.
+        """Finds the neighbour whose keys weigh most, and evicts a tenth of that weight.
 
-        Keys cost nothing, neighbours do.
+        The heaviest keys go first, then the oldest. Eviction is per neighbour because an attacker gets keys for free,
+        but not connections.
         """
         others = {key: origin for key, origin in self._origins.items() if key != self._own}
         told: Counter[NodeKey] = Counter()
@@ -363,7 +365,7 @@ class Gossip:
             return []
         digests = [(key, self.inventory(key)) for key in self._origins]
         found = [each for each in digests if any(each[1])]
-        if not found:  # we know nothing: whatever the neighbour has is news, and it hears that by our silence
+        if not found:  # we have nothing to offer, and sending no `Have` tells the neighbour so
             return []
         return self._given(now, peer, state, (encode(Have(part)) for part in _pages(found)))
 
@@ -380,7 +382,7 @@ class Gossip:
         return [SendFrame(peer, encode(Want(tuple(key for key, _ in part)))) for part in _pages(missing)]
 
     def _give(self, now: float, peer: NodeKey, state: _GossipPeer, keys: Iterable[NodeKey]) -> list[Effect]:
-        """Everything of some keys, not to be relayed: who else lacks it asks for itself."""
+        """Sends the announcements of these keys with TTL 0. Other nodes request them on their own."""
         given = [
             each
             for key in dict.fromkeys(keys)
@@ -392,7 +394,7 @@ class Gossip:
         return self._given(now, peer, state, (_frame(each, ttl=0) for each in given))
 
     def _given(self, now: float, peer: NodeKey, state: _GossipPeer, frames: Iterable[bytes]) -> list[Effect]:
-        """What a neighbour asked for, as far as it has not had too much of late; it asks again for the rest."""
+        """Sends requested frames up to the neighbour's rate limit. The neighbour asks again for the rest."""
         effects: list[Effect] = []
         for frame in frames:
             if not state.gifts.take(now, len(frame)):

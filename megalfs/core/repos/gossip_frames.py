@@ -1,11 +1,11 @@
 """The encoding of gossip. Each frame holds one message: a u8 type, then
 
-    1 announce  u8 times that it may still be relayed, 64 bytes signature, payload
-    2 digest    32 bytes: everything that this node knows, but for who is there; u32 milliseconds to the next one
-    3 have      (32 bytes key, 32 bytes digest of what is known of that key), at least one
+    1 announce  u8 TTL (times that it may still be relayed), 64 bytes signature, payload
+    2 digest    32 bytes over all known announcements except kind `node`; u32 milliseconds to the next digest
+    3 have      (32 bytes key, 32 bytes digest of that key's announcements), at least one
     4 want      (32 bytes key), at least one
 
-Whatever else a neighbour sends is a `RemoteProtocolError`; unknown types are None, so that more may come.
+A malformed frame raises `RemoteProtocolError`. An unknown type decodes to None, so that types can be added.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from megalfs.core.signing import SIGNATURE_BYTES
 from megalfs.errors import RemoteProtocolError
 
 TTL_MAX = 64
-KEYS_MAX = 512  # of one frame: 32 KiB
+KEYS_MAX = 512  # per frame: 32 KiB
 DIGEST_BYTES = 32
 _ANNOUNCE, _DIGEST, _HAVE, _WANT = range(1, 5)
 _ANNOUNCE_HEAD = 2 + SIGNATURE_BYTES
 
 
 class Announce(Struct, frozen=True, gc=False):
-    """An announcement, not yet believed."""
+    """An announcement that is not verified yet."""
 
     ttl: int
     signature: bytes
@@ -35,20 +35,20 @@ class Announce(Struct, frozen=True, gc=False):
 
 
 class DigestFrame(Struct, frozen=True, gc=False):
-    """All that a node knows, in one number; a neighbour that misses several in a row is gone."""
+    """The digest of all that a node knows. A neighbour that skips several digests in a row counts as gone."""
 
     digest: bytes
     interval_ms: int
 
 
 class Have(Struct, frozen=True, gc=False):
-    """What a node knows of some keys, a number each."""
+    """Keys, each with the digest of its announcements."""
 
     digests: tuple[tuple[NodeKey, bytes], ...]
 
 
 class Want(Struct, frozen=True, gc=False):
-    """Asks for everything that is known of some keys."""
+    """Requests all announcements of these keys."""
 
     keys: tuple[NodeKey, ...]
 

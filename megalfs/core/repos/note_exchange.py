@@ -1,11 +1,13 @@
-"""How two nodes come to have the same notes of a repository: each request has one answer, whoever asked.
+"""The protocol with which two nodes reconcile the notes of a repository.
 
-    -> Compare: a digest for each of the 256 first bytes that ids have     2 KiB, and all when nothing differs
-    <- Differing: the ids of the groups whose digests differ
-    -> Trade: notes that the other lacks, and ids of those that we lack    as often as it takes
-    <- Notes: those
+Either node may ask, and each request has one answer. Notes are grouped by the first byte of their ids.
 
-A note is checked where it comes in. Who sends what we cannot take is not asked for more of it.
+    -> Compare: a digest for each of the 256 groups                   2 KiB; the only request if nothing differs
+    <- Differing: the note ids in the groups whose digests differ
+    -> Trade: notes that the peer lacks, and the ids that we lack     repeated as needed
+    <- Notes: the requested notes
+
+The receiver verifies each note. It stops requesting the rest when a batch has no note that it can accept.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ from megalfs.errors import RemoteProtocolError
 GROUPS = 256
 DIGEST_BYTES = 8
 ID_BYTES = 32
-NOTES_BYTES_MAX = 128 << 10  # of one message, and one note more
-IDS_BYTES_MAX = 128 << 10  # of one message, and one group more
-GROUP_IDS_MAX = 1 << 10  # whoever has more than 250,000 notes of a repository shows the first of each group
+NOTES_BYTES_MAX = 128 << 10  # per message; one note may go beyond it
+IDS_BYTES_MAX = 128 << 10  # per message; one group may go beyond it
+GROUP_IDS_MAX = 1 << 10  # beyond 250,000 notes of a repository, only each group's first ids are sent
 MESSAGE_BYTES_MAX = 256 << 10
 
 
@@ -38,11 +40,11 @@ class Holder(Protocol):
         ...
 
     def read(self, ids: Iterable[bytes]) -> Iterator[bytes]:
-        """Those of the notes that are here, the oldest first."""
+        """The stored notes with these ids, the oldest first."""
         ...
 
     def take(self, notes: Sequence[bytes]) -> int:
-        """Keeps those that belong here; returns how many are new. Raises PolicyError for one that is forged."""
+        """Stores the notes of this repository and returns how many are new. Raises PolicyError on forgery."""
         ...
 
 
@@ -57,21 +59,21 @@ class GroupDigests(Struct, frozen=True, array_like=True, tag="compare"):
 
 
 class Differing(Struct, frozen=True, array_like=True, tag="differing"):
-    """The first groups that differ, a byte each, and their ids; no groups when there are no more."""
+    """The next groups that differ (a byte each) and their note ids. Empty when no more groups differ."""
 
     groups: Annotated[bytes, Meta(max_length=GROUPS)]
     ids: _Bytes
 
 
 class Trade(Struct, frozen=True, array_like=True, tag="trade"):
-    """Notes for the other one, and the ids of those that it is asked for."""
+    """Notes for the peer, and the ids of the notes that we request."""
 
     notes: tuple[Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)], ...]
     wanted: _Bytes
 
 
 class NoteBatch(Struct, frozen=True, array_like=True, tag="notes"):
-    """The first of those that were asked for."""
+    """As many of the requested notes as fit into one message."""
 
     notes: tuple[Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)], ...]
 
@@ -97,11 +99,11 @@ def answer(holder: Holder, request: bytes) -> tuple[bytes, int]:
 
 
 def exchange(holder: Holder) -> Generator[bytes, bytes, int]:
-    """The asking side: yields requests, is sent the answers, and returns how many notes came.
+    """The client side: yields requests, receives answers by `send`, and returns the number of new notes.
 
     Raises:
         RemoteProtocolError: an answer is malformed.
-        PolicyError: a note that came is forged.
+        PolicyError: a received note is forged.
     """
     first, came = 0, 0
     while first < GROUPS:
@@ -145,7 +147,7 @@ def _differing(ids: Sequence[bytes], asked: GroupDigests) -> Differing:
 
 
 def _digests(ids: Iterable[bytes]) -> bytes:
-    """Of each group the SHA-256 over its sorted ids, cut short; zeros for an empty one."""
+    """The truncated SHA-256 of each group's sorted ids; zeros for an empty group."""
     digests = bytearray(GROUPS * DIGEST_BYTES)
     for group, found in groupby(ids, key=lambda identity: identity[0]):
         digest = hashlib.sha256(b"".join(found)).digest()[:DIGEST_BYTES]
@@ -154,7 +156,7 @@ def _digests(ids: Iterable[bytes]) -> bytes:
 
 
 def _batch(notes: Iterator[bytes]) -> Iterator[bytes]:
-    """As many as one message carries; the iterator goes on where this one ends."""
+    """Takes the notes for one message, and leaves the rest in the iterator."""
     size = 0
     while size < NOTES_BYTES_MAX and (note := next(notes, None)) is not None:
         size += len(note)

@@ -1,16 +1,16 @@
-"""What people say about a repository: issues, comments, patches, "closed". One signed, immutable remark is a note.
+"""Notes: signed, immutable remarks about a repository, such as issues, comments, patches and "closed".
 
-A repository's notes are a set, not a log: anybody adds to it, and two copies are merged by union in any order, so that
-there is nothing to conflict. A note is a Nostr event (NIP-01) of the kinds that NIP-34 and NIP-22 define for git, in
-one encoding, so that relays and other programs for Nostr take it as it is:
+A repository's notes are a set, not a log. Any user can add to it. Two copies merge by union in any order, so they never
+conflict. A note is a Nostr event (NIP-01) of a kind that NIP-34 or NIP-22 defines for git. It has one encoding, which
+relays and other Nostr clients accept unchanged:
 
     {"id": SHA-256 of the rest, "pubkey", "created_at", "kind", "tags", "content", "sig": BIP-340}
 
-Our own notes have three more tags, which other programs pass on:
+Our own notes have three more tags, which other clients pass on:
 
-    ["repo", did:repo:z...]                which repository is meant, also where it has no place on Nostr
-    ["did", did:key:z..., signature, name] whose node wrote it; his Ed25519 key signed the Nostr key
-    ["prev", id]                           the note of that node before: shows that somebody keeps something back
+    ["repo", did:repo:z...]                the repository, even if it has no address on Nostr
+    ["did", did:key:z..., signature, name] the author's node, whose Ed25519 key signed the Nostr key
+    ["prev", id]                           that node's previous note, which reveals withheld notes
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from megalfs.core.signing import SigningKey, decode_signature, encode_signature,
 from megalfs.errors import PolicyError, UsageError
 
 ISSUE, PATCH, UPDATE, COMMENT = 1621, 1618, 1619, 1111
-MAIL = 1617  # a patch as `git format-patch` writes it, by other programs
+MAIL = 1617  # a patch from another client, as `git format-patch` writes it
 OPEN, MERGED, CLOSED, DRAFT = 1630, 1631, 1632, 1633
 LABEL = 1985
 BROADCAST = 111  # broadcasts.py
-ANNOUNCEMENT = 30617  # where the repository has its place on Nostr, said by its owner
+ANNOUNCEMENT = 30617  # the owner's event that gives the repository its address on Nostr
 KINDS = frozenset(
     {ISSUE, PATCH, UPDATE, MAIL, COMMENT, OPEN, MERGED, CLOSED, DRAFT, LABEL, BROADCAST, ANNOUNCEMENT}
 )
-COPY = "copy"  # the tag that names the first note of a copy: copies.py
+COPY = "copy"  # the tag with which a copy names its original; see copies.py
 NOTE_BYTES_MAX = 64 << 10
 EARLY_S_MAX = 600  # how far the author's clock may be ahead of ours
-# of one author in one repository, unless he may push to it
+# The quota per author and repository. Authors who may push are exempt.
 AUTHOR_NOTES_MAX, AUTHOR_BYTES_MAX = (1000, 1 << 20)
 NAME_CHARS_MAX = 80
 
@@ -63,11 +63,11 @@ class Note(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: bytes) -> Note:
-        """Reads and verifies an event from outside.
+        """Parses and verifies an untrusted event.
 
         Raises:
-            UsageError: malformed, too long, or of a kind that is no note.
-            PolicyError: its id or one of its signatures does not fit.
+            UsageError: it is malformed or too long, or its kind is not in `KINDS`.
+            PolicyError: its id or one of its signatures is wrong.
         """
         note = cls.read(text)
         if note.kind not in KINDS:
@@ -82,7 +82,7 @@ class Note(Struct, frozen=True):
 
     @classmethod
     def read(cls, text: bytes) -> Note:
-        """Reads without verifying: for what was verified before it was kept. Raises UsageError."""
+        """Parses without verifying, for notes that were verified when stored. Raises UsageError."""
         if len(text) > NOTE_BYTES_MAX:
             raise UsageError(f"a note of {len(text)} bytes; the limit is {NOTE_BYTES_MAX}")
         try:
@@ -91,11 +91,11 @@ class Note(Struct, frozen=True):
             raise UsageError(f"not a Nostr event: {error}") from error
 
     def encode(self) -> bytes:
-        """The event in its one encoding."""
+        """The event in its canonical encoding."""
         return msgspec.json.encode(self)
 
     def tag(self, name: str) -> Tag:
-        """What follows the name in the first tag of that name; empty when there is none."""
+        """The values of the first tag with this name; empty if there is none."""
         return next((tag[1:] for tag in self.tags if tag[0] == name), ())
 
     def first(self, name: str) -> str:
@@ -112,21 +112,21 @@ class Note(Struct, frozen=True):
 
     @property
     def root(self) -> str:
-        """The id of the issue or patch that this is about; empty for one that begins something."""
+        """The id of the issue or patch that this note is about; empty if the note starts one."""
         return self.first("E") or self.marked("root") or self.first("e")
 
     @property
     def node(self) -> NodeKey | None:
-        """Whose node wrote it; None for what another program wrote."""
+        """The node that wrote the note; None if another Nostr client wrote it."""
         did = self.first("did")
         return _node(did) if did else None
 
     def is_about(self, repo: RepoId, place: Iterable[str], is_here: Callable[[str], bool]) -> bool:
-        """Whether it belongs to a repository.
+        """Whether the note belongs to a repository.
 
         Args:
-            place: what its owner's announcements say that `a` tags name it by.
-            is_here: whether the note with an id is among the repository's.
+            place: the repository's addresses in `a` tags, from its owner's announcements.
+            is_here: whether the repository has the note with an id.
         """
         copied = self.first(COPY)
         if copied and is_here(copied):
@@ -138,22 +138,22 @@ class Note(Struct, frozen=True):
 
 
 _reader = msgspec.json.Decoder(Note)
-_node = lru_cache(maxsize=1024)(NodeKey.parse)  # one author's notes all name the same
+_node = lru_cache(maxsize=1024)(NodeKey.parse)  # all notes of an author name the same key
 
 
 class NoteAuthor(Struct, frozen=True):
-    """Who writes notes: a Nostr key, and the tag that says whose it is."""
+    """Signs notes. It has a Nostr key, and the tag that binds this key to a node."""
 
     secret: bytes
     did: Tag
 
     @classmethod
     def of(cls, private: SigningKey, *, name: str = "", secret: bytes | None = None) -> NoteAuthor:
-        """The note author of a node: its Nostr key comes from its own, so that there is nothing more to keep safe.
+        """The note author of a node. The Nostr key is derived from the node key, to avoid a second secret.
 
         Args:
-            name: what its user calls himself.
-            secret: another Nostr key that he has.
+            name: the user's display name.
+            secret: a Nostr key to use instead of the derived one.
         """
         secret = secret or nostr_secret(private)
         signature = private.sign(_BINDING, _public(secret))
@@ -168,7 +168,7 @@ class NoteAuthor(Struct, frozen=True):
         """Signs a note.
 
         Raises:
-            UsageError: it is too long, or has characters that no text has.
+            UsageError: it is too long, or is not valid Unicode.
         """
         every = (*tags, self.did)
         try:
@@ -215,7 +215,7 @@ def _is_signed(public: bytes, message: bytes, signature: bytes) -> bool:
 
     try:
         return ssa.verify(message, public, signature)
-    except ValueError:  # no point of the curve
+    except ValueError:  # not a point on the curve
         return False
 
 
@@ -232,13 +232,13 @@ def _verify_binding(key: str, signature: str, pubkey: str) -> None:
 
 
 def over_quota(sizes: Iterable[tuple[int, str, int]]) -> list[str]:
-    """The ids that one author who is a stranger has too many: his latest.
+    """The ids of an untrusted author's latest notes, as far as they exceed the quota.
 
-    Depends on nothing but his notes, and what stays of a union is what stays of the union of what stayed: so nodes
-    that met in any order keep the same ones.
+    The result depends only on that author's notes. Trimming two sets before merging them does not change the trimmed
+    union. So nodes keep the same notes, in whatever order they sync.
 
     Args:
-        sizes: created_at, id and bytes of each of his notes.
+        sizes: created_at, id and bytes of each of the author's notes.
     """
     dropped: list[str] = []
     before = 0

@@ -19,7 +19,7 @@ SUBJECT_CHARS_MAX, AUTHOR_CHARS_MAX = 240, 60
 
 
 class Notice(Struct, frozen=True):
-    """One message. `head` has no text of others, so servers store it unchanged. `events` are what it covers."""
+    """One message, which covers `events`. `head` has no text from users, so servers store it unchanged."""
 
     events: tuple[str, ...]
     head: str
@@ -88,7 +88,7 @@ class NoticeLog(Struct, frozen=True):
     problem: str = ""
 
     def next(self, name: str, notices: Sequence[Notice], now: float) -> Notice | None:
-        """The notice to send now. After ten in ten minutes, one more message stands for all that wait."""
+        """The notice to send now. After ten in ten minutes, one summary replaces all waiting notices."""
         if now < self.not_before:
             return None
         waiting = [notice for notice in notices if not self.done.issuperset(notice.events)]
@@ -105,6 +105,5 @@ class NoticeLog(Struct, frozen=True):
         return replace(self, done=done, pending=None, sent_at=times, last_post=post, problem="")
 
     def _recent(self, now: float) -> list[float]:
-        return [
-            time for time in self.sent_at if abs(now - time) < WINDOW_S
-        ]  # the clock may have been set back
+        # the clock may have been set back
+        return [time for time in self.sent_at if abs(now - time) < WINDOW_S]

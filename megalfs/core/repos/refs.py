@@ -1,7 +1,7 @@
-"""Names of refs from outside: the rules of `git check-ref-format`, and those of `git branch` and `git tag`.
+"""Validates untrusted ref names by the rules of `git check-ref-format`, `git branch` and `git tag`.
 
-Only branches and tags travel between nodes. Names that git takes and that are refused here: those that are not UTF-8,
-and those with control characters or characters that reverse the direction of text, which would fool a terminal.
+Nodes exchange only branches and tags. This module also refuses some names that git accepts: names that are not UTF-8,
+and names with control or text-direction characters, which would fool a terminal.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Literal
 
 from megalfs.errors import UsageError
 
-REF_BYTES_MAX = 1024  # a path in a copy, below the directory of the root, has at most 4096
+REF_BYTES_MAX = 1024  # the ref's whole path in a copy, including the root directory, must fit in 4096
 COMPONENT_BYTES_MAX = 255 - len(".lock")  # git locks a ref by a file beside it
-REFS_MAX = 25_000  # in one repository's state. In a copy each may take a block of the disk: 100 MB
-LINES_BYTES_MAX = 4_000_000  # of `format_refs`: the rest of a state has room beside it
+REFS_MAX = 25_000  # per state. In a copy each ref may take a disk block: 100 MB in all
+LINES_BYTES_MAX = 4_000_000  # limits the output of `format_refs`, to leave room for the rest of a state
 _FORBIDDEN = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//")
 _FOOLS_TERMINALS = re.compile(r"[\x80-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 SHA1_BYTES = 20
@@ -37,7 +37,7 @@ def parse_commit(text: str) -> str:
 
 
 def object_format(name: str) -> ObjectFormat:
-    """By which hash a repository names its objects, as one of the names tells."""
+    """The hash algorithm of a repository, derived from the length of an object name."""
     return "sha1" if len(name) == 2 * SHA1_BYTES else "sha256"
 
 

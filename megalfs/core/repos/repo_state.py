@@ -1,26 +1,26 @@
-"""What a repository is now, said by its creator: refs and bundles under a sequence number, signed and chained.
+"""A repository's state: its refs and bundles in a numbered, hash-chained record that its creator signs.
 
     megalfs-state-v1
-    repo did:repo:z...            recomputed from root and creator, so nobody else can speak for it
+    repo did:repo:z...            recomputed from root and creator, so no other key can sign for it
     name tiny
     description A small one
-    root <object name>            SHA-1 or SHA-256; all names of one state are of one kind
+    root <object name>            SHA-1 or SHA-256; all names in a state use the same hash
     creator did:key:z6Mk...
     seq 3
     previous <sha-256 of the record before, or ->
-    conflict <sha-256>            both sides of an equivocation that this record ends; none, or two or more
+    conflict <sha-256>            the conflicting records that this record resolves; none, or two or more
     created 1790000000
     expires 1821536000
     branch refs/heads/main
     delegate did:key:z6Mk...      keys that may push; sorted
-    reader did:key:z6Mk...        where there is one, only these and the creator get anything; sorted
+    reader did:key:z6Mk...        if any are listed, only they and the creator may read; sorted
     bundle <oid> <bytes>          to be applied in this order
     ref <name> refs/heads/main    sorted
     signature <base64url>
 
-A lower sequence number is a rollback. The same one with another content proves that the creator said two
-things: both are kept and shown, neither is followed until a higher record names both. All of it has one
-encoding, so its SHA-256 names it.
+A lower sequence number is a rollback. Two different records with the same number prove that the creator equivocated.
+Both are kept and shown, and neither is followed until a higher record names both. The encoding is canonical, so a
+record's SHA-256 identifies it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from megalfs.core.signing import SigningKey, decode_signature, encode_signature,
 from megalfs.errors import PolicyError, UsageError
 from megalfs.formats.ids import SIZE_MAX, Oid
 
-STATE_BYTES_MAX = 4 << 20  # refs with names of 100 characters, as many as there may be
+STATE_BYTES_MAX = 4 << 20  # room for the maximum number of refs with names of 100 characters
 BUNDLES_MAX = 64
 DELEGATES_MAX = 256
 READERS_MAX = 1024
@@ -76,7 +76,7 @@ class RepoState(Struct, frozen=True, kw_only=True):
 
     @property
     def repo(self) -> RepoId:
-        """Whose state it is: what root and creator make it."""
+        """The repository's id, derived from root and creator."""
         return RepoId.of(self.root, self.creator)
 
     def encode(self) -> bytes:
@@ -102,12 +102,12 @@ class RepoState(Struct, frozen=True, kw_only=True):
         return "".join(f"{line}\n" for line in lines).encode()
 
     def is_expired(self, now: float) -> bool:
-        """Whether the creator no longer stands by it; it is usable all the same, with a warning."""
+        """Whether the state has expired. It remains usable, with a warning."""
         return now >= self.expires
 
 
 class SignedState(Struct, frozen=True):
-    """A record whose signature was checked: `sign` and `parse` are the only ways to one."""
+    """A record with a verified signature. Only `sign` and `parse` may create one."""
 
     state: RepoState
     signature: bytes
@@ -125,14 +125,14 @@ class SignedState(Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: bytes, *, repo: RepoId | None = None) -> SignedState:
-        """Reads and verifies; order is for `judge`.
+        """Parses and verifies a record. `judge` checks its place in the chain.
 
         Args:
-            repo: whose state was asked for.
+            repo: the repository whose state was requested.
 
         Raises:
-            UsageError: malformed, too long, or not in its one encoding.
-            PolicyError: not signed by its creator, or of another repository than asked for.
+            UsageError: it is malformed, too long, or not canonical.
+            PolicyError: its creator did not sign it, or it does not belong to `repo`.
         """
         if len(text) > STATE_BYTES_MAX:
             raise UsageError(f"a state of {len(text)} bytes; the limit is {STATE_BYTES_MAX}")
@@ -150,7 +150,7 @@ class SignedState(Struct, frozen=True):
 
 
 class Verdict(enum.Enum):
-    """What a record is to who knows another one of the same repository."""
+    """How a new record relates to the known records of the same repository."""
 
     FOLLOWS = "the next one, or the first we see"
     SAME = "the one we have"
@@ -160,7 +160,7 @@ class Verdict(enum.Enum):
 
 
 def judge(known: Sequence[SignedState], new: SignedState) -> Verdict:
-    """Compares a record with the newest we keep: one, or two that contradict each other."""
+    """Compares a record with `known`: our newest record, or two that conflict."""
     if not known:
         return Verdict.FOLLOWS
     top, seq = max(each.state.seq for each in known), new.state.seq

@@ -1,11 +1,11 @@
-"""How a repository is named: by an id that its creator alone can speak for, by a short name, by a URL.
+"""The names of a repository: an id that is bound to its creator's key, a short name, and a URL.
 
     did:repo:z...    base58btc(0x16 0x20 + SHA3-256(root commit id + creator's public key)), a sha3-256 multihash
     p2p://<peer>/<repo>.git               also /pack/<repo>.git; `mega://` and `megalfs::` for `p2p://`
     p2p://<own key>@<peer>/<repo>.git?addr=HOST:PORT
     p2p://<name>/<repo>                   a name that the user gave to a key, or the SHA-1 of a key
 
-URLs reach us as strangers wrote them (submodules, READMEs): everything here is a closed grammar.
+URLs are untrusted input (submodules, READMEs), so the parsers refuse anything outside this grammar.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class RepoId(Struct, frozen=True, order=True):
 
     @classmethod
     def of(cls, root_commit: str, creator: NodeKey) -> RepoId:
-        """The id of the repository that `creator` added when its history began at `root_commit`."""
+        """The id of the repository of `creator` whose history begins at `root_commit`."""
         content = bytes.fromhex(parse_commit(root_commit)) + creator.raw
         return cls(hashlib.sha3_256(content).digest())
 
@@ -90,9 +90,9 @@ def parse_repo_name(text: str) -> str:
 
 
 class RepoUrl(Struct, frozen=True, kw_only=True):
-    """A parsed URL: whom to ask, as whom, for what, and where they may be.
+    """A parsed URL: the peer, its addresses, the repository, and the key to connect with (`me`).
 
-    `invite` lets whoever comes first read a private repository; `str()` leaves it out.
+    `invite` is a token that lets its first user read a private repository. `str()` leaves it out.
     """
 
     peer: NodeKey
@@ -105,13 +105,13 @@ class RepoUrl(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def parse(cls, text: str, *, names: Mapping[str, NodeKey] = _NO_NAMES) -> RepoUrl:
-        """Reads a URL; `repo` is a name, a repository id, or for kind `object` an object name.
+        """Parses a URL. `repo` becomes a name, a repository id, or for kind `object` an object name.
 
         Args:
-            names: that the user gave to keys.
+            names: the names that the user gave to keys.
 
         Raises:
-            UsageError: anything that is none. What may be a password is not repeated.
+            UsageError: the URL is invalid. The message omits any part that may be a password.
         """
         if len(text) > URL_CHARS_MAX:
             raise UsageError(f"a URL of {len(text)} characters")
@@ -136,7 +136,7 @@ class RepoUrl(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of_repository(cls, text: str, *, names: Mapping[str, NodeKey] = _NO_NAMES) -> RepoUrl:
-        """As `parse`, where one object will not do."""
+        """Like `parse`, but refuses the URL of a single object."""
         url = cls.parse(text, names=names)
         if url.kind == "object":
             raise UsageError("a URL of one object, not of a repository", hint=f"megalfs repo object {url}")

@@ -1,11 +1,11 @@
-"""What a node decides to keep repositories in step; git/repos/sync.py asks, fetches and writes down.
+"""The decisions of repository sync. git/repos/sync.py does the requests, downloads and writes.
 
-    a state came            -> `react`: kept, refused, held as proof, or what lies before it is asked for first
-    every interval          -> `SyncSchedule`: which of the followed repositories are due, after failures ever later
-    a repository is due     -> `next_step`: its state is asked for, its bundles are fetched, or nothing is to do
-    several peers were asked-> `who_is_behind`: those that served an older state than another one
+    a state arrives        -> `react`: keep it, refuse it, store it as proof, or first request its predecessors
+    every interval         -> `SyncSchedule`: which followed repositories are due, with backoff after failures
+    a repository is due    -> `next_step`: request its state, fetch its bundles, or do nothing
+    several peers answered -> `who_is_behind`: the peers that served an older state than another peer
 
-Told what is known, with `now` where time matters; the same code runs on a virtual clock in tests/sim.
+The caller passes in all inputs, including `now`. So the same code runs on a virtual clock in tests/sim.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ RETRY_S_MIN, RETRY_S_MAX, BAD_S_MAX = 2.0, 600.0, 86400.0
 
 
 class Reaction(enum.Enum):
-    """What is to be done with a state that came."""
+    """The action for a received state."""
 
     NONE = "it is here already"
     REFUSE = "a rollback: who sent it is written down"
@@ -43,7 +43,7 @@ _REACTIONS = {
 
 
 def react(known: Sequence[SignedState], new: SignedState, own: NodeKey) -> Reaction:
-    """What to do with a state, by the newest that are known: one, or those that contradict each other."""
+    """Chooses the action for a received state. `known` is our newest state, or several that conflict."""
     if new.state.creator == own and new.state.seq > _top(known):
         # A higher state that we signed and no longer have: our table was lost.
         return Reaction.ADOPT if known else Reaction.KEEP
@@ -74,7 +74,7 @@ def succession(known: Sequence[SignedState]) -> tuple[int, str | None, tuple[str
 
 
 def who_is_behind(top: int, heads: Mapping[NodeKey, SignedState]) -> list[NodeKey]:
-    """Peers whose newest state is older than that of another one, though no older than ours, number `top`."""
+    """Peers whose newest state is older than another peer's, but not older than ours (number `top`)."""
     highest = _top(heads.values())
     return [peer for peer, head in heads.items() if top <= head.state.seq < highest]
 
@@ -83,7 +83,7 @@ def who_is_behind(top: int, heads: Mapping[NodeKey, SignedState]) -> list[NodeKe
 
 
 class Step(enum.Enum):
-    """What a copy lacks."""
+    """The next action for a copy."""
 
     ASK = "its owner announced a state that did not come: those who may have it are asked"
     WAIT = "no state of it is known"
@@ -93,12 +93,12 @@ class Step(enum.Enum):
 
 
 def next_step(states: Sequence[SignedState], announced: int, copy: Mapping[str, str] | None) -> Step:
-    """What to do for a copy of somebody's repository.
+    """Chooses the next action for our copy of another node's repository.
 
     Args:
-        states: the newest that are known.
-        announced: the number that its owner says he is at; 0 when he says nothing.
-        copy: the refs that the copy is at; None when there is none.
+        states: the newest known states.
+        announced: the sequence number that the owner announced; 0 if there is none.
+        copy: the copy's current refs; None if there is no copy.
     """
     if announced > _top(states):
         return Step.ASK
@@ -110,19 +110,19 @@ def next_step(states: Sequence[SignedState], announced: int, copy: Mapping[str, 
 
 
 def announced_seq(gossip: Gossip, repo: RepoId) -> int:
-    """The number of the state that a repository's owner announced last; 0 when he did not."""
+    """The sequence number that a repository's owner announced last; 0 if there is none."""
     bodies = [each.body for each in gossip.about("repo", str(repo))]
     return max((body.seq for body in bodies if isinstance(body, RepoBody)), default=0)
 
 
 def withdrawn_seq(gossip: Gossip, repo: RepoId) -> int:
-    """The number of the last state before a repository's owner said that it is no longer shared; 0 when it is."""
+    """The sequence number at which the owner stopped sharing a repository; 0 if it is still shared."""
     bodies = [each.body for each in gossip.about("repo", str(repo))]
     return max((body.seq for body in bodies if isinstance(body, RepoBody) and body.is_removed), default=0)
 
 
 def holders(gossip: Gossip, repo: RepoId, creator: NodeKey | None, own: NodeKey) -> list[NodeKey]:
-    """Who says that he has a repository: its owner first, then those with the newest bundles; never us."""
+    """The peers that claim to have a repository: its owner first, then those with the newest bundles."""
     files = [
         (each.body.seq, each.key)
         for each in gossip.known("file")
@@ -137,35 +137,35 @@ def holders(gossip: Gossip, repo: RepoId, creator: NodeKey | None, own: NodeKey)
 
 
 class SyncSchedule:
-    """When which repository is looked at: every interval, unless it is settled or was put off."""
+    """Schedules a check of each repository every interval, unless it is up to date or in backoff."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
         self._settled: set[RepoId] = set()
-        self._failures: dict[RepoId, tuple[int, float]] = {}  # in a row, and no other try before
+        self._failures: dict[RepoId, tuple[int, float]] = {}  # (failures in a row, time of the next try)
 
     def is_due(self, now: float, repo: RepoId) -> bool:
-        """Whether this round looks at it."""
+        """Whether this round should check the repository."""
         return repo not in self._settled and now >= self._failures.get(repo, (0, now))[1]
 
     def changed(self, repo: RepoId) -> None:
-        """Something new is known of it: that it failed before says nothing any more."""
+        """Makes a changed repository due, and resets its backoff."""
         self._settled.discard(repo)
         self._failures.pop(repo, None)
 
     def settled(self, repo: RepoId) -> None:
-        """It is at its newest state."""
+        """Marks a repository as up to date."""
         self._settled.add(repo)
         self._failures.pop(repo, None)
 
     def failed(self, now: float, repo: RepoId, *, is_bad: bool = False) -> None:
-        """It is tried again after 4 s, 8 s, ..., ten minutes; or a day, where what came is no good."""
+        """Backs off for 4 s, 8 s and so on, up to ten minutes. After bad data (`is_bad`) the cap is a day."""
         count = self._failures.get(repo, (0, now))[0] + 1
         pause = min(BAD_S_MAX if is_bad else RETRY_S_MAX, RETRY_S_MIN * 2.0 ** min(count, 16))
         self._failures[repo] = (count, now + pause)
 
     def pause_s(self, now: float) -> float:
-        """Until the next round, or until the first one that was put off may be tried again."""
+        """The seconds until the next round or the earliest retry."""
         due = (max(RETRY_S_MIN, at - now) for _, at in self._failures.values())
         return min([self._interval_s, *due])
 

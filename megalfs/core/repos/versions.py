@@ -1,7 +1,7 @@
-"""The commits of a patch, as its notes bring them: in a bundle, at a URL of its author, or each as a mail.
+"""The versions of a patch. A version's commits are in a bundle, at the author's URL, or in mails.
 
-Ours come in bundles, which holders pass on. Other programs for Nostr write what `git format-patch` does (kind 1617),
-one note a commit, or say where to fetch (kind 1618).
+megalfs uses bundles, which holders pass on. Other Nostr clients publish the output of `git format-patch` with one note
+per commit (kind 1617), or a URL to fetch from (kind 1618).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SUBJECT = re.compile(
 
 
 class PatchVersion(Struct, frozen=True):
-    """The commits of a patch at one time: those between `base` and `tip`, which may be empty unless it has a bundle."""
+    """One version of a patch: the commits from `base` to `tip`. Without a bundle, both fields may be empty."""
 
     tip: str
     base: str
@@ -56,12 +56,12 @@ def version_of(note: Note) -> PatchVersion | None:
 
 
 def is_revision(mail: Note) -> bool:
-    """Whether it begins other commits for the patch that it answers."""
+    """Whether a mail starts a new version of the patch that it replies to."""
     return mail.kind == MAIL and "root-revision" in mail.all("t")
 
 
 def next_mails(notes: Iterable[Note]) -> dict[tuple[str, str], Note]:
-    """Mails that go on, by who wrote them and which one they follow."""
+    """Maps (author, id of a mail) to the next mail of that series."""
     mails = (
         note for note in notes if note.kind == MAIL and "root" not in note.all("t") and not is_revision(note)
     )
@@ -69,7 +69,7 @@ def next_mails(notes: Iterable[Note]) -> dict[tuple[str, str], Note]:
 
 
 def series_of(first: Note, following: Mapping[tuple[str, str], Note]) -> PatchVersion:
-    """The commits of mails that follow each other."""
+    """The version that consists of `first` and the mails that follow it."""
     mails = [first]
     while len(mails) < SERIES_MAX and (mail := following.get((first.pubkey, mails[-1].id))) is not None:
         mails.append(mail)
@@ -83,7 +83,7 @@ def series_of(first: Note, following: Mapping[tuple[str, str], Note]) -> PatchVe
 
 
 def subject_of(note: Note) -> tuple[str, str]:
-    """What an issue or patch is about, and its text."""
+    """The subject and the body of an issue or patch."""
     if note.first("subject"):
         return note.first("subject"), note.content
     message = note.content if note.kind != BROADCAST else f"{note.first('i')}\n{note.content}"

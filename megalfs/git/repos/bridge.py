@@ -37,7 +37,7 @@ class BridgeLogin(Struct, frozen=True):
 
 
 class Bridge:
-    """Commands write its login, and the node writes its log. All methods block."""
+    """One bridge. Commands write its login, and the node writes its log. All methods block."""
 
     def __init__(self, repos: Repos, relay: RepoRelay, proxies: Mapping[str, str]) -> None:
         self._repos, self._relay, self._proxies = repos, relay, proxies
@@ -51,7 +51,7 @@ class Bridge:
         target = self._url.client(token, self._proxies).find_target()
         before = read_record(self._login_path, BridgeLogin) if self._relay in self._repos.bridges() else None
         if before is None:
-            _, known = self._notices(now)  # of this second, or from a clock that is ahead
+            _, known = self._notices(now)  # events of this second, or from a clock that is ahead
             write_record(self._log_path, NoticeLog(done=frozenset(notice.events[0] for notice in known)))
         write_record(self._login_path, BridgeLogin(nonce(), token, target, before.since if before else now))
         self._repos.put_relay(self._relay)

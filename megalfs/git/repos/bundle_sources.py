@@ -1,4 +1,4 @@
-"""Where bundles come from: who says that he has them, and the swarm first, links second."""
+"""Finds the peers that claim to have a bundle, and fetches it: from the swarm first, then over links."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Blame = Callable[[NodeKey, RepoId, str], Awaitable[None]]
 
 
 class BundleSources:
-    """The bundles that this node holds, and who holds others."""
+    """Locates bundles, on this node and on peers."""
 
     def __init__(
         self, node: PeerNode, repos: Repos, p2p: P2p, transfer: BundleTransfer, blame: Blame
@@ -49,13 +49,13 @@ class BundleSources:
         self._found[repo] = list(dict.fromkeys([key, *self._found.get(repo, ())]))[:FOUND_MAX]
 
     def holders(self, repo: RepoId) -> list[NodeKey]:
-        """Who says that he has a repository: its owner first, then those with the newest bundles."""
+        """The peers that claim to have a repository: its owner first, then those with the newest bundles."""
         row = self._repos.find(repo)
         told = holders(self._p2p.gossip.gossip, repo, row.creator if row else None, self._p2p.key)
         return list(dict.fromkeys([*told, *self._found.get(repo, ())]))
 
     def swarm_of(self, repo: RepoId) -> tuple[HostPort, ...]:
-        """Their swarm addresses."""
+        """The swarm addresses of a repository's holders."""
         return self.addresses(self.holders(repo))
 
     def addresses(self, keys: Iterable[NodeKey]) -> tuple[HostPort, ...]:
@@ -67,7 +67,7 @@ class BundleSources:
         return tuple(dict.fromkeys(address for key in keys for address in http.get(key, ())))
 
     def is_held(self, bundle: BundleRef) -> bool:
-        """Whether all of it is here."""
+        """Whether this node has the whole bundle."""
         return self._node.store.holds(bundle.oid)
 
     def place_of(self, bundle: BundleRef) -> Path:
@@ -78,10 +78,10 @@ class BundleSources:
         return blob.places[0].path
 
     async def fetch(self, repo: RepoId, bundle: BundleRef) -> None:
-        """A bundle from the swarm; where no swarm port is reached, over a link from whoever has it.
+        """Fetches a bundle from the swarm, or over a link to a holder if no swarm port is reachable.
 
         Raises:
-            MegalfsError: of the last one who was asked.
+            MegalfsError: the error from the last source that was tried.
         """
         log.info("asks for the bundle %s of %s", bundle.oid, repo)
         await self._fetch(repo, bundle)

@@ -1,8 +1,8 @@
-"""Bundles: a repository's history as files, the first with all of it, each next one with what came since.
+"""Bundles: a repository's history as files. The first is complete, and each later one is incremental.
 
-Packs are not reproducible, so a bundle is made once, by the owner; everybody else keeps and seeds the bytes
-that the signed state names. Applying them ends at exactly the refs of the state, or changes nothing.
-Commits that somebody offers travel as one too.
+Packs are not reproducible, so the owner makes each bundle once. Other nodes keep and seed the bytes that the signed
+state names. Applying the bundles sets exactly the refs of the state, or changes nothing. The commits of a patch also
+travel as a bundle.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 PATCH_BYTES_MAX = 16 << 20  # large files are for git-lfs
 
-ASKED_BYTES = 256 << 20  # what somebody asks for may unpack to as much as if it had so many more
+ASKED_BYTES = 256 << 20  # added to the size that limits unpacking, when the user requested the sync
 
 _CHECKS = "--strict=" + ",".join(f"{message}=ignore" for message in OLD_HISTORY)
 STRICT: tuple[Setting, ...] = (
@@ -60,7 +60,7 @@ def make_bundle(git_dir: Path, path: Path, refs: Iterable[str], basis: Iterable[
 
 
 def forget_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
-    """Removes the bundles that only older states name: there may be commits in them that were taken back. Blocks."""
+    """Removes the bundles that only older states name, since they may hold retracted commits. Blocks."""
     states = [each.state for each in repos.states.newest(repo)]
     wanted = {bundle.oid for state in states for bundle in state.bundles}
     past = {bundle.oid for each in repos.states.all(repo) for bundle in each.state.bundles}
@@ -73,10 +73,10 @@ def forget_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
 
 
 def make_version(repos: Repos, work_tree: Path, upstreams: Sequence[str]) -> PatchVersion:
-    """Makes a bundle of the commits of HEAD that a repository lacks, where this root's node finds it.
+    """Bundles the commits of HEAD that upstream lacks, and stores the bundle for this root's node.
 
     Args:
-        upstreams: refs of the work tree that may say what the repository has; the first that there is counts.
+        upstreams: candidates for the work tree's upstream ref. The first one that exists is used.
 
     Raises:
         UsageError: there are no such commits, or they are too large.
@@ -108,12 +108,12 @@ def commit_of(git_dir: Path, ref: str) -> str:
 
 
 def has_objects(git_dir: Path, oids: Iterable[str]) -> list[str]:
-    """Those of the objects that are there."""
+    """The oids that exist in the repository."""
     return list(kinds_of(git_dir, oids))
 
 
 def kinds_of(git_dir: Path, oids: Iterable[str]) -> dict[str, str]:
-    """Those of the objects that are there, and what each is: `commit`, `tree`, `blob` or `tag`."""
+    """Maps each oid that exists in the repository to its type: `commit`, `tree`, `blob` or `tag`."""
     asked = "".join(f"{oid}\n" for oid in oids).encode()
     answer = run_git(git_dir, "cat-file", "--batch-check=%(objectname) %(objecttype)", stdin=asked).decode()
     pairs = (line.split() for line in answer.splitlines())
@@ -121,7 +121,7 @@ def kinds_of(git_dir: Path, oids: Iterable[str]) -> dict[str, str]:
 
 
 def make_mirror(mirror: Path, names: ObjectFormat) -> None:
-    """A bare repository of ours, made when there is none; its objects are named as the owner's are."""
+    """Creates our bare copy with the owner's object format, unless it exists."""
     check_git()
     if not (mirror / "HEAD").is_file():
         mirror.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -130,14 +130,14 @@ def make_mirror(mirror: Path, names: ObjectFormat) -> None:
 
 
 def apply_bundles(mirror: Path, bundles: Sequence[Path], state: RepoState, *, is_asked: bool = False) -> None:
-    """Takes the objects of the bundles, then sets branches and tags to exactly those of the state.
+    """Imports the objects of the bundles, then sets branches and tags to exactly those of the state.
 
     Args:
-        is_asked: whether somebody here wants them now.
+        is_asked: whether a local user is waiting for this sync.
 
     Raises:
-        IntegrityError: a bundle is damaged, unpacks to far more than it has, or the refs of the state are not in what
-            the bundles bring.
+        IntegrityError: a bundle is damaged or expands far beyond its size, or the bundles lack objects that
+            the state's refs need.
     """
     with only_writer(mirror) as fd:
         _apply(mirror, bundles, state, fd, is_asked=is_asked)
@@ -152,7 +152,7 @@ def _apply(mirror: Path, bundles: Sequence[Path], state: RepoState, fd: int, *, 
         tips = [line.split()[0].decode() for line in header.splitlines() if line[:1] not in b"#@-"]
         if has_header(mirror, bundle) and len(has_objects(mirror, tips)) == len(tips):
             continue  # an earlier state had it too
-        # Not by `git fetch`, which makes a file for each ref, and checks objects in new versions only.
+        # `git fetch` would create a file per ref, and only new versions of it check the objects.
         with map_os_errors(f"cannot read {str(path)!r}"), path.open("rb") as file:
             file.seek(len(header))
             run_git(
@@ -167,7 +167,7 @@ def _apply(mirror: Path, bundles: Sequence[Path], state: RepoState, fd: int, *, 
     if not wanted:  # a project that has just begun
         _set_refs(mirror, state, fd)
         return
-    # The state must be whole: every object is here that its refs reach.
+    # Check that every object reachable from the state's refs is present.
     stdin = "".join(f"{oid}\n" for oid in wanted).encode()
     run_git(
         mirror, "rev-list", "--quiet", "--objects", "--stdin", "--not", "--all",
@@ -177,13 +177,13 @@ def _apply(mirror: Path, bundles: Sequence[Path], state: RepoState, fd: int, *, 
 
 
 def _set_refs(mirror: Path, state: RepoState, fd: int) -> None:
-    """The branches and tags that the state names, and no others."""
+    """Sets the branches and tags of the state, and deletes all others."""
     listed = run_git(mirror, "for-each-ref", "--format=%(refname) %(objectname)").decode().splitlines()
     present = dict(line.split(" ") for line in listed)
-    # Patches are of others; patches.py looks after them.
+    # Patch refs come from other authors, and patches.py manages them.
     past = [name for name in present if name not in state.refs and not name.startswith("refs/patches/")]
     new = [(name, oid) for name, oid in state.refs.items() if present.get(name) != oid]
-    # In a step of its own: one transaction cannot replace `topic` by `topic/a`.
+    # Delete separately, because one transaction cannot replace `topic` with `topic/a`.
     _update_refs(mirror, [f"delete {name}\n" for name in past], fd)
     _update_refs(mirror, [f"update {name} {oid}\n" for name, oid in new], fd)
     run_git(mirror, "symbolic-ref", "HEAD", state.branch, holding=fd)

@@ -1,6 +1,6 @@
-"""A bundle whose file is damaged or gone, written again from the copy of the repository that it was applied to.
+"""Rebuilds a damaged or missing bundle file from the repository copy that it was applied to.
 
-git keeps the pack of a bundle nearly as it came; the lines before the pack are kept here.
+git keeps a bundle's pack nearly unchanged. This module keeps the header before the pack.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from megalfs.formats.ids import Oid
 from megalfs.git.gitcmd import only_writer, run_git
 from megalfs.store.files import map_os_errors, write_atomic
 
-HEADER_BYTES_MAX = 16 << 20  # refs, and the commits that it builds on
-_HEADERS = "megalfs-bundles"  # in a copy: one file for each bundle that it took
+HEADER_BYTES_MAX = 16 << 20  # a header lists refs and prerequisite commits
+_HEADERS = "megalfs-bundles"  # a directory in the copy, with the header of each applied bundle
 _PACK_START_BYTES = 12  # magic, version, count
 _BLOCK_BYTES = 1 << 20
 
 
 def read_header(path: Path) -> bytes:
-    """What stands before the pack of a bundle.
+    """Reads the header before a bundle's pack.
 
     Raises:
-        IntegrityError: more refs than a repository has: git would make a file for each.
+        IntegrityError: it lists more refs than a repository may have. git would create a file for each.
     """
     with map_os_errors("cannot read a bundle"), path.open("rb") as file:
         header, end, _ = file.read(HEADER_BYTES_MAX).partition(b"\n\n")
@@ -37,25 +37,25 @@ def read_header(path: Path) -> bytes:
 
 
 def has_header(mirror: Path, bundle: BundleRef) -> bool:
-    """Whether the copy has taken a bundle."""
+    """Whether the bundle was applied to the copy."""
     return (mirror / _HEADERS / str(bundle.oid)).is_file()
 
 
 def keep_header(mirror: Path, bundle: BundleRef, header: bytes) -> None:
-    """Keeps what `remake_bundle` will need of a bundle that the copy has taken."""
+    """Saves the header of an applied bundle for `remake_bundle`."""
     with map_os_errors("cannot keep a bundle"):
         (mirror / _HEADERS).mkdir(exist_ok=True)
         write_atomic(mirror / _HEADERS / str(bundle.oid), header)
 
 
 def remake_bundle(mirror: Path, bundle: BundleRef, root: str, path: Path) -> None:
-    """Writes a bundle that was applied to a copy to `path` again, the same to the byte. Blocks.
+    """Rebuilds an applied bundle at `path`, byte for byte. Blocks.
 
     Args:
-        root: a name of an object of the repository.
+        root: any object name of the repository, to derive its object format.
 
     Raises:
-        NotFoundError: the copy did not take this bundle, or its packs were made anew since.
+        NotFoundError: the bundle was not applied to the copy, or the copy was repacked since.
         StoreError, SpaceError: the disk failed.
     """
     missing = f"the bundle {bundle.oid} is not here, and cannot be made again"
@@ -79,9 +79,9 @@ def remake_bundle(mirror: Path, bundle: BundleRef, root: str, path: Path) -> Non
 
 
 def _pack_of_bundle(mirror: Path, index: Path, size: int, names: ObjectFormat) -> Iterator[bytes]:
-    """The pack of `size` bytes that git was given, if it made this one of it.
+    """Recovers a bundle's original pack of `size` bytes, if git made the pack of `index` from it.
 
-    git adds the objects that a bundle relies on at the end, and corrects the count and the checksum.
+    git appends the objects that a bundle relies on, and corrects the count and the checksum.
     """
     checksum = hashlib.new(names, usedforsecurity=False)
     pack, end = index.with_suffix(".pack"), size - checksum.digest_size

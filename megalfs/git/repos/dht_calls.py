@@ -1,4 +1,4 @@
-"""The calls to a node that the DHT named. Such a node is a stranger: it hears a hash, and never joins our gossip."""
+"""Calls to a node found in the DHT. Such a node is untrusted: it gets a hash, and never joins our gossip."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The remote helper where no node runs: it dials the peer by itself, and splices git to the stream."""
+"""The remote helper without a running node: it dials the peer itself and splices git to the stream."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ READ_BYTES = 1 << 20
 
 
 def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_dht: bool = False) -> bool:
-    """Dials with this root's key, or with one for this once: a public clone needs no identity.
+    """Dials with this root's key, or else with a one-time key, since a public clone needs no identity.
 
     Args:
-        git_dir: of the repository that git works in.
+        git_dir: the repository that git works in.
 
     Returns:
-        False, with `has_dht`, if the peer is at no known address. git has not been answered then.
+        False if `has_dht` is set and the peer is at no known address. git has not been answered then.
 
     Raises:
         UsageError: not the URL of a repository.
-        NotFoundError: the URL asks for another key, a push has none, or nobody knows where the peer is.
+        NotFoundError: the URL requires another key, a push has no key, or the peer's address is unknown.
         MegalfsError: the peer cannot be reached, or refused.
     """
     socks.enforce()
@@ -58,7 +58,7 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
         raise NotFoundError(
             f"no key with the SHA-1 {key_hash} is known here", hint="the setting dht finds it"
         ) from None
-    if url.invite:  # a reader is known by a key
+    if url.invite:  # the access list needs a lasting key
         root = Root.open(home, create=True)
         root.load_or_create_key()
     private = root.load_key() if root else None
@@ -96,7 +96,7 @@ def learn_name(
     *,
     has_dht: bool = False,
 ) -> bool:
-    """As `NameResolver.learn`, if a registry is set. Returns False, with `has_dht`, if the key is not known here."""
+    """Runs `NameResolver.learn` if a registry is set. With `has_dht`, returns False for an unknown key."""
     if not (settings.bitcoin or settings.names_from):
         return True
     from megalfs.node.registry.resolver import NameResolver, UnknownKeyError
@@ -119,14 +119,14 @@ def _read_url(root: Root | None, text: str) -> RepoUrl:
 
 
 def _known_addresses(root: Root, url: RepoUrl) -> Sequence[HostPort]:
-    """Where the peer was when a node of this root last heard of it."""
+    """The peer's addresses that a node of this root recorded last."""
     with closing(Repos(root)) as repos:
         node = repos.nodes.find(url.peer)
     return node.addresses if node is not None else ()
 
 
 def _addresses_above(url: RepoUrl, git_dir: Path) -> Sequence[HostPort]:
-    """Of a submodule at a relative URL, from which git drops them: those in the URLs of the work tree around it."""
+    """The peer's addresses in the superproject's remote URLs. git drops them from a relative submodule URL."""
     configs = [above.parent / "config" for above in git_dir.parents if above.name == "modules"]
     found: list[HostPort] = []
     for config in configs:
@@ -172,6 +172,6 @@ async def _standard_streams() -> StreamPipe:
     transport, protocol = await loop.connect_write_pipe(
         asyncio.streams.FlowControlMixin, os.fdopen(1, "wb", 0)
     )
-    # Each write waits for git: what waited here would end with the process.
+    # Each write waits for git, because buffered bytes would be lost when this process exits.
     transport.set_write_buffer_limits(0)
     return StreamPipe(reader, asyncio.StreamWriter(transport, protocol, None, loop))

@@ -40,7 +40,7 @@ DIALS_AT_ONCE = 8
 VISIT_S_MAX = 10.0
 OTHERS_S = 3.0  # how long the other nodes are waited for after the first useful answer
 NO_DHT = 'set dht = ["HOST:PORT"] to any node of a BitTorrent DHT, then restart the node'
-_NEWEST = 10**17  # as the number after which states are asked for: only the newest is sent
+_NEWEST = 10**17  # a request for the states after this number returns only the newest
 
 
 class Visit(Struct, frozen=True):
@@ -61,7 +61,7 @@ class Finder:
     def __init__(self, node: PeerNode, p2p: P2p, sync: RepoSync, repos: Repos) -> None:
         """
         Args:
-            repos: of the root that remembers what was found.
+            repos: the database in which the results are recorded.
         """
         settings, bound = node.settings, p2p.options.addr
         self.is_on = bool(settings.dht) and socks.server() is None
@@ -189,7 +189,7 @@ class Finder:
         return ()
 
     async def states_in(self, visit: Visit, target: bytes, name: str | None = None) -> list[SignedState]:
-        """The verified states in an answer to `about` that belong at the target; with `name`, of that repository."""
+        """The verified states in an `about` answer that belong at the target. `name` filters them."""
         found = []
         for held in visit.answer.repos:
             repo = RepoId(held.repo)

@@ -1,8 +1,8 @@
-"""The first fetch into an empty repository: history comes as bundles from the swarm, git's own protocol adds the tip.
+"""The first fetch into an empty repository: the swarm supplies bundles, and git's protocol adds the tip.
 
-This is what `git clone --bundle-uri` does in newer versions, for any version: the remote helper puts the bundles
-into the new repository before it answers `connect`, under refs that git then offers as what it has, and takes
-these refs away at the end. Only bundles that the owner's signed state names get here.
+This does for any version of git what `git clone --bundle-uri` does in newer ones. The remote helper unpacks the bundles
+before it answers `connect`. It creates temporary refs, which git sends as "haves", and removes them at the end. Only
+bundles that the owner's signed state names are used.
 """
 
 from __future__ import annotations
@@ -16,21 +16,20 @@ from megalfs.errors import StoreError
 
 ANCESTORS_MAX = 3  # git ls-remote, git remote-p2p, and a wrapper of the console script
 PREFIX = "refs/bundles/"
-# A bundle has all branches with all their history: not for who asked for less.
+# A bundle has the full history of all branches, so it is not used with options that request less.
 _LESS = frozenset({"depth", "deepen-since", "deepen-not", "filter", "followtags"})
 
 
 class FirstClone:
-    """An empty repository that git runs in and wants all of the remote's history for."""
+    """An empty repository into which git fetches the remote's full history."""
 
-    def __init__(
-        self, repository: Path
-    ) -> None:  # no Struct: its import would be a tenth of the helper's start
+    # not a Struct: that import would be a tenth of the helper's startup
+    def __init__(self, repository: Path) -> None:
         self.repository = repository
 
     @classmethod
     def find(cls, git_dir: str | None, options: Mapping[str, str]) -> FirstClone | None:
-        """The repository that git runs in, if it is such a one; `options` is what git told the helper, by name."""
+        """Returns None unless git is making a first full fetch. `options` are those that git sent the helper."""
         if git_dir is None or _LESS & options.keys() or _only_lists():
             return None
         path = Path(git_dir).absolute()
@@ -45,16 +44,15 @@ class FirstClone:
 
     @contextmanager
     def holding(self, bundles: Iterable[Path]) -> Iterator[None]:
-        """Unpacks bundles in their order; until the end there are refs for what they brought.
+        """Unpacks bundles in order, and keeps refs to their tips until the context exits.
 
-        git checks that nothing is missing in what these refs reach. What does not fit is left out: the protocol
-        brings it as well.
+        git checks the connectivity of these refs. If a bundle fails, git's protocol fetches the missing objects.
         """
-        from megalfs.git.gitcmd import run_git  # with asyncio, 50 ms that a fetch need not pay
+        from megalfs.git.gitcmd import run_git  # imports asyncio: 50 ms that other fetches save
 
         try:
             for index, path in enumerate(bundles):
-                # Objects are checked as strictly as git's own clone would: not, unless the user's settings say so.
+                # As in git's own clone, objects are not checked unless the user's settings require it.
                 run_git(
                     self.repository, "fetch", "--quiet", "--no-tags", "--no-write-fetch-head", "--no-auto-gc",
                     path, f"+refs/*:{PREFIX}{index}/*", settings=(("fetch.fsckObjects", "false"),),
@@ -68,7 +66,7 @@ class FirstClone:
 
 
 def _only_lists() -> bool:
-    """Whether git wants to know refs and nothing else; it tells its helper no such thing, but its caller's name."""
+    """Whether git only lists refs. git does not tell its helper, so this reads the parents' command lines."""
     pid = os.getppid()
     with suppress(OSError, ValueError):
         for _ in range(ANCESTORS_MAX):

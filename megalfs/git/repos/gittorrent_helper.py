@@ -24,7 +24,7 @@ from megalfs.git.repos.helper_protocol import MIRROR_USED, PEER_PACK, PEERS, ask
 from megalfs.git.repos.remote_helper import say
 
 TIPS_MAX = 256
-WANTS_MAX = 5000  # that the node is asked for
+WANTS_MAX = 5000  # object ids per request to the node
 PACK_BYTES = 256 << 20  # for the limits of `run_git`: 18 CPU minutes, and objects of 640 MiB
 # Options of git's protocol for remote helpers, with the flag that passes each on.
 _PARTIAL = {
@@ -213,9 +213,8 @@ class ServerRemote:
         flags = self._flags(valued, _FETCH_SWITCHES)
         is_shallow = git_as_user("rev-parse", "--is-shallow-repository") == b"true\n"
         if flags or is_shallow or _config("--get-regexp", r"^remote\..*\.promisor$"):
-            if any(
-                oid != ref for oid, ref in refs
-            ):  # otherwise git fills a partial clone, often and silently
+            # Without ref names, git is filling a partial clone, often and silently
+            if any(oid != ref for oid, ref in refs):
                 self._note("everything comes from the server: this is a shallow or partial clone")
             self._from_server(wanted, flags)
             self._follow_tags()
@@ -281,7 +280,7 @@ class ServerRemote:
         return got
 
     def _from_peer(self, peer: dict[str, Any], oids: set[str], got: set[str]) -> None:
-        """The peer hears only of commits that came from this remote: git would also name unpublished ones."""
+        """Fetches from a peer, naming only commits from this remote. By default git names unpublished ones too."""
         tips = self._tips(got, f"refs/remotes/{self._name}" if self._name else None)
         settings = [("protocol.fd.allow", "always"), ("core.alternateRefsCommand", "true")]
         settings += [] if tips else [("fetch.negotiationAlgorithm", "noop")]
@@ -293,7 +292,7 @@ class ServerRemote:
             )  # fmt: skip
 
     def _tips(self, got: set[str], refs: str | None) -> list[str]:
-        """Flags that name to the other side only these ids, and the newest refs below a prefix."""
+        """Flags that limit negotiation to these ids and the newest refs below a prefix."""
         newest = ("--sort=-creatordate", f"--count={TIPS_MAX}", "--format=%(objectname)")
         known = git_as_user("for-each-ref", *newest, refs).decode().split() if refs else []
         return [f"--negotiation-tip={oid}" for oid in [*sorted(got)[:WANTS_MAX], *known]]
@@ -316,7 +315,7 @@ class ServerRemote:
         return True
 
     def _present(self, oids: Sequence[str]) -> set[str]:
-        """Those commits and tags that are here. A partial clone does not fetch the others."""
+        """The given commits and tags that exist locally. A partial clone does not fetch the others for this."""
         words = (
             "rev-list",
             "--no-walk",

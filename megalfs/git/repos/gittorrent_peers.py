@@ -58,10 +58,10 @@ class GittorrentPeers:
         await self._tasks.close()
 
     async def check(self, url: ServerUrl, digest: str, ca_file: str) -> PublicRepo:
-        """Returns if everyone sees the refs that the user sees. It must pass before any lookup or mirror.
+        """Checks that anonymous clients see the same refs as the user. Required before any lookup or mirror.
 
         Raises:
-            MegalfsError: why no peer is used.
+            MegalfsError: the reason why no peer is used.
         """
         self._finder.check_on()
         public = await self._list(url, ca_file)
@@ -137,7 +137,7 @@ class GittorrentPeers:
 
 
 class LimitedPipe:
-    """A peer that is left when it is silent, trickles, or sends too much."""
+    """A pipe that fails when the peer is silent, is too slow, or sends too much."""
 
     def __init__(self, peer: Pipe, bytes_max: int) -> None:
         self.write, self.finish = peer.write, peer.finish

@@ -1,11 +1,11 @@
-"""What the remote helper asks the node of its own user, over a Unix socket in the root.
+"""Answers the remote helpers of the node's own user, over a Unix socket in the root.
 
-helper: {"url": "p2p://...", "service": "git-upload-pack", "bundles": true}
-node:   {"busy": true}                                     every few seconds, while it fetches
-        {"ok": true, "notes": [...], "bundles": [PATH...]}   then git's bytes, both ways
-        {"error": "...", "hint": "..."}
+    helper: {"url": "p2p://...", "service": "git-upload-pack", "bundles": true}
+    node:   {"busy": true}                                       every few seconds, while it fetches
+            {"ok": true, "notes": [...], "bundles": [PATH...]}   then git's bytes, both ways
+            {"error": "...", "hint": "..."}
 
-`bundles`: the repository is new, so that history may come from the swarm first (first_clone.py).
+The helper sets `bundles` for a new repository, whose history may come from the swarm first (first_clone.py).
 
 Other services answer `megalfs repo find` and `git-remote-gittorrent`.
 """
@@ -81,7 +81,7 @@ class LocalApi:
         self._tasks = Tasks()
 
     async def start(self) -> None:
-        """Takes the place of what a killed node left. Where there can be no socket, helpers ask other nodes."""
+        """Listens, replacing any stale socket. If no socket can be created, helpers ask other nodes."""
         try:
             await self._listen()
         except OSError as error:
@@ -94,7 +94,7 @@ class LocalApi:
         self._path.unlink(missing_ok=True)
         directory = os.open(self._path.parent, os.O_PATH | os.O_DIRECTORY)
         try:
-            # A socket's path may have 107 bytes, a directory's more: bind by way of its descriptor.
+            # A socket's path is limited to 107 bytes, so bind through the directory's descriptor.
             self._server = await asyncio.start_unix_server(
                 self._connected, f"/proc/self/fd/{directory}/{self._path.name}", limit=READ_BYTES
             )
@@ -103,7 +103,7 @@ class LocalApi:
         self._path.chmod(0o600)
 
     async def close(self) -> None:
-        """Stops listening, ends what runs."""
+        """Stops listening and cancels running requests."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -191,7 +191,7 @@ class LocalApi:
             await remote.stream.finish()
             if is_new and self._keeps_copies:
                 self._tasks.start(self._follow(url))
-        except TemporaryError as error:  # the helper cannot be told any more: its stream is git's by now
+        except TemporaryError as error:  # the helper cannot be told, since its stream now carries git's data
             log.warning("%s of %s from %s broke off: %s", service, url.repo, url.peer, error)
         finally:
             await remote.close()
@@ -203,9 +203,8 @@ class LocalApi:
         try:
             return await self._p2p.open(url.peer, service, url.repo, addresses=url.addresses, via=url.via)
         except (TemporaryError, NotAuthorisedError) as error:
-            is_refused = (
-                isinstance(error, NotAuthorisedError) and error.__cause__ is None
-            )  # by the key itself
+            # Whether the peer with that key refused us itself.
+            is_refused = isinstance(error, NotAuthorisedError) and error.__cause__ is None
             if is_refused or not (may_have_moved and self._finder.is_on):
                 raise
             if await self._locate(url, service, writer) is not None:
@@ -293,14 +292,14 @@ class LocalApi:
             ) from error
 
     async def _follow(self, url: RepoUrl) -> None:
-        """Who clones becomes a server of the repository."""
+        """Makes this node keep and serve a repository that the user has cloned."""
         try:
             await self._sync.cloned(url.peer, url.repo)
         except MegalfsError as error:
             log.info("no copy of %s is kept: %s", url.repo, error)
 
     async def _bundles(self, url: RepoUrl, writer: asyncio.StreamWriter) -> list[Path]:
-        """History as files; where that fails git's protocol brings all of it."""
+        """Fetches the history as bundles. If that fails, git's protocol transfers all of it."""
         try:
             work = self._sync.bundles_of(url.peer, url.repo)
             return await say_while_busy(work, lambda: _say_busy(writer))
@@ -316,10 +315,10 @@ class LocalApi:
         writer: asyncio.StreamWriter,
         reason: MegalfsError,
     ) -> None:
-        """The owner is away: what others hold ends at exactly the refs that the owner signed.
+        """Serves a copy from other nodes while the owner is offline. It has exactly the signed refs.
 
         Raises:
-            MegalfsError: `reason`, when nobody has a copy, or for a push.
+            MegalfsError: `reason`, if no node has a copy, or for a push.
         """
         if service != "git-upload-pack":
             raise reason

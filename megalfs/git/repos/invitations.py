@@ -1,9 +1,9 @@
-"""Invitations to private repositories: whoever clones by such a URL first is a reader from then on.
+"""Invitations to private repositories. The first key that clones with such a URL becomes a reader.
 
     p2p://OWNER/tiny.git?addr=HOST:PORT&invite=TOKEN
 
-The token does not travel: who clones proves that he knows it, for his own key and to this owner. So the proof is of no
-use to whoever else hears it, and a copy that is asked in the owner's place cannot use it for itself.
+The client never sends the token. It sends a proof that is bound to its own key and to the owner's. So the proof is
+useless to an eavesdropper, and to a node with a copy that is asked in place of the owner.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SERVICE = "invite"
 
 
 def claim(url: RepoUrl, own: NodeKey) -> str:
-    """What a stream of this service is about, for whoever was sent the URL."""
+    """The stream subject with which an invited client proves that it knows the token."""
     return f"{url.repo}#{_proof(url.invite, own, url.peer).hex()}"
 
 
@@ -68,7 +68,7 @@ class Invitations:
         await stream.finish()
 
     def _let_in(self, guest: NodeKey, name: str, proof: str) -> Repo | None:
-        """The repository that has a new reader; None when he was let in before."""
+        """Adds the guest as a reader and returns the repository; None if the guest was admitted before."""
         repo = self._repos.served(name)
         if repo.is_external:
             raise NotFoundError(f"no repository {name!r} here")

@@ -1,7 +1,7 @@
-"""Commits that other programs wrote down as mails, as a bundle: then they are taken like those of everybody else.
+"""Converts mailed patches of other Nostr clients to a bundle, which is then imported like any patch.
 
-What `git format-patch` writes says nothing of the committer. Where the author's program adds that (ngit does), the
-commits get the names that they have on his machine.
+`git format-patch` omits the committer. If the author's client adds it (ngit does), the commits get the same ids as on
+the author's machine.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from megalfs.git.repos.bundles import commit_of, make_bundle
 if TYPE_CHECKING:
     from megalfs.core.repos.notes import Note
 
-_DELTA = re.compile(r"^delta \d+$", re.MULTILINE)  # a few bytes of one can ask for all memory
+_DELTA = re.compile(r"^delta \d+$", re.MULTILINE)  # a tiny delta can exhaust memory
 _NO_NAME = re.compile(r"[<>\0\n]")
 
 
 def bundle_mails(git_dir: Path, mails: Sequence[Note], head: str, path: Path) -> tuple[str, str]:
-    """Applies mails one after the other, beside the repository, and writes a bundle of what comes out.
+    """Applies mails in order in a temporary repository, and writes the commits as a bundle.
 
     Args:
-        head: the commit to begin at, where the first mail names none that is here.
+        head: the base commit, unless the first mail names a parent that exists here.
 
     Returns:
-        The newest commit, and the one that they are based on.
+        The newest commit and the base commit.
 
     Raises:
-        IntegrityError: one does not apply.
+        IntegrityError: a mail does not apply.
     """
     named = mails[0].first("parent-commit")
     base = (commit_of(git_dir, named) if re.fullmatch(r"[0-9a-f]{40,64}", named) else "") or head
@@ -54,7 +54,7 @@ def bundle_mails(git_dir: Path, mails: Sequence[Note], head: str, path: Path) ->
 
 
 def _commit(desk: Path, mail: Note, parent: str) -> str:
-    """What a mail makes of its parent, whose tree is in the index."""
+    """Commits a mail on top of `parent`, whose tree must be in the index."""
     if _DELTA.search(mail.content):
         raise IntegrityError("it changes a binary file, which mails bring only whole")
     text, patch = desk / "text", desk / "patch"
@@ -85,7 +85,7 @@ def _commit(desk: Path, mail: Note, parent: str) -> str:
 
 
 def _person(tag: Sequence[str]) -> str:
-    """Name, address, seconds since 1970 and minutes east of Greenwich, as in a commit; empty for anything else."""
+    """Formats (name, email, seconds since 1970, minutes east of UTC) for a commit; empty if malformed."""
     with suppress(ValueError):
         name, address, seconds, minutes = tag
         east = int(minutes)

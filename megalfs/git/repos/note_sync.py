@@ -1,11 +1,11 @@
-"""Keeps notes in step between nodes: at once when one was written or came, else at every interval.
+"""Syncs notes between nodes: at once when a note is written or received, and otherwise every interval.
 
-The owner of a repository and a few others who have it are asked. So is who asked us lately: he may have no copy that
-would make him known, and hears of an answer at once. Which notes are kept: those of our repositories, of followed ones,
-and of those that the user talks about.
+A node syncs with the repository's owner and a few other holders. It also syncs with peers that asked it recently. Such
+a peer may have no copy and so be unknown as a holder, but it still gets replies at once. A node keeps the notes of its
+own repositories, of followed ones, and of those that the user discusses.
 
-Each exchange has a stream of its own, where calls would share a connection: a stream is dialled now, to a key, wherever
-that is by now. What was open before a tunnel would be waited for after it.
+Each exchange opens its own stream, which dials the key's current address. Calls would share a connection, and after a
+network outage they would wait on the dead one.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SERVICE = "notes"
-OTHERS_MAX = 3  # who are asked beside the owner
-ASKERS_MAX = 8  # who are remembered for each repository
+OTHERS_MAX = 3  # peers asked besides the owner
+ASKERS_MAX = 8  # recent clients remembered per repository
 EXCHANGE_S_MAX = 120.0
-EXCHANGES_MAX = 32  # at once; others take 256 streams of all kinds
-EACH_S_MIN = 0.25  # for each repository, on average: what did not change is asked about less often where there are many
+EXCHANGES_MAX = 32  # at once; a peer accepts 256 streams of all kinds
+EACH_S_MIN = 0.25  # per repository: a node with many repositories polls unchanged ones less often
 RETRY_S_MIN = 1.0
 
 
 class _ExchangeState:
-    """What is known of one repository's exchanges."""
+    """The state of one repository's exchanges."""
 
     def __init__(self) -> None:
-        self.count = -1  # notes that were here when we looked last
+        self.count = -1  # the number of notes at the last check
         self.due_s = 0.0  # at once
         self.failures = 0
         self.askers: dict[NodeKey, None] = {}
@@ -59,8 +59,8 @@ class NoteSync:
     """The notes of one node."""
 
     def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, sources: BundleSources) -> None:
-        self.listener: Callable[[RepoId], None] = lambda _: None  # told of each repository that has new notes
-        self.exchanged: Callable[[NodeKey, RepoId], None] = lambda *_: None  # of each peer that answered
+        self.listener: Callable[[RepoId], None] = lambda _: None  # called when a repository has new notes
+        self.exchanged: Callable[[NodeKey, RepoId], None] = lambda *_: None  # called when a peer answered
         self._node = node
         self._repos = repos
         self._p2p = p2p
@@ -76,21 +76,21 @@ class NoteSync:
     # --- life ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begins to look."""
+        """Starts the sync loop."""
         self._stop_watching = watch_network(self._network_changed)
         self._tasks.start(self._look_for_ever())
 
     async def close(self) -> None:
-        """Ends what runs; what did not travel travels later."""
+        """Cancels running exchanges. The remaining notes are synced later."""
         self._stop_watching()
         await self._tasks.close()
 
     def wake(self) -> None:
-        """Somebody may have written a note: looks now."""
+        """Checks for new notes now."""
         self._wake.set()
 
     def met(self, peer: NodeKey) -> None:
-        """A node that did not answer is there again."""
+        """Retries the exchanges that a peer did not answer, now that it is back."""
         for talk in self._talks.values():
             if peer in talk.silent:
                 talk.due_s = 0.0
@@ -112,7 +112,7 @@ class NoteSync:
             await wait_at_most(pause_s, self._wake)
 
     async def _look(self) -> float:
-        """Begins what is due; returns the seconds until more is."""
+        """Starts the exchanges that are due. Returns the seconds until the next one."""
         discussed = await asyncio.to_thread(self._repos.discussed)
         now = self._node.now()
         interval_s = max(self._node.settings.sync_interval_s, EACH_S_MIN * len(discussed))
@@ -125,14 +125,14 @@ class NoteSync:
             if now >= talk.due_s and not talk.lock.locked():
                 talk.due_s = now + interval_s
                 self._tasks.start(self.sync(repo))
-            if talk.due_s > now:  # else it is looked at again as soon as it has ended
+            if talk.due_s > now:  # otherwise it is checked again when its running exchange ends
                 next_s = min(next_s, talk.due_s)
         return next_s - now
 
     # --- asking ----------------------------------------------------------------------------------------------
 
     async def sync(self, repo: Repo) -> int:
-        """Exchanges notes with those who should have them; returns how many came."""
+        """Exchanges a repository's notes with its peers. Returns the number of new notes."""
         talk = self._talks.setdefault(repo.id, _ExchangeState())
         async with talk.lock:
             peers = await asyncio.to_thread(self._sync_peers, repo, talk)
@@ -145,7 +145,7 @@ class NoteSync:
                 )
                 talk.due_s = self._node.now() + pause_s
         if any(answers) or talk.failures or talk.due_s <= self._node.now():
-            self.wake()  # what came goes on to others, and what was written meanwhile
+            self.wake()  # forward the received notes, and any written meanwhile
         return sum(came or 0 for came in answers)
 
     def _sync_peers(self, repo: Repo, talk: _ExchangeState) -> list[NodeKey]:
@@ -190,7 +190,7 @@ class NoteSync:
     # --- answering -------------------------------------------------------------------------------------------
 
     async def _answer(self, stream: Stream) -> None:
-        """The subject is a repository and the port where the asker can be asked."""
+        """Answers an exchange. The subject names the repository and the client's listening port."""
         subject, _, port = stream.subject.partition("#")
         try:
             repo = RepoId.parse(subject)
@@ -213,7 +213,7 @@ class NoteSync:
         await stream.finish()
 
     def _note_address(self, stream: Stream, port: str) -> None:
-        """Where a node is that gossip does not tell of: it can be told of news."""
+        """Records the client's address, so that it gets new notes even if gossip does not know it."""
         if stream.host and port != "0":
             host = f"[{stream.host}]" if ":" in stream.host else stream.host
             self._repos.nodes.put_address(stream.peer, HostPort.parse(f"{host}:{port}"))

@@ -1,7 +1,7 @@
-"""Single git objects of shared repositories, as git stores them: `type SP size NUL content`, whose hash names them.
+"""Serves single git objects of shared repositories, in the form that git hashes: `type SP size NUL content`.
 
-Only what git shows to others is served, here and to clones (wants.py). Which objects those are is listed once for every
-set of refs and kept as one sorted string of names, 20 bytes each (32 of SHA-256): a million of them are 20 MB.
+Only objects reachable from the advertised refs are served, both here and to clones (wants.py). They are listed once for
+each set of refs. The list is one sorted string with 20 bytes per name (32 for SHA-256), so a million names take 20 MB.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ OBJECT_BYTES_MAX = 1 << 30
 LISTS_MAX = 16  # repositories whose objects are listed in memory
 _OBJECT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _REF_PLACES = ("", "refs/", "refs/tags/", "refs/heads/")  # where git looks for a short name
-SEARCHES_MAX = 2  # git walks all of a repository for one, which may take a minute and a core
+SEARCHES_MAX = 2  # each search walks a whole repository, which may take a core for a minute
 
 
 class ObjectList:
-    """Sorted names, searched by halving."""
+    """Sorted object names with binary search."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = b"".join(bytes.fromhex(name) for name in sorted(names))
@@ -83,15 +83,15 @@ class SharedObjects:
         self._lists: dict[str, tuple[str, ObjectList]] = {}
 
     async def list_of(self, repo: Repo) -> ObjectList:
-        """Everything that is shown of a repository, as `git rev-list --objects --all` lists it."""
+        """All visible objects of a repository, as `git rev-list --objects --all` lists them."""
         async with self._searches.turn():
             return await for_asker(self._list_of, repo)
 
     async def hidden(self, repo: Repo, named: Mapping[str, set[str]]) -> set[str]:
-        """Those names of which who may read the repository hears nothing, nor whether they are here.
+        """The names to hide from the repository's readers, who must not even learn whether they exist.
 
         Args:
-            named: by what a client of upload-pack says before them.
+            named: the names in an upload-pack request, by keyword (`want`, `have` and so on).
         """
         refs, asked, kinds = await for_asker(_look, Path(repo.path), named)
         listed = await self.list_of(repo) if asked & kinds.keys() else ()  # nearly never
@@ -122,10 +122,10 @@ class SharedObjects:
         return ObjectList(listed.decode().split())
 
     async def read(self, name: str, key: NodeKey | None) -> bytes:
-        """One object as git stores it, for whom a connection has proven.
+        """Reads one object as git stores it. `key` is the client's authenticated key, if any.
 
         Raises:
-            UsageError: no object name.
+            UsageError: `name` is not an object name.
             NotFoundError: no shared ref of any repository here reaches such an object.
         """
         parse_commit(name)
@@ -156,7 +156,7 @@ class SharedObjects:
 
 
 def _look(git_dir: Path, named: Mapping[str, set[str]]) -> tuple[set[str], set[str], dict[str, str]]:
-    """Refs that are not shown, objects that are wanted and are no tips, and the kinds of all objects that are here."""
+    """Returns a request's hidden refs, its wants that are not tips, and the types of its existing objects."""
     refs = named.get("deepen-not", set())
     if refs:
         shown = run_git(git_dir, "for-each-ref", "--format=%(refname)", "refs/heads", "refs/tags")
@@ -181,12 +181,12 @@ def _read(git_dir: Path, name: str) -> bytes:
 
 
 async def fetch_object(root: Root, repos: Repos, text: str) -> bytes:
-    """The object that a URL names, from its peer, checked against its name.
+    """Fetches the object that a URL names from its peer, and verifies its hash.
 
     Raises:
         UsageError: not a URL of an object.
-        NotFoundError: the peer has none, or nobody told us where the peer is.
-        IntegrityError: the peer sent another one.
+        NotFoundError: the peer lacks the object, or the peer's address is unknown.
+        IntegrityError: the peer sent a different object.
     """
     url = RepoUrl.parse(text)
     if url.kind != "object":

@@ -1,4 +1,4 @@
-"""Which shared repository a work tree belongs to: that of its `origin`, else the one that is shared from here."""
+"""Finds the shared repository of a work tree: its `origin`, or else the work tree's own repository."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class CurrentRepo(Struct, frozen=True):
-    """What git says of the directory that a command was typed in; empty texts for what is not set."""
+    """The git repository in which a command runs. Settings that are not set are empty strings."""
 
     git_dir: Path
     origin: str
@@ -53,10 +53,10 @@ class CurrentRepo(Struct, frozen=True):
 
 
 def origin_of(repos: Repos, tree: CurrentRepo) -> Repo:
-    """The shared repository of a work tree. One that no node told us of is known from now on.
+    """The shared repository of a work tree. It is recorded here if no node has announced it yet.
 
     Raises:
-        NotFoundError: it is not shared, or nothing tells what its id is.
+        NotFoundError: it is not shared, or its id cannot be determined.
     """
     if not tree.origin.startswith(SCHEMES):
         own = next(
@@ -76,7 +76,7 @@ def origin_of(repos: Repos, tree: CurrentRepo) -> Repo:
 
 
 def _learn(repos: Repos, tree: CurrentRepo, url: RepoUrl) -> Repo:
-    """Notes a repository that was cloned from its owner, and where he is: so the node finds him after a restart."""
+    """Records a cloned repository and its owner's address, so that the node finds the owner after a restart."""
     try:
         root = root_commit(tree.git_dir)
     except UsageError as error:

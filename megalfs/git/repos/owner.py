@@ -1,6 +1,6 @@
-"""What the owner does when refs moved: a bundle of what is new, a signed state that names it, both kept.
+"""Publishes an owner's changed refs: stores a bundle of the new objects, and a signed state that names it.
 
-A crash between the steps costs nothing: the next look finds the refs still unlike the last state.
+A crash between the steps is harmless, because the next check finds that the refs still differ from the last state.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-STATE_LIFE_S = 366 * 86400  # a repository that nobody touches is followed for a year
+STATE_LIFE_S = 366 * 86400  # an untouched repository is followed for a year
 RENEW_S = 30 * 86400
-BUNDLES_MAX = 16  # then one of everything again
-SNAPSHOTS_MAX = 5  # refs that move while the bundle is made
+BUNDLES_MAX = 16  # then one full bundle replaces them
+SNAPSHOTS_MAX = 5  # attempts, if refs move while the bundle is made
 
 
 def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
-    """Signs a new state when the repository is no longer as its last one says; None when it is.
+    """Signs a new state if the repository differs from its last state. Otherwise returns None.
 
     Raises:
-        BusyError: its refs do not stand still.
+        BusyError: its refs keep changing.
         StoreError: git or the disk failed.
     """
     known = repos.states.newest(repo.id)
@@ -74,7 +74,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
         shared.take_back(repo, sorted(set(last.refs.values())), tips)
     if readers:
         repos.access.restrict(repo.id, [bundle.oid for bundle in bundles])
-        if last is None or not last.readers:  # from now on each is private before it comes
+        if last is None or not last.readers:  # later large files are restricted before they arrive
             shared.restrict_history(repo, tips)
     state = RepoState(
         name=repo.name,
@@ -117,7 +117,7 @@ def _is_current(
 def _bundle(
     store: Store, repos: Repos, repo: Repo, last: RepoState | None, found: SharedRefs, seq: int
 ) -> tuple[SharedRefs, tuple[BundleRef, ...]]:
-    """The bundles that bring a newcomer to the snapshot, with a new one when the last ones do not."""
+    """Returns the refs and the bundles that a new copy needs for them. Makes a new bundle if necessary."""
     git_dir = Path(repo.path)
     for _ in range(SNAPSHOTS_MAX):
         bundles, basis = _still_shown(store, git_dir, last.bundles if last else (), found)
@@ -139,7 +139,7 @@ def _bundle(
 def _still_shown(
     store: Store, git_dir: Path, bundles: tuple[BundleRef, ...], found: SharedRefs
 ) -> tuple[tuple[BundleRef, ...], list[str]]:
-    """The bundles before the first one with commits that were taken back since, and the tips that they bring."""
+    """The bundles before the first one that holds retracted commits, and their tips."""
     tips: set[str] = set()
     for index, bundle in enumerate(bundles):
         ends, is_shown = set[str](), False
@@ -149,7 +149,7 @@ def _still_shown(
             ends = {line.split()[0] for line in listed.splitlines()}
             asked = "".join(f"{oid}\n" for oid in [*ends, *(f"^{tip}" for tip in found.refs.values())])
             is_shown = not run_git(git_dir, "rev-list", "--objects", "--stdin", stdin=asked.encode())
-        except (StoreError, NotFoundError):  # the file is gone, or git has thrown away what is in it
+        except (StoreError, NotFoundError):  # the file is gone, or git has pruned its objects
             pass
         if not is_shown:
             return bundles[:index], sorted(tips)
@@ -158,5 +158,5 @@ def _still_shown(
 
 
 def _is_heavy(bundles: tuple[BundleRef, ...]) -> bool:
-    """Whether the increments outweigh the whole: a newcomer would fetch most of it twice."""
+    """Whether the increments outweigh the full bundle, so that a new copy would fetch most data twice."""
     return len(bundles) > 1 and sum(bundle.size for bundle in bundles[1:]) > bundles[0].size + (1 << 20)

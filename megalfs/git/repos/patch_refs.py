@@ -1,4 +1,4 @@
-"""Patches in a repository: each a ref, so that stock git can fetch and merge it."""
+"""Stores each patch as a ref, so that stock git can fetch and merge it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _INCOMING = "refs/megalfs/patch"
 
 
 def patch_refs(row: Repo) -> dict[str, str]:
-    """The refs of patches in our copy, and where they are."""
+    """Maps the patch refs in our copy to their commits."""
     if not row.path:
         return {}
     listed = run_git(Path(row.path), "for-each-ref", "--format=%(refname) %(objectname)", PATCHES)
@@ -28,11 +28,11 @@ def patch_refs(row: Repo) -> dict[str, str]:
 
 
 def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None:
-    """Takes the commits of a bundle, and sets `ref` to their tip.
+    """Imports the commits of a bundle, and sets `ref` to their tip.
 
     Raises:
-        TemporaryError: they are based on a commit that did not come yet.
-        IntegrityError: they are damaged, or end at another tip than its author signed.
+        TemporaryError: their base commit has not arrived yet.
+        IntegrityError: they are damaged, or their tip is not the one that the author signed.
     """
     git_dir = Path(row.path)
     if not has_objects(git_dir, [version.base]):
@@ -50,7 +50,7 @@ def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None
 
 
 def has_changes(git_dir: Path, head: str, tip: str) -> bool:
-    """Whether a branch has the changes of a patch, under these or other names of commits."""
+    """Whether a branch contains the changes of a patch, even under other commit ids."""
     try:
         compared = run_git(git_dir, "cherry", head, tip, is_strangers=True).decode().splitlines()
     except StoreError:  # they are too large to compare

@@ -1,10 +1,11 @@
-"""Patches: commits that somebody offers, as a bundle that holders pass on, and as refs of their copies.
+"""Patches are proposed commits. Holders pass them on as bundles, and keep them as refs in their copies.
 
-    megalfs patch open  -> a bundle of what the repository lacks, and a note that names it
-    a node hears of it  -> fetches the bundle, checks it, and keeps its tip as refs/patches/<the digits of its id>
-    a maintainer        -> git fetch origin refs/patches/a3f09c1, git merge, git push, and the owner's node notes it
+    megalfs patch open   -> bundles the commits that the repository lacks, and writes a note that names the bundle
+    a node gets the note -> fetches the bundle, checks it, and keeps its tip as refs/patches/<short id>
+    a maintainer         -> git fetch origin refs/patches/a3f09c1, git merge, git push
+    the owner's node     -> marks the patch as merged
 
-So all that a maintainer needs is git, and the author may be away. Only open patches are kept.
+So a maintainer needs only git, and the author may be offline. Only open patches are kept.
 """
 
 from __future__ import annotations
@@ -45,13 +46,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-PATCHES_BYTES_MAX = 512 << 20  # of one repository; of more, the latest are kept
-BUNDLE_S_MAX = 600.0  # the others wait for it meanwhile; what came is kept, and goes on later
+PATCHES_BYTES_MAX = 512 << 20  # per repository; beyond it, the latest patches are kept
+BUNDLE_S_MAX = 600.0  # a download blocks the other patches; after the timeout it is resumed later
 OFFERED_MAX = 10_000
 
 
 class _Made(Struct, frozen=True):
-    """What mails made of a branch: a commit, or nothing where they do not apply."""
+    """The result of applying mails to `head`. `tip` is empty if they do not apply."""
 
     last: str  # the id of the last mail
     head: str
@@ -59,7 +60,7 @@ class _Made(Struct, frozen=True):
 
 
 class PatchKeeper:
-    """The patches of one node's repositories, one repository after the other."""
+    """Maintains the patches of a node's repositories, one repository at a time."""
 
     def __init__(
         self,
@@ -72,7 +73,7 @@ class PatchKeeper:
     ) -> None:
         """
         Args:
-            noted: told that a note was written.
+            noted: called after a note was written.
         """
         self._node = node
         self._repos = repos
@@ -80,25 +81,25 @@ class PatchKeeper:
         self._transfer = transfer
         self._noted = noted
         self._made: dict[tuple[RepoId, str], _Made] = {}
-        self._lacking: dict[RepoId, tuple[str, frozenset[str]]] = {}  # a branch, and the tips that it has not
-        # of those with new notes, or whose branches moved
+        self._lacking: dict[RepoId, tuple[str, frozenset[str]]] = {}  # (branch head, tips not merged into it)
+        # Repositories with new notes or moved branches.
         self.queue = RepoQueue(node, "patches", self._keep)
         self._tasks = Tasks()
-        self._taking = asyncio.Lock()  # one patch after the other goes by the same ref
-        self._refused: set[str] = set()  # tips of patches that are damaged, or take too much to read
+        self._taking = asyncio.Lock()  # all imports use the same temporary ref
+        self._refused: set[str] = set()  # tips of patches that are damaged or too costly to read
         self._offered: set[tuple[NodeKey, Oid]] = set()
         p2p.register(OFFER_BUNDLES, self._accept_bundles)
 
     def start(self) -> None:
-        """Begins to look after what `queue` has."""
+        """Starts processing `queue`."""
         self._tasks.start(self.queue.run())
 
     async def close(self) -> None:
-        """Ends what runs."""
+        """Cancels the running tasks."""
         await self._tasks.close()
 
     async def _keep(self, repo: RepoId) -> None:
-        """Brings the refs of a repository's patches to what its notes say; what fails does not hold up the others."""
+        """Updates a repository's patch refs to match its notes. A failing patch does not block the others."""
         row = await asyncio.to_thread(self._repos.find, repo)
         if row is None:
             return
@@ -108,7 +109,7 @@ class PatchKeeper:
         items = await asyncio.to_thread(self._patches, row)
         if row.path and not row.is_external and await asyncio.to_thread(self._close_merged, row, items):
             self._noted()
-            return  # and comes back here
+            return  # the new note queues this repository again
         failure: MegalfsError | None = None
         refs = await asyncio.to_thread(patch_refs, row)
         for item in _newest([item for item in items if item.is_open]):
@@ -126,11 +127,11 @@ class PatchKeeper:
         return [item for item in fold(notes.all(), notes.maintainers).items if item.is_patch]
 
     async def _bring(self, row: Repo, item: Item, known: str, offerer: Stream | None = None) -> None:
-        """Keeps the newest commits of a patch, and has them as a ref of our copy where there is one.
+        """Stores the newest version of a patch, and sets its ref if we have a copy of the repository.
 
         Args:
-            known: where that ref is.
-            lender: who has its bundle and is here to be asked.
+            known: the current commit of that ref.
+            offerer: an open stream to a peer that has the bundle.
         """
         version, ref = item.versions[-1], f"{PATCHES}{item.short}"
         is_known = known != "" and known == self._tip(row, item)
@@ -150,7 +151,7 @@ class PatchKeeper:
                 await asyncio.to_thread(self._take_mails, row, item, ref)
 
     async def _bundle(self, row: Repo, item: Item, bundle: BundleRef, offerer: Stream | None) -> Path:
-        """The file with a patch's newest commits; where we have no copy, only what the user offers himself is here."""
+        """Fetches a patch's bundle and returns its path. Without a copy, only the user's own bundles are kept."""
         path = self._repos.bundle_path(str(bundle.oid))
         if not await asyncio.to_thread(self._hold, row, bundle.oid) and row.path:
             try:
@@ -162,7 +163,7 @@ class PatchKeeper:
         return path
 
     def _hold(self, row: Repo, oid: Oid) -> bool:
-        """Serves a bundle once its file is here, to whom may read the repository; returns whether it is."""
+        """Serves a bundle to the repository's readers if its file exists. Returns whether it does."""
         if self._repos.access.readers(row.id):
             self._repos.access.restrict(row.id, [oid])
         path = self._repos.bundle_path(str(oid))
@@ -175,7 +176,7 @@ class PatchKeeper:
     ) -> None:
         if offerer is not None:
             while not await self._transfer.take_bundle(offerer, row.id, bundle, path):
-                pass  # what was here before belonged to another one
+                pass  # the resumed bytes were not of this bundle, so start again
             return
         failure: MegalfsError = TemporaryError("nobody who has its bundle is known")
         authors = [item.author.node] if item.author.node else []
@@ -187,10 +188,10 @@ class PatchKeeper:
                 failure = error
         raise failure
 
-    # --- who cannot be asked --------------------------------------------------------------------------------
+    # --- nodes that cannot be dialled -----------------------------------------------------------------------
 
     def met(self, peer: NodeKey, repo: RepoId) -> None:
-        """A peer that knows the user's patches by now may lack their commits, and not be able to dial us."""
+        """Offers the user's patch bundles to a peer that has their notes, since it may be unable to dial us."""
         self._tasks.start(self._offer_bundles(peer, repo))
 
     async def _offer_bundles(self, peer: NodeKey, repo: RepoId) -> None:
@@ -211,7 +212,7 @@ class PatchKeeper:
         return {oid for oid in ours if row and self._hold(row, oid)}
 
     async def _accept_bundles(self, stream: Stream) -> None:
-        """Takes what we lack of somebody's own patches: with those of others he could take his time."""
+        """Fetches missing bundles that a peer offers, but only of its own patches: it could stall the others."""
         try:
             repo = RepoId.parse(stream.subject)
             row = await for_asker(self._repos.find, repo)
@@ -238,7 +239,7 @@ class PatchKeeper:
         self.queue.add(repo)
 
     def _take_mails(self, row: Repo, item: Item, ref: str) -> None:
-        """Applies them once; those that do not fit wait for other ones, or for the branch to move."""
+        """Applies a patch's mails once. After a failure it retries only for new mails or a moved branch."""
         git_dir, version = Path(row.path), item.versions[-1]
         states = self._repos.states.newest(row.id)
         head = commit_of(git_dir, states[0].state.branch if states else "HEAD")
@@ -258,14 +259,14 @@ class PatchKeeper:
         self._made[row.id, item.id] = _Made(last, head, tip)
 
     def _tip(self, row: Repo, item: Item) -> str:
-        """The newest commit of a patch; of mails the one that they made here."""
+        """The newest commit of a patch. For a mailed patch, this is the commit that was created locally."""
         version = item.versions[-1]
         made = self._made.get((row.id, item.id))
         is_made = made is not None and version.mails and version.mails[-1].id == made.last
         return made.tip if made is not None and is_made else version.tip
 
     def _close_merged(self, row: Repo, items: Sequence[Item]) -> bool:
-        """Notes which open patches the repository has by now, however they came: merged, rebased or picked."""
+        """Marks open patches as merged if the repository has them, by merge, rebase or cherry-pick."""
         git_dir = Path(row.path)
         states = self._repos.states.newest(row.id)
         head = commit_of(git_dir, states[0].state.branch) if states else ""
@@ -285,7 +286,7 @@ class PatchKeeper:
         return bool(found)
 
     def _forget(self, row: Repo, items: Sequence[Item], refs: Iterable[str]) -> None:
-        """Takes away refs and bundles of patches that are settled, but for the bundles of our own ones."""
+        """Deletes the refs and bundles of patches that are no longer open. Our own bundles are kept."""
         wanted = {f"{PATCHES}{item.short}" for item in items if item.is_open}
         gone = "".join(f"delete {ref}\n" for ref in refs if ref not in wanted)
         if gone:
@@ -300,7 +301,7 @@ class PatchKeeper:
 
 
 def _newest(items: Sequence[Item]) -> Iterator[Item]:
-    """The latest, as many as are kept of one repository; one that is too large takes nobody's place."""
+    """The latest patches that fit a repository's quota. An oversized patch is skipped and uses none of it."""
     size = 0
     for item in items:
         bundle = item.versions[-1].bundle

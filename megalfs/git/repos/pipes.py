@@ -1,4 +1,4 @@
-"""Bytes between git and a peer: what a subprocess, a local socket and a link's stream have in common."""
+"""Pipes between git and a peer: one interface for a subprocess, a local socket and a link's stream."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
 
-BLOCK_BYTES = FRAME_BYTES_MAX  # the largest that a link carries: the fewest turns of the loop
+BLOCK_BYTES = FRAME_BYTES_MAX  # a link's largest frame, for the fewest iterations of the loop
 BUSY_S = 5.0
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ class Pipe(Protocol):
         """Some bytes; none at the end."""
 
     async def write(self, block: bytes) -> None:
-        """Sends them, once there is room."""
+        """Sends a block, once there is room."""
 
     async def finish(self) -> None:
         """Nothing more follows."""
@@ -52,7 +52,7 @@ class StreamPipe:
             raise TemporaryError(f"the pipe broke: {error}") from error
 
     async def write(self, block: bytes) -> None:
-        """Sends them, once there is room."""
+        """Sends a block, once there is room."""
         try:
             self._writer.write(block)
             await self._writer.drain()
@@ -67,7 +67,7 @@ class StreamPipe:
 
 
 async def say_while_busy(work: Awaitable[T], say: Callable[[], Awaitable[None]]) -> T:
-    """What `work` gives; meanwhile `say` is called every few seconds, so that who waits knows that it goes on."""
+    """Awaits `work`, and calls `say` every few seconds as a keepalive for the waiting client."""
     task = asyncio.ensure_future(work)
     try:
         while not (await asyncio.wait({task}, timeout=BUSY_S))[0]:
@@ -78,10 +78,10 @@ async def say_while_busy(work: Awaitable[T], say: Callable[[], Awaitable[None]])
 
 
 async def splice(client: Pipe, server: Pipe) -> None:
-    """Copies both ways until the server has no more to say; in git it always has the last word.
+    """Copies both ways until the server's output ends. In git's protocol the server always sends last.
 
     Raises:
-        TemporaryError: the server's side broke; what breaks on the client's way ends only that way.
+        TemporaryError: the direction from the server failed. A failure towards the server ends only that direction.
     """
     upward = asyncio.create_task(_copy_to_server(client, server))
     try:

@@ -34,7 +34,7 @@ class PublicRepo(Struct, frozen=True):
     ca_file: str
 
     def has(self, commits: Sequence[str]) -> set[str]:
-        """Those commits that the server acknowledges (protocol 2), without a pack. Empty if it does not say. Blocks."""
+        """The commits that the server acknowledges (protocol 2); empty if it does not. Reads no pack. Blocks."""
         if not (commits and self.refs):
             return set()
         want = next(iter(self.refs.values()))

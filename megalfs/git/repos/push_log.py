@@ -1,4 +1,4 @@
-"""Who pushed what: the file that our post-receive hook appends to, a line a ref.
+"""The push log, to which our post-receive hook appends one line per ref.
 
 2026-11-26T13:00:00Z did:repo:z... refs/heads/main <old> <new> did:key:z...[ signed by did:key:z...]
 """
@@ -21,11 +21,11 @@ from megalfs.store.files import map_os_errors
 if TYPE_CHECKING:
     from megalfs.store.root import Root
 
-READ_BYTES_MAX = 4 << 20  # the last ten thousand or so
+READ_BYTES_MAX = 4 << 20  # about the last ten thousand lines
 
 
 class PushRecord(Struct, frozen=True):
-    """One ref that somebody moved; `old` or `new` is all zeros where it was made or deleted."""
+    """One ref update. `old` is all zeros for a created ref, and `new` for a deleted one."""
 
     time: str
     ref: str
@@ -36,14 +36,14 @@ class PushRecord(Struct, frozen=True):
 
     @property
     def change(self) -> str:
-        """What became of the ref, in words and short object names."""
+        """Describes the update, with short object names."""
         if not self.new.strip("0"):
             return f"deleted, was {self.old[:10]}"
         return f"new, {self.new[:10]}" if not self.old.strip("0") else f"{self.old[:10]}..{self.new[:10]}"
 
 
 def push_log(root: Root) -> Path:
-    """The file."""
+    """The path of the push log."""
     return root.host / "pushes.log"
 
 

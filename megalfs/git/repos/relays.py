@@ -1,8 +1,8 @@
-"""Nostr relays as one more place where notes are: what they lack is published, what we lack is taken.
+"""Syncs notes with Nostr relays, in both directions.
 
-A relay stores events and gives them to whoever asks; what it says is checked like the word of any node. The owner's
-announcement and his branches go there too, as NIP-34 has them, so that other programs for Nostr show the repository.
-These are shadows: branches are never read from a relay.
+A relay stores events and serves them to any client. Its events are verified like those from any peer. The owner's
+announcement and branches are published too (NIP-34), so that other Nostr clients show the repository. These "shadow"
+events are only for display: megalfs never reads branches from a relay.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ log = logging.getLogger(__name__)
 
 BRANCHES = 30618
 ACTIONS = {ISSUE: "issue", PATCH: "request"}  # as events of kind 111 call them
-STAY_S_MAX = 3600.0  # then all is read once more: a fork that was not known yet may be by now
-ROOTS_AT_ONCE = 100  # of one question; relays refuse long ones
+STAY_S_MAX = 3600.0  # then all events are read again, since an unknown fork may be known by now
+ROOTS_AT_ONCE = 100  # ids per query; relays refuse long queries
 
 
 def announcement_tags(repo: Repo, relays: Iterable[str]) -> tuple[Tag, ...]:
-    """What an owner's announcement on Nostr says of a repository."""
+    """The tags of the owner's Nostr announcement of a repository."""
     return (
         ("d", repo.name),
         ("name", repo.name),
@@ -62,31 +62,31 @@ def announcement_tags(repo: Repo, relays: Iterable[str]) -> tuple[Tag, ...]:
 
 
 class RelaySync:
-    """The relays of one node's repositories, each with a connection that stays."""
+    """Keeps a connection open to each relay of a node's repositories."""
 
     def __init__(self, node: PeerNode, repos: Repos, bring: Callable[[RepoId], Awaitable[object]]) -> None:
         """
         Args:
-            bring: has somebody's repository brought to its newest state.
+            bring: updates our copy of a repository to its newest state.
         """
         self._node = node
         self._repos = repos
         self._bring = bring
-        self.problems: dict[RepoRelay, str] = {}  # why a relay does not give or take what it should
+        self.problems: dict[RepoRelay, str] = {}  # why reading or publishing fails
         self._news: dict[RepoRelay, asyncio.Event] = {}  # set when there may be something to publish
         self._wake = asyncio.Event()
         self._tasks = Tasks()
 
     def start(self) -> None:
-        """Begins to look."""
+        """Starts the sync loop."""
         self._tasks.start(self._look_for_ever())
 
     async def close(self) -> None:
-        """Ends what runs."""
+        """Cancels the running tasks."""
         await self._tasks.close()
 
     def wake(self) -> None:
-        """There are notes, branches or relays that were not there: looks now."""
+        """Syncs now, because there are new notes, branches or relays."""
         self._wake.set()
 
     async def _look_for_ever(self) -> None:
@@ -102,7 +102,7 @@ class RelaySync:
             await self._wake.wait()
 
     async def _stay(self, relay: RepoRelay) -> None:
-        """Is connected for as long as the relay is wanted."""
+        """Stays connected to a relay until it is removed."""
         while relay in await asyncio.to_thread(self._repos.relays):
             try:
                 async with talk_with(relay.url) as talk:
@@ -110,7 +110,7 @@ class RelaySync:
             except MegalfsError as error:
                 log.warning("the relay %s: %s", relay.url, error)
                 self.problems[relay] = str(error)
-                with suppress(TimeoutError):  # a network that is back, or a user who is here
+                with suppress(TimeoutError):  # retry early if the network is back or the user acts
                     self._news[relay].clear()
                     async with asyncio.timeout(self._node.settings.sync_interval_s):
                         await self._news[relay].wait()
@@ -118,7 +118,7 @@ class RelaySync:
         self.problems.pop(relay, None)
 
     async def _exchange(self, talk: RelayTalk, relay: RepoRelay) -> None:
-        there: set[str] = set()  # ids of what the relay has, and of what an event of kind 111 stands beside
+        there: set[str] = set()  # ids of the relay's events, and of notes that have a broadcast there
         since, end_s, refusal = 0, self._node.now() + STAY_S_MAX, ""
         while self._node.now() < end_s and relay in await asyncio.to_thread(self._repos.relays):
             repo = await asyncio.to_thread(self._repos.find, relay.repo)
@@ -140,7 +140,7 @@ class RelaySync:
                     await talk.wait(self._news[relay], since=since)
 
     async def _take(self, relay: RepoRelay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
-        """Keeps what others wrote there; what the owner tells of new commits has them fetched."""
+        """Stores the relay's notes. Starts a fetch if the owner has announced a new commit."""
         try:
             came = await asyncio.to_thread(notes.take, [note.encode() for note in there])
             if came:
@@ -159,7 +159,7 @@ class RelaySync:
             log.info("the new commits of %s: %s", repo.name, error)
 
     async def _publish(self, talk: RelayTalk, relay: RepoRelay, repo: Repo, there: set[str]) -> str:
-        """Gives the relay what it lacks, and adds that to `there`; returns why it refuses some of it."""
+        """Publishes the events that the relay lacks, and adds them to `there`. Returns any refusal's reason."""
         refusal = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
         await asyncio.to_thread(notes.add_places, load_note_author(self._node.store.root, self._node.key))
@@ -175,7 +175,7 @@ class RelaySync:
         return refusal
 
     async def _read(self, talk: RelayTalk, repo: Repo, known: Sequence[Note], since: int) -> list[Note]:
-        """Issues and patches first, then what is said about them, which other programs mark with their ids only."""
+        """Reads issues and patches, then the replies. Other clients tag a reply only with the item's id."""
         begun = [ISSUE, PATCH, MAIL, ANNOUNCEMENT]
         place = places(known, repo.creator)
         wanted: list[Filter] = [{"kinds": begun, "#r": [repo.root]}, *([{"#a": place}] if place else [])]
@@ -190,7 +190,7 @@ class RelaySync:
     def _shadows(
         self, repo: Repo, relay: RepoRelay, notes: Sequence[Note], there: Container[str]
     ) -> list[Note]:
-        """What stands beside notes, dated as they and the state are, so that it is the same event each time."""
+        """Builds the branch and broadcast events. Each has the date of its note or state, so its id is stable."""
         states = self._repos.states.newest(repo.id)
         if len(states) != 1 or len(repo.root) != 2 * SHA1_BYTES:
             return []

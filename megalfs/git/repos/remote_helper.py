@@ -1,10 +1,11 @@
-"""`git-remote-p2p`, `git-remote-megalfs`, `git-remote-mega`: how stock git speaks to a peer.
+"""`git-remote-p2p`, `git-remote-megalfs` and `git-remote-mega` connect stock git to a peer.
 
-It offers `connect` and nothing else: git's own protocol, at full efficiency, through one stream to the peer's
-upload-pack or receive-pack. The node of this root does the work over its Unix socket, so a fetch costs a small
-Python and no key, no TLS, no event loop; only where no node runs does the helper dial by itself.
+The helper offers only `connect`. So git's own protocol runs at full efficiency, through one stream to the peer's
+upload-pack or receive-pack. The node of this root does the work, behind its Unix socket. The helper is therefore a
+small Python process without a key, TLS or an event loop. It dials the peer itself only if no node runs.
 
-stdout is the wire, so people get stderr. stdin is read byte by byte up to `connect`: what follows is git's.
+stdout carries the protocol, so messages go to stderr. stdin is read byte by byte up to `connect`, because the bytes
+after it belong to git's protocol.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from megalfs.git.repos.helper_protocol import SERVICES, SOCKET_NAME, ask
 LINE_BYTES_MAX = 4096
 BLOCK_BYTES = 128 << 10
 PIPE_BYTES = 1 << 20
-EXIT_FAILED = 128  # what git's own helpers die with
+EXIT_FAILED = 128  # the exit code of git's own helpers
 
 
 def entry() -> NoReturn:
@@ -36,7 +37,7 @@ def entry() -> NoReturn:
 
 
 def main(argv: list[str], speak: Callable[[str, str], int]) -> int:
-    """Speaks with git until it has what it wanted."""
+    """Runs the helper protocol until git is done. Returns the exit code."""
     try:
         if len(argv) != 3:
             raise UsageError("git runs this program; it needs a remote and a URL")
@@ -76,9 +77,8 @@ def converse(_remote: str, url: str) -> int:
         elif word == "connect" and rest in SERVICES:
             _connect(url, rest, options)
             return 0
-        elif (
-            word == "option"
-        ):  # git does all of them by itself; `servpath`, a user's --upload-pack, goes nowhere
+        elif word == "option":
+            # git applies all options itself; `servpath` (the user's --upload-pack) is ignored
             name, _, options[name] = rest.partition(" ")
             os.write(1, b"unsupported\n")
         else:
@@ -141,7 +141,7 @@ def _git_dir() -> Path:
 
 
 def choose_root(url: str, *, is_push: bool = False) -> Path:
-    """The root that speaks for git: the user's, or a persona's. A new clone keeps its persona and SOCKS server."""
+    """Chooses the user's root or a persona's. A new clone keeps its persona and SOCKS server."""
     home = _root_path()
     is_new = FirstClone.find(os.environ.get("GIT_DIR"), {}) is not None
     if os.path.isdir(home / "personas") or home.parent.name == "personas":  # noqa: PTH112 - never raises
@@ -168,7 +168,7 @@ def choose_root(url: str, *, is_push: bool = False) -> Path:
 
 def connect_node(home: Path) -> socket.socket | None:
     """A connection to the node of a root; None if none runs."""
-    # The usual path first: the imports that find any other cost a third of this program's time.
+    # Try the usual path first. The imports for finding another path take a third of this program's time.
     return connect_socket(home / SOCKET_NAME) or connect_socket(_socket_path(home))
 
 
@@ -199,7 +199,7 @@ def connect_socket(path: Path | None) -> socket.socket | None:
     directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        # By way of the descriptor: a socket's path may have 107 bytes, a directory's more.
+        # A socket's path is limited to 107 bytes, so connect through the directory's descriptor.
         connection.connect(f"/proc/self/fd/{directory}/{path.name}")
     except OSError:
         connection.close()
@@ -210,25 +210,25 @@ def connect_socket(path: Path | None) -> socket.socket | None:
 
 
 def _splice(connection: socket.socket) -> None:
-    """stdin to the peer, the peer to stdout, until the peer has no more to say."""
+    """Copies stdin to the peer and the peer's output to stdout, until that output ends."""
     upward = threading.Thread(target=_copy_up, args=(connection,), daemon=True)
     upward.start()
-    with suppress(OSError, AttributeError):  # stdout is no pipe of ours to widen
+    with suppress(OSError, AttributeError):  # stdout may not be a pipe that we can enlarge
         fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     try:
         _move_down(connection)
     except (OSError, AttributeError) as error:
         if getattr(error, "errno", errno.EINVAL) != errno.EINVAL:
             raise
-        while block := connection.recv(BLOCK_BYTES):  # stdout is a file or a terminal, or this is no Linux
+        while block := connection.recv(BLOCK_BYTES):  # stdout is a file or a terminal, or this is not Linux
             _write_all(1, block)
 
 
 def _move_down(connection: socket.socket) -> None:
-    """From the socket to git's pipe within the kernel: Python moves none of a pack.
+    """Moves bytes from the socket to git's pipe inside the kernel, so that Python never copies a pack.
 
-    Waits with `recv`: splice would wait with the pipe locked, so that git could not read what is in it, and at the
-    end would say EPIPE where git, content, has closed the pipe already.
+    It waits in `recv`, because splice would wait with the pipe locked and keep git from reading it. At the end, splice
+    would also fail with EPIPE if git had finished and closed the pipe.
     """
     while connection.recv(1, socket.MSG_PEEK):
         os.splice(connection.fileno(), 1, PIPE_BYTES)

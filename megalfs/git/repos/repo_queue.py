@@ -1,4 +1,4 @@
-"""Repositories that something happened to, and what is to be done about each: one after the other."""
+"""A work queue of changed repositories, which are processed one at a time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 class RepoQueue:
-    """What fails is tried again later, and holds up nothing else."""
+    """Runs `work` for each queued repository. A failure is retried later and does not block the others."""
 
     def __init__(self, node: PeerNode, about: str, work: Callable[[RepoId], Awaitable[None]]) -> None:
         """
@@ -34,7 +34,7 @@ class RepoQueue:
         self._wake = asyncio.Event()
 
     def add(self, repo: RepoId) -> None:
-        """Something happened to it: that it failed before says nothing any more."""
+        """Queues a repository and resets its backoff."""
         self._waiting[repo] = None
         self._rounds.changed(repo)
         self._wake.set()

@@ -30,7 +30,7 @@ Record = dict[str, object]
 
 
 class RepoSearch:
-    """One search. It stores nothing that strangers say."""
+    """One search. It does not store the answers of untrusted nodes."""
 
     def __init__(self, repos: Repos, p2p: P2p, finder: Finder) -> None:
         self.notes: list[str] = []
@@ -78,7 +78,7 @@ class RepoSearch:
         return not state.readers and self._repos.access.may_read(None, state.repo)
 
     async def _meaning(self, text: str) -> tuple[bytes | None, Callable[[RepoState], bool]]:
-        """The target to look up, if the text names one, and which states it means."""
+        """Returns the DHT target that the text names, if any, and a predicate for the matching states."""
         if _ID.fullmatch(text):
             target = commit_target(text)
             private = [

@@ -1,8 +1,8 @@
-"""Serves fetch and push over links: git's own upload-pack and receive-pack, under our settings.
+"""Serves fetch and push over links, with git's own upload-pack and receive-pack under our settings.
 
-A repository is found by its name in our table; nothing that a peer says becomes a path or an argument. Fetch and
-archives show branches and tags only. Push is for the creator and the keys that the owner lists, and runs no hooks
-but ours, which tell the pusher and the log who pushed: the key that the link proved, and with `git push --signed`
+A repository is looked up by name in our table, so a peer's input never becomes a path or an argument. Fetch and
+archives show only branches and tags. Only the creator and the keys that the owner lists may push. A push runs only our
+hooks. They report the link's authenticated key to the client and to the log. With `git push --signed` they also report
 the key that signed the list of changes.
 """
 
@@ -36,24 +36,24 @@ from megalfs.store.root import Root
 log = logging.getLogger(__name__)
 
 SERVED_MAX = 32  # git processes at one time; each may take a core and the memory of its deltas
-IDLE_S_MAX = 600  # upload-pack ends by itself when a client says nothing for so long
-SILENCE_S_MAX = 20.0  # and who neither speaks nor reads for so long makes room: git says something every 5 s
+IDLE_S_MAX = 600  # upload-pack exits when its client is silent for this long
+SILENCE_S_MAX = 20.0  # a client that neither sends nor reads this long may be evicted; git sends every 5 s
 PUSH_BYTES_MAX = 16 << 30
 NONCE_SLOP_S = 60  # the nonce of a signed push stays good for a second request
 STDERR_BYTES_MAX = 4096
 
-# Branches and tags, and nothing else that a work tree keeps (stash, remotes, notes of tools); patches to read only.
+# Share branches and tags, and patches read-only. Hide all other refs (stash, remotes, notes of tools).
 SHARED_REFS: tuple[Setting, ...] = (
     ("transfer.hideRefs", "refs/"),
     ("transfer.hideRefs", "!refs/heads/"),
     ("transfer.hideRefs", "!refs/tags/"),
     ("uploadpack.hideRefs", "!refs/patches/"),
     ("uploadpack.allowFilter", "true"),
-    ("uploadpackfilter.sparse:oid.allow", "false"),  # names a file of any ref, hidden ones too
-    ("uploadpack.allowReachableSHA1InWant", "true"),  # in version 2 of the protocol any: hence wants.py
+    ("uploadpackfilter.sparse:oid.allow", "false"),  # it can name a file in a hidden ref
+    ("uploadpack.allowReachableSHA1InWant", "true"),  # protocol 2 allows any object; see wants.py
     ("uploadpack.advertiseBundleURIs", "false"),
 )
-# G alone says little: git calls the signature of any SSH key good, and names no signer for those not listed.
+# Status G is not enough: git reports it for any SSH key, but names a signer only for listed keys.
 _PRE_RECEIVE = """#!/bin/sh
 # Refuses what is signed by somebody else, and ref names that others stumble over.
 set -f
@@ -115,7 +115,7 @@ class GitServing:
         self._hooks = root.host / "hooks"
         self._log = push_log(root)
         self._nonce_seed = root.token()
-        self._running: dict[Stream, str] = {}  # with the addresses that they came from
+        self._running: dict[Stream, str] = {}  # the client's address for each stream
         self._write_hooks()
 
     def _write_hooks(self) -> None:
@@ -141,7 +141,7 @@ class GitServing:
             await self._pushed(repo)
 
     def _make_room(self, host: str) -> None:
-        """Silent clients keep no other out, nor do many from one address; raises BusyError."""
+        """At the limit, evicts an idle client, or one from an address with many clients. Raises BusyError."""
         if len(self._running) >= SERVED_MAX:
             oldest = next(filter(_is_silent, self._running), None) or place_for(host, self._running)
             if oldest is None:
@@ -159,10 +159,10 @@ class GitServing:
         return repo
 
     def check_place(self, repo: Repo) -> Path:
-        """The repository's directory, where it was when it was added.
+        """Returns the repository's directory, which must still be where it was added.
 
         Raises:
-            NotFoundError: it is gone, or somebody put a link in its place.
+            NotFoundError: it is gone, or was replaced with a symlink.
         """
         check_git()
         path = Path(repo.path)
@@ -189,7 +189,7 @@ class GitServing:
             "git-upload-archive": ("upload-archive",),
         }[service]
         settings = SHARED_REFS
-        # git does not tell its helper; the client takes what comes first
+        # git does not tell its helper the version. The client adopts the one in the server's first answer.
         more = {"GIT_PROTOCOL": "version=2"}
         if service == "git-receive-pack":
             settings = (*SHARED_REFS, *await for_asker(self._push_settings, repo))
@@ -257,13 +257,13 @@ class GitServing:
 
 
 def _is_silent(stream: Stream) -> bool:
-    """Who pushes may take his time, since his git-lfs brings large files meanwhile."""
+    """Whether a client is idle. A push never is, because its git-lfs may be uploading large files."""
     pause_s = asyncio.get_running_loop().time() - stream.moved_at
     return pause_s > SILENCE_S_MAX and stream.service != "git-receive-pack"
 
 
 def _show(git_dir: Path, directory: Path) -> None:
-    """Makes a repository with the shared refs of another, and no more: git archives hidden ones too."""
+    """Creates a repository with only the shared refs of `git_dir`, since git would archive hidden refs too."""
     now = snapshot(git_dir)
     kind = run_git(git_dir, "rev-parse", "--show-object-format").decode().strip()
     (directory / "refs").mkdir()
@@ -282,7 +282,7 @@ def ssh_public_key(key: NodeKey) -> str:
 
 
 async def _drain(reader: asyncio.StreamReader) -> str:
-    """What git complained about: its last line."""
+    """Reads git's stderr to the end and returns the last line."""
     kept = b""
     while block := await reader.read(STDERR_BYTES_MAX):
         kept = (kept + block)[-STDERR_BYTES_MAX:]

@@ -1,4 +1,4 @@
-"""The service that `node start` adds to a node: links and gossip, git over them, and repositories kept in step."""
+"""The service that `node start` adds to a node: links, gossip, git over links, and repository sync."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 
 class _GossipLinks:
-    """As `git.lfs.remote.Links`."""
+    """Implements `git.lfs.remote.Links`."""
 
     def __init__(self, p2p: P2p, sync: RepoSync) -> None:
         self.open = p2p.open
@@ -50,7 +50,7 @@ class _GossipLinks:
 
 
 class RepoLayer:
-    """As `node.node.Service`; with that of git-lfs, whose objects the repositories' remotes lead to."""
+    """Implements `node.node.Service`. It includes the git-lfs service for the repositories' large files."""
 
     def __init__(self, node: PeerNode, options: P2pOptions, *, home: Repos | None = None) -> None:
         """
@@ -109,7 +109,7 @@ class RepoLayer:
         self.p2p.register("object", self.objects.handle)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """Repositories for everybody; what is local needs the root's token."""
+        """Public routes for repositories, and local routes that need the root's token."""
         return [
             *self.lfs.routes(),
             *SmartHttp(self.repos, self.serving, self.objects).routes(),
@@ -123,7 +123,7 @@ class RepoLayer:
         ]
 
     async def start(self) -> None:
-        """Listens, then says what it has."""
+        """Starts listening, then announces this node's repositories."""
         await self.lfs.start()
         await self.p2p.start()
         self.copies.start()
@@ -140,7 +140,7 @@ class RepoLayer:
         await self._local.start()
 
     async def close(self) -> None:
-        """In the opposite order."""
+        """Stops the components in reverse order."""
         await self._local.close()
         if self._registry is not None:
             await self._registry.close()
@@ -158,7 +158,7 @@ class RepoLayer:
         self.repos.close()
 
     def _changed(self, repo: RepoId) -> None:
-        """A repository has new notes, or its branches moved, or it is kept from now on."""
+        """Called when a repository has new notes or moved branches, or is newly followed."""
         self.notes.wake()
         self.patches.queue.add(repo)
         self.publisher.wake()
@@ -168,7 +168,7 @@ class RepoLayer:
     # --- routes ----------------------------------------------------------------------------------------------
 
     async def _nodes(self, request: web.Request) -> web.Response:
-        """Who is known, who is a neighbour, what gossip dropped."""
+        """Reports known nodes, neighbours, and the counters of dropped gossip."""
         self._check(request)
         now = time.time()  # noqa: TID251 - compared with announcements of other hosts
         stale_s = STALE_INTERVALS * self.p2p.gossip.interval_s
@@ -199,7 +199,7 @@ class RepoLayer:
         return web.json_response({"addresses": [*map(str, addresses)], "public": is_public})
 
     async def _relays(self, request: web.Request) -> web.Response:
-        """The Nostr relays of a repository that do not do what they should, and why."""
+        """Reports the failing Nostr relays of a repository, with the reasons."""
         self._check(request)
         repo, problems = request.match_info["repo"], self.relays.problems
         return web.json_response(
@@ -212,7 +212,7 @@ class RepoLayer:
         return web.json_response({"problem": self.publisher.problem, "left_out": self.publisher.left_out()})
 
     async def _wake(self, request: web.Request) -> web.Response:
-        """A command changed the table: look now."""
+        """Wakes the sync loops after a command has changed the table."""
         self._check(request)
         self.sync.wake()
         self.publisher.wake()
@@ -222,7 +222,7 @@ class RepoLayer:
         return web.json_response({})
 
     async def _sync(self, request: web.Request) -> web.Response:
-        """Brings one repository to its newest state; with `?lfs=1` its large files too, from now on."""
+        """Updates a repository to its newest state. With `?lfs=1` its large files are kept too, from now on."""
         self._check(request)
         try:
             return web.json_response(

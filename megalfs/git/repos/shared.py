@@ -1,4 +1,4 @@
-"""Repositories of this machine that are shared: adding one, and what it is right now."""
+"""Shares local repositories, and reads their current refs."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ def add_repository(
     readers: Sequence[NodeKey] | None = None,
     readers_if_new: Sequence[NodeKey] | None = None,
 ) -> Repo:
-    """Shares the repository at `path`; adding it again changes its description and name, not its id.
+    """Shares the repository at `path`. Adding it again changes its description and name, but not its id.
 
     Args:
-        readers: makes it private: only these, those of before, and who may push get it. None listed: everybody does.
-        readers_if_new: the same, for one that is not shared yet.
+        readers: makes it private to these keys, its earlier readers and its writers. An empty list makes it public.
+        readers_if_new: like `readers`, but used only if the repository is not shared yet.
 
     Raises:
-        NotFoundError: no such directory, or no git that is new enough.
-        UsageError: no complete repository with a commit, or a name or description that is refused.
+        NotFoundError: the directory does not exist, or git is missing or too old.
+        UsageError: the repository is incomplete or has no commit, or the name or description is invalid.
         BusyError: another repository here has that name, or that id.
     """
     check_git()
@@ -78,7 +78,7 @@ def add_repository(
     )
     if same is None and readers is None:
         readers = readers_if_new
-    if readers is not None:  # before anybody can ask for it
+    if readers is not None:  # before any peer can request the repository
         repos.access.set_readers(repo.id, {own, *repos.access.readers(repo.id), *readers} if readers else ())
     if place_to_clone(git_dir) == git_dir:
         keep_head(git_dir, snapshot(git_dir).branch)
@@ -90,7 +90,7 @@ def add_repository(
 
 
 def find_repository(repos: Repos, text: str) -> Repo:
-    """The repository with an id, or with a name that only one has.
+    """Finds a repository by its id or its unique name.
 
     Raises:
         NotFoundError: there is none, or there are several.
@@ -115,7 +115,7 @@ def shared_refs(git_dir: Path) -> dict[str, str]:
 
 
 def not_copied(git_dir: Path) -> str:
-    """What other nodes cannot copy of a repository, in words for its owner; empty when they copy all of it."""
+    """A message for the owner about refs that other nodes cannot copy; empty if they can copy all."""
     refs, refused = _refs_of(git_dir)
     if not fit_in_state(refs):
         return (
@@ -143,7 +143,7 @@ def _refs_of(git_dir: Path) -> tuple[dict[str, str], list[str]]:
 
 
 def shown_tips(git_dir: Path) -> list[str]:
-    """The objects where all that git shows to others begins: branches, tags, patches, and where clones start."""
+    """The objects that git advertises to clients: the tips of branches, tags, patches and the shared HEAD."""
     listed = b""
     with suppress(StoreError):  # there is no ref yet
         listed = run_git(place_to_clone(git_dir), "show-ref", "--head", "--dereference")
@@ -154,8 +154,9 @@ def shown_tips(git_dir: Path) -> list[str]:
 def refs_stamp(git_dir: Path) -> tuple[tuple[str, int | str], ...]:
     """A value that changes whenever a shared ref does.
 
-    A thousand repositories are looked at every minute, and two git processes for each would take a fifth of a core.
-    Where refs are files, git replaces these, and the times of their directories tell. Other formats are git's own.
+    A node may check a thousand repositories every minute. Two git processes for each would take a fifth of a core. If
+    refs are stored as files, git replaces the files, so the modification times of their directories show a change.
+    Other ref formats are read through git.
     """
     found: list[tuple[str, int | str]] = []
     if not (git_dir / "refs" / "heads").is_dir():
@@ -179,7 +180,7 @@ def refs_stamp(git_dir: Path) -> tuple[tuple[str, int | str], ...]:
 
 
 def has_updates(repos: Repos, repo: Repo) -> bool:
-    """Ours: commits that were not announced yet. Others': a state that a clone of ours was not brought to."""
+    """Whether our own repository has unannounced commits, or a clone of an external one is behind its state."""
     if not repo.is_external:
         return Path(repo.path, "HEAD").is_file() and shared_refs(Path(repo.path)) != repos.refs(repo.id)
     states = repos.states.newest(repo.id)
@@ -187,20 +188,20 @@ def has_updates(repos: Repos, repo: Repo) -> bool:
 
 
 def place_to_clone(git_dir: Path) -> Path:
-    """Where git has to look for others: a work tree's own HEAD is on what its owner tries today."""
+    """The git directory to serve. It has its own HEAD, since a work tree's HEAD follows the owner's checkouts."""
     place = git_dir / _SHARED_HEAD
     return place if (place / "HEAD").is_file() else git_dir
 
 
 def keep_head(git_dir: Path, branch: str) -> None:
-    """Has clones begin on a branch, whatever is checked out: a HEAD of its own, as each further work tree has one.
+    """Makes clones start on `branch`, whatever is checked out, with a separate HEAD as in a linked work tree.
 
-    A bare repository needs none; its HEAD moves when its owner says so.
+    A bare repository does not need this, because only its owner's explicit command moves its HEAD.
     """
     place = git_dir / _SHARED_HEAD
     if run_git(git_dir, "rev-parse", "--is-bare-repository") != b"false\n":
         return
-    with suppress(OSError, StoreError):  # a read-only repository has no other HEAD, and its own one stays
+    with suppress(OSError, StoreError):  # a read-only repository needs no second HEAD: its own cannot move
         (place / "reftable").mkdir(parents=True, exist_ok=True)  # git does not make it
         write_atomic(place / "commondir", b"..\n", mode=0o644)
         write_atomic(place / "HEAD", f"ref: {branch}\n".encode(), mode=0o644)
@@ -208,7 +209,7 @@ def keep_head(git_dir: Path, branch: str) -> None:
 
 
 def _branch(git_dir: Path, refs: Iterable[str]) -> str:
-    """The one that others begin on; after that was renamed or deleted, the one that is checked out."""
+    """The default branch for clones. If it was renamed or deleted, the checked-out branch is used."""
     names = sorted(name for name in refs if name.startswith("refs/heads/"))
     heads = [head_of(place) for place in dict.fromkeys([place_to_clone(git_dir), git_dir])]
     return next((head for head in heads if head in names), names[0] if names else heads[0])
@@ -216,7 +217,7 @@ def _branch(git_dir: Path, refs: Iterable[str]) -> str:
 
 def head_of(git_dir: Path) -> str:
     """The branch that HEAD is on."""
-    with suppress(StoreError):  # it is on no branch
+    with suppress(StoreError):  # HEAD is detached
         return run_git(git_dir, "symbolic-ref", "HEAD").decode().strip()
     return DEFAULT_BRANCH
 
@@ -234,10 +235,10 @@ def _git_dir(path: Path) -> Path:
 
 
 def _root_of(git_dir: Path) -> str:
-    """What a repository is known by: its first commit, or what it was given when it was shared without one.
+    """The root for a repository's id: its first commit, or a random value if it was shared while empty.
 
-    A project may begin as an empty bare repository that people push to. Its own configuration keeps the name, so that
-    it is the same repository for whoever lost his table of them.
+    A project may begin as an empty bare repository that people push to. The random value is stored in its git config,
+    so the id stays the same if the owner loses the table of repositories.
     """
     with suppress(StoreError):
         return parse_commit(run_git(git_dir, "config", "--local", "--get", ROOT_KEY).decode().strip())
@@ -250,10 +251,10 @@ def _root_of(git_dir: Path) -> str:
 
 
 def root_commit(git_dir: Path) -> str:
-    """Where the history of HEAD begins, along first parents.
+    """The first commit in the history of HEAD, following first parents.
 
     Raises:
-        UsageError: there is no commit, or the history is not all here.
+        UsageError: there is no commit, or the history is incomplete.
     """
     _check_complete(git_dir)
     try:
@@ -271,14 +272,14 @@ def root_commit(git_dir: Path) -> str:
 
 
 def _check_complete(git_dir: Path) -> None:
-    """Raises UsageError for a clone to which git fetched only a part."""
+    """Raises UsageError for a shallow clone, or a partial clone that lacks objects."""
     if run_git(git_dir, "rev-parse", "--is-shallow-repository") != b"false\n":
         raise UsageError(
             f"{str(git_dir)!r} is a shallow clone: its history is not all here", hint="git fetch --unshallow"
         )
     try:
         run_git(git_dir, "config", "--get-regexp", r"^remote\..*\.promisor$")
-    except StoreError:  # nothing is left to be fetched later
+    except StoreError:  # there is no promisor remote
         return
     listed = run_git(git_dir, "rev-list", "--objects", "--all", "--missing=print", "--no-object-names")
     if b"?" in listed:

@@ -1,6 +1,7 @@
-"""Shared repositories over plain HTTP: `git clone http://node/<repo>.git` (read only), object lists, objects, packs.
+"""Serves shared repositories over plain HTTP: clones (read only), object lists, objects and packs.
 
-For whoever has no link: the same repositories, the same settings, the same refs as over links.
+`git clone http://node/<repo>.git` is for clients without a link. They get the same repositories, settings and refs as
+over links.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ BLOCK_BYTES = 128 << 10
 REQUEST_BYTES_MAX = 64 << 20  # wants and haves: 50 bytes each
 REQUEST_S_MAX = 60.0
 CLIENTS_MAX = 16
-LONG_MAX = 4  # requests that do not come in one go, which a repository of thousands of refs may need
+LONG_MAX = 4  # concurrent requests longer than one block; a repository with thousands of refs may need them
 SILENCE_S_MAX, PATIENCE_S = 60.0, 10.0
 PACK_TYPE = "application/x-git-pack"
 _SERVICE = "git-upload-pack"
@@ -53,7 +54,7 @@ class SmartHttp:
         self._long = Turns(LONG_MAX)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """Beside the node's own; `file`, `object`, `peers`, `names` are no names of repositories."""
+        """Routes added to the node's own. A repository cannot be named `file`, `object`, `peers` or `names`."""
         return [
             web.get("/v1/object/{name}", self._object),
             web.get("/v1/{repo}/objects", self._list),
@@ -65,7 +66,7 @@ class SmartHttp:
     def _repo(self, request: web.Request) -> Repo:
         text = request.match_info["repo"].removesuffix(".git")
         name = str(RepoId.parse(text)) if text.startswith("did:repo:") else parse_repo_name(text)
-        repo = self._repos.served_to(None, name)  # whoever has a key comes over p2p://
+        repo = self._repos.served_to(None, name)  # clients with a key use p2p://
         self._serving.check_place(repo)
         return repo
 
@@ -133,7 +134,7 @@ class SmartHttp:
         body = only_shown(_limited(blocks), partial(self._objects.hidden, repo))
         begin = b""
         async with contextlib.AsyncExitStack() as stack:
-            async for block in body:  # without a place: who is silent or slow keeps nobody from his
+            async for block in body:  # read before taking a slot, so that a slow client blocks no other
                 begin += block
                 if len(begin) > BLOCK_BYTES:
                     await stack.enter_async_context(self._long.turn())
@@ -154,7 +155,7 @@ class SmartHttp:
         kind: str,
         head: bytes = b"",
     ) -> web.StreamResponse:
-        """git's answer as it comes; when git fails, the connection ends before the answer does."""
+        """Streams git's output. If git fails, the connection is aborted before the response is complete."""
         version = "version=2" if "version=2" in request.headers.get("Git-Protocol", "") else ""
         async with self._clients.turn():
             directory = place_to_clone(Path(repo.path))
@@ -184,7 +185,7 @@ class SmartHttp:
         return response
 
     async def _send(self, response: web.StreamResponse, block: bytes) -> None:
-        """Who takes nothing keeps his place for a minute, and for some seconds where others need one."""
+        """Sends a block. A stalled client is dropped after a minute, or within seconds if all slots are taken."""
         sending = asyncio.ensure_future(response.write(block))
         end = asyncio.get_running_loop().time() + SILENCE_S_MAX
         try:
@@ -216,7 +217,7 @@ async def _joined(begin: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[byt
 
 
 async def _unpacked(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Never more at once than of what is not packed."""
+    """Decompresses gzip into blocks no larger than those of an uncompressed request."""
     gzip = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
     async for block in blocks:
         while block:
@@ -228,7 +229,7 @@ async def _unpacked(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 
 async def _limited(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """All of it, within a time: who never ends a request would keep a place for ever."""
+    """Limits a request's size and duration. An endless request would hold a slot for ever."""
     size, end = 0, asyncio.get_running_loop().time() + REQUEST_S_MAX
     while True:
         try:

@@ -1,6 +1,6 @@
-"""What others say of repositories: states and announcements, each put where it belongs.
+"""Checks and stores the repository states and announcements that peers send.
 
-What a peer is caught at (a state that is forged, or older than one we have seen) is written down under its key.
+If a peer sends a forged state, or one older than a known state, the fault is recorded under its key.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 ASKED_MAX = 3  # peers whose newest state a newcomer compares
 ROW_BYTES = 1 << 10
-TOLD_BYTES = 4 << 20  # that others say before we look whether it is too much
+TOLD_BYTES = 4 << 20  # the storage limit is checked after this many bytes from peers
 
 
 class StateIntake:
@@ -46,8 +46,8 @@ class StateIntake:
     ) -> None:
         """
         Args:
-            trusted: whose repositories are followed, beside those of bootstrap nodes.
-            changed: told that something new is known of a repository.
+            trusted: the keys whose repositories are followed, in addition to those of bootstrap nodes.
+            changed: called when there is new information about a repository.
         """
         self._repos = repos
         self._p2p = p2p
@@ -58,7 +58,7 @@ class StateIntake:
         self._told_bytes = 0
 
     async def announced(self, body: RepoBody, creator: NodeKey) -> None:
-        """An owner's announcement: what we did not know is shown; what we follow is looked at soon."""
+        """Handles an owner's announcement: lists an unknown repository, or schedules a sync of a followed one."""
         async with self._lock(body.repo):
             known = await for_asker(self._repos.find, body.repo)
             if body.is_removed:
@@ -93,14 +93,14 @@ class StateIntake:
         log.info("heard of %s: %s of %s", body.repo, body.name, creator)
 
     async def _make_room(self, size: int) -> None:
-        """Before something of so many bytes is written down."""
+        """Counts `size` bytes that are about to be stored, and frees space from time to time."""
         self._told_bytes += size
         if self._told_bytes >= TOLD_BYTES:
             self._told_bytes = 0
             await for_asker(self._repos.make_room)
 
     async def take(self, signed: SignedState, source: NodeKey) -> None:
-        """Puts a state where it belongs."""
+        """Handles a received state as `react` decides."""
         async with self._lock(signed.state.repo):
             await self._take(signed, source)
 
@@ -134,9 +134,8 @@ class StateIntake:
             log.info("heard of %s: %s of %s", repo, signed.state.name, creator)
         is_gone = await for_asker(self._repos.is_gone, repo)
         if is_gone and row is not None and signed.state.seq > withdrawn_seq(self._p2p.gossip.gossip, repo):
-            await for_asker(
-                self._repos.set_gone, repo, is_gone=False
-            )  # shared again, perhaps with fewer readers
+            # shared again, perhaps with fewer readers
+            await for_asker(self._repos.set_gone, repo, is_gone=False)
             is_gone = False
         if not is_gone and (row is None or row.is_external):
             await for_asker(self._repos.learn, signed)
@@ -146,7 +145,7 @@ class StateIntake:
             self._p2p.gossip.announce_state(signed)
 
     async def _has_chain(self, known: SignedState, new: SignedState, source: NodeKey) -> bool:
-        """Whether the states in between, from the one who told us or from the owner, join the two."""
+        """Whether a chain of states links `known` to `new`. It is requested from the sender, then the owner."""
         for peer in dict.fromkeys([source, new.state.creator]):
             try:
                 chain = await self._transfer.ask_states(peer, new.state.repo, known.state.seq)
@@ -158,7 +157,7 @@ class StateIntake:
         return False
 
     async def ask_around(self, repo: RepoId, peers: list[NodeKey]) -> None:
-        """Asks a few peers for their newest state and takes the highest; writes down who has an older one."""
+        """Asks a few peers for their newest state and takes the highest. Records the peers that are behind."""
         states = await for_asker(self._repos.states.newest, repo)
         top = max((each.state.seq for each in states), default=0)
         heads: dict[NodeKey, SignedState] = {}
@@ -178,7 +177,7 @@ class StateIntake:
             await self.blame(peer, repo, "served an older state")
 
     async def blame(self, peer: NodeKey, repo: RepoId, reason: str) -> None:
-        """Writes down what a peer was caught at."""
+        """Logs and records a peer's fault."""
         log.warning("%s %s (%s)", peer, reason, repo)
         await for_asker(self._repos.nodes.put_fault, str(peer), str(repo), reason)
 

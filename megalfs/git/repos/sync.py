@@ -1,9 +1,9 @@
-"""Keeps repositories in step: ours are announced when they change, followed ones are brought to their newest state.
+"""Syncs repositories: announces changes of our own, and updates followed ones to their newest state.
 
-    a state is heard of -> checked against what we saw -> its bundles come from the swarm, or over a link
-    -> a bare copy of ours goes to exactly its refs -> we announce that we hold the bundles, and seed them
+    receive a state -> check it against the known states -> fetch its bundles from the swarm, or over a link
+    -> set our bare copy to exactly its refs -> announce and seed the bundles
 
-What is decided is decided in core/repos/sync.py; here it is done, one repository at a time.
+core/repos/sync.py makes the decisions. This module carries them out, one repository at a time.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# A bundle of 100 MB takes half a second more than `connect` from an owner who is near, and half as long as from one
-# whose uplink is thin as soon as one other node has it: worth it for what takes seconds.
+# Bundles pay off for clones that take seconds. With a nearby owner, a bundle of 100 MB takes half a second longer than
+# `connect`. If the owner's uplink is slow and one other node has the bundle, it takes half as long.
 BUNDLES_BYTES_MIN = 16 << 20
 LOOK_ANYWAY_S = 86400.0
 
@@ -68,25 +68,25 @@ class RepoSync:
             trusted=node.settings.trusted_keys, lock=self._lock, changed=self._changed,
         )  # fmt: skip
         self.sources = BundleSources(node, repos, p2p, self.transfer, self._intake.blame)
-        self.met: Callable[[NodeKey], None] = lambda _: None  # told of every node that says that it is there
-        self.copied: Callable[[RepoId], None] = lambda _: None  # told once for each state that a copy is at
-        # told of each repository that moved, or is new here
+        self.met: Callable[[NodeKey], None] = lambda _: None  # called for each `node` announcement
+        self.copied: Callable[[RepoId], None] = lambda _: None  # called once per state that a copy reaches
+        # Called for each repository that is new here or whose refs moved.
         self.moved: Callable[[RepoId], None] = lambda _: None
         self._copied: dict[RepoId, str] = {}
         self._wakes = (asyncio.Event(), asyncio.Event())
         self._tasks = Tasks()
         self._locks: WeakValueDictionary[RepoId, asyncio.Lock] = WeakValueDictionary()
         self._announced: dict[RepoId, RepoBody] = {}
-        self._was_closed = True  # by allow_keys; the last run may have had it
-        self._stamps: dict[RepoId, object] = {}  # of ours, when they were published last
+        self._was_closed = True  # whether allow_keys was set, as it may have been in the last run
+        self._stamps: dict[RepoId, object] = {}  # our own repositories, as last published
         p2p.gossip.listener = self._learned
 
     # --- life ------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Says again what is on disk, then looks after all of it."""
+        """Announces the stored repositories again, then starts the sync loops."""
         for repo in await asyncio.to_thread(self._repos.all):
-            was_open = await asyncio.to_thread(self._close_to_others, repo)  # then its next state is told
+            was_open = await asyncio.to_thread(self._close_to_others, repo)  # if so, announce its next state
             if not (was_open or await asyncio.to_thread(self._repos.is_gone, repo.id)):
                 for signed in await asyncio.to_thread(self._repos.states.newest, repo.id):
                     self._p2p.gossip.announce_state(signed)
@@ -96,7 +96,7 @@ class RepoSync:
             self._tasks.start(self._look_for_ever(wake, is_external=is_external))
 
     async def close(self) -> None:
-        """Ends what runs; what was not finished is found again."""
+        """Cancels the running tasks. Unfinished work is picked up at the next start."""
         await self._tasks.close()
 
     def wake(self) -> None:
@@ -105,7 +105,7 @@ class RepoSync:
             wake.set()
 
     async def _look_for_ever(self, wake: asyncio.Event, *, is_external: bool) -> None:
-        """At ours, or at those of others: of one of these much may have to come, and nobody's commits wait for that."""
+        """Syncs either own or external repositories, so that a long download never delays our own commits."""
         while True:
             wake.clear()
             try:
@@ -132,23 +132,23 @@ class RepoSync:
     async def _keep_in_step(self, repo: Repo) -> None:
         states = await asyncio.to_thread(self._repos.states.newest, repo.id)
         announced = announced_seq(self._p2p.gossip.gossip, repo.id)
-        is_private = bool(states and states[0].state.readers)  # nobody is told, so its owner is asked
+        is_private = bool(states and states[0].state.readers)  # not gossiped, so we poll the owner
         is_private |= await asyncio.to_thread(self._repos.is_gone, repo.id)
-        if is_private or next_step(states, announced, None) is Step.ASK:  # too large, or lost on the way
+        if is_private or next_step(states, announced, None) is Step.ASK:  # too large for gossip, or lost
             await self._intake.ask_around(repo.id, self.sources.holders(repo.id))
         await self._bring(repo.id, is_asked=False)
 
     # --- ours ------------------------------------------------------------------------------------------------
 
     async def pushed(self, repo: Repo) -> None:
-        """Somebody pushed: what changed is signed and announced at once."""
+        """Signs and announces the changes of a push at once."""
         try:
             await self._publish(repo)
         except MegalfsError as error:
             log.warning("%s: %s", repo.name, error)
 
     async def _publish_if_changed(self, repo: Repo) -> None:
-        """As `_publish`, unless nothing was touched since; once a day all the same, so that states are renewed."""
+        """Runs `_publish` if the repository has changed, and at least once a day so that states are renewed."""
         files = await asyncio.to_thread(refs_stamp, Path(repo.path))
         keys = await asyncio.to_thread(
             lambda: (self._repos.access.writers(repo.id), self._repos.access.readers(repo.id))
@@ -172,7 +172,10 @@ class RepoSync:
             self._announce(repo, await asyncio.to_thread(self._repos.states.newest, repo.id))
 
     def _name_private(self, repos: Sequence[Repo]) -> None:
-        """Removing `allow_keys` opens no repository. Says so at the start, and after such a reload. Blocks."""
+        """Tells the user which repositories stay private without `allow_keys`. Blocks.
+
+        It does so at the start, and after a reload that removes the setting.
+        """
         was_closed, self._was_closed = self._was_closed, bool(self._node.settings.allow_keys)
         if was_closed and not self._was_closed:
             own = [repo for repo in repos if not repo.is_external]
@@ -186,10 +189,10 @@ class RepoSync:
                 )
 
     def _close_to_others(self, repo: Repo) -> bool:
-        """Where a node answers listed keys alone, copies of its repositories do too. Blocks.
+        """Restricts our own public repository to `allow_keys`, if set, so that copies enforce it too. Blocks.
 
         Returns:
-            Whether the repository was for everybody until now.
+            Whether the repository was public and has been restricted now.
         """
         allowed = self._node.settings.allow_keys
         was_open = bool(allowed) and not repo.is_external and not self._repos.access.readers(repo.id)
@@ -198,12 +201,12 @@ class RepoSync:
         return was_open
 
     def _announce(self, repo: Repo, states: Sequence[SignedState]) -> None:
-        """That we own it, if we do, and that we hold its bundles; only what was not said before is said."""
+        """Announces that we hold a repository's bundles, and that we own it if we do. Skips repetitions."""
         if not states or self._repos.is_gone(repo.id):
             return
         newest = states[0]
         if newest.state.readers:
-            self._withdraw(repo.id)  # it was open once
+            self._withdraw(repo.id)  # it may have been public before
             return
         body = RepoBody(repo.id, repo.name, repo.description, repo.root, newest.state.seq, newest.hash)
         if self._announced.get(repo.id) == body:
@@ -215,14 +218,14 @@ class RepoSync:
             self._p2p.gossip.announce(FileBody(bundle.oid, bundle.size, repo.id, newest.state.seq))
 
     def _withdraw_removed(self, repos: Sequence[Repo]) -> None:
-        """A repository that is no longer shared is said to be gone."""
+        """Withdraws the announcements of repositories that are no longer shared."""
         present = {repo.id for repo in repos}
         for repo_id in list(self._announced):
             if repo_id not in present:
                 self._withdraw(repo_id)
 
     def _withdraw(self, repo: RepoId) -> None:
-        """Says of one of ours that it is no longer for everybody, if that was said before."""
+        """Announces that our own repository is no longer public, if it was announced before."""
         body = self._announced.pop(repo, None)
         if body is not None and RepoId.of(body.root, self._p2p.key) == repo:
             gone = RepoBody(repo, body.name, "", body.root, body.seq, body.state, is_removed=True)
@@ -249,12 +252,12 @@ class RepoSync:
     # --- followed repositories ---------------------------------------------------------------------------------
 
     async def bring(self, repo: RepoId) -> tuple[Repo, SignedState]:
-        """Brings a repository to the newest state that several peers know, and follows it from now on.
+        """Updates a repository to the newest state among several peers, and follows it from now on.
 
         Raises:
-            NotFoundError: nobody told us of it.
-            PolicyError: its creator contradicted himself.
-            MegalfsError: nobody has what its state names.
+            NotFoundError: no node has announced it.
+            PolicyError: its creator signed conflicting states.
+            MegalfsError: no peer has the bundles of its state.
         """
         row = await asyncio.to_thread(self._repos.find, repo)
         if row is not None and not row.is_external:
@@ -266,10 +269,10 @@ class RepoSync:
         return await self._bring(repo, is_asked=True)
 
     async def cloned(self, creator: NodeKey, name: str) -> None:
-        """Somebody here has cloned a repository from its owner: this node keeps a copy from now on, and serves it.
+        """Starts keeping and serving a copy of a repository that a local user has cloned from its owner.
 
         Raises:
-            MegalfsError: the owner does not say what it is.
+            MegalfsError: the owner does not send its state.
         """
         known = self._repos.copy_named(creator, name)
         if known is not None and known.is_followed:
@@ -287,7 +290,7 @@ class RepoSync:
             self.moved(repo)
 
     async def copy_of(self, creator: NodeKey, name: str) -> tuple[Repo, int] | None:
-        """Our copy of somebody's repository, brought up to date from others; None when nobody knows of it."""
+        """Updates our copy from peers, and returns it with its sequence number; None for an unknown repository."""
         repo = self._repos.copy_named(creator, name)
         if repo is None:
             return None
@@ -295,15 +298,15 @@ class RepoSync:
         return row, signed.state.seq
 
     def holders_of(self, creator: NodeKey, name: str) -> tuple[HostPort, ...]:
-        """Swarm addresses of who has somebody's repository; of himself when we know nobody else."""
+        """The swarm addresses of a repository's holders, or of its creator if no other holder is known."""
         repo = self._repos.copy_named(creator, name)
         return self.sources.swarm_of(repo.id) if repo else self.sources.addresses([creator])
 
     async def bundles_of(self, creator: NodeKey, name: str) -> list[Path]:
-        """The bundles of somebody's repository, from the swarm; none where `connect` alone is as good.
+        """Fetches a repository's bundles from the swarm. Returns no paths if `connect` alone is as fast.
 
         Raises:
-            MegalfsError: those who said that they have them did not give them.
+            MegalfsError: the peers that announced the bundles did not deliver them.
         """
         repo = self._repos.copy_named(creator, name)
         states = await asyncio.to_thread(self._repos.states.newest, repo.id) if repo else []

@@ -1,12 +1,12 @@
-"""Bundles and states over links: what a node asks another one for, and what it answers.
+"""Transfers bundles and states over links, as client and as server.
 
-`bundle` is the protocol of core/repos/bundle_protocol.py. `state` answers with the states of a repository after the
-number that the subject names (`did:repo:z...#7`), the oldest first, so that whoever was away can check the chain.
+The service `bundle` uses the protocol of core/repos/bundle_protocol.py. The service `state` returns a repository's
+states after the number in the subject (`did:repo:z...#7`), the oldest first. So a node that was offline can verify the
+chain.
 
-What there is of a bundle whose transfer over a link was cut: its first chunks, to go on from.
-
-Nothing says that they are right; the SHA-256 of the whole does, once the rest is there. The file is named by the
-repository too, of which one task at a time fetches bundles, so it has one writer.
+An interrupted bundle transfer leaves its chunks in a partial file, from which the next transfer resumes. Only the
+SHA-256 of the complete bundle verifies them. The file has a single writer: its name includes the repository, and only
+one task at a time fetches a repository's bundles.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ READ_BYTES = 16 * CHUNK_BYTES
 
 
 class BundlePartial:
-    """A file beside `path`, the place of the whole bundle."""
+    """The partial file of a bundle, next to its final `path`."""
 
     def __init__(self, path: Path, repo: RepoId) -> None:
         self._path = path.with_name(f".{path.stem}{_suffix(repo)}")
@@ -69,7 +69,7 @@ class BundlePartial:
         self._end = 0
 
     def open(self, receiver: BundleReceiver, size: int) -> BundlePartial:
-        """Hands the full chunks that are here to the receiver of a bundle of `size` bytes; cuts off the rest. Blocks.
+        """Passes the stored full chunks to the receiver, and truncates the rest. `size` is the bundle's. Blocks.
 
         Raises:
             StoreError, SpaceError: the disk failed.
@@ -84,27 +84,27 @@ class BundlePartial:
         return self
 
     def append(self, content: bytes) -> None:
-        """The next bytes."""
+        """Appends bytes to the file."""
         with map_os_errors("cannot keep a bundle"):
             write_all(self._fd, content, self._end)
         self._end += len(content)
 
     def close(self) -> None:
-        """What is here stays."""
+        """Closes the file and keeps it."""
         os.close(self._fd)
 
     def finish(self) -> None:
-        """All of it is here and right: it gets its name."""
+        """Renames the complete, verified file to its final path."""
         with map_os_errors("cannot keep a bundle"):
             self._path.rename(self._target)
 
     def discard(self) -> None:
-        """It is no good."""
+        """Deletes the file."""
         self._path.unlink(missing_ok=True)
 
 
 def forget_partials(directory: Path, repo: RepoId) -> None:
-    """Removes what is left of bundles that a repository no longer needs: it is at its newest state."""
+    """Deletes the partial bundles of a repository that has reached its newest state."""
     for path in directory.glob(f".*{_suffix(repo)}"):
         path.unlink(missing_ok=True)
 
@@ -113,35 +113,35 @@ def _suffix(repo: RepoId) -> str:
     return f"-{repo.digest.hex()}.partial"
 
 
-OFFER_BUNDLES = "lend"  # as `bundle`, but whoever dialled says what he has, and is asked
-STATES_MAX = 65  # of one answer: all that a node keeps
+OFFER_BUNDLES = "lend"  # like `bundle`, but the dialling node lists its bundles and the peer requests them
+STATES_MAX = 65  # per answer; a node keeps no more
 ANSWER_S_MAX = 30.0
 _END = b"\n"
 
 
 class BundleTransfer:
-    """Both sides of both services."""
+    """Client and server of the services `bundle` and `state`."""
 
     def __init__(self, store: Store, repos: Repos, p2p: P2p) -> None:
         self._store = store
         self._repos = repos
         self._p2p = p2p
-        self._turns: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()  # of who writes a file
+        self._turns: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()  # one writer per file
         p2p.register("state", self._answer_states)
         p2p.register("bundle", self._answer_bundle)
 
     # --- asking ----------------------------------------------------------------------------------------------
 
     async def ask_states(self, peer: NodeKey, repo: RepoId | str, after: int) -> list[SignedState]:
-        """The states of a repository after a number that `peer` has, the oldest first.
+        """Requests a repository's states with numbers above `after` from `peer`, the oldest first.
 
         Args:
-            repo: its id, or what `peer` calls it.
+            repo: its id, or its name at `peer`.
 
         Raises:
-            PolicyError: one of them is not what its creator signed.
-            RemoteProtocolError: malformed.
-            MegalfsError: the peer cannot be reached, or has none.
+            PolicyError: a state is not signed by its creator.
+            RemoteProtocolError: the answer is malformed.
+            MegalfsError: the peer cannot be reached, or has no state.
         """
         remote = await self._p2p.open(peer, "state", f"{repo}#{after}")
         try:
@@ -156,7 +156,7 @@ class BundleTransfer:
             await remote.close()
 
     async def fetch_bundle(self, peer: NodeKey, repo: RepoId, bundle: BundleRef, path: Path) -> None:
-        """As `take_bundle`, of a peer that we can dial."""
+        """Dials a peer and runs `take_bundle` until the bundle is complete."""
         is_whole = False
         while not is_whole:
             remote = await self._p2p.open(peer, "bundle", str(repo))
@@ -167,14 +167,14 @@ class BundleTransfer:
                 await remote.close()
 
     async def take_bundle(self, stream: Stream, repo: RepoId, bundle: BundleRef, path: Path) -> bool:
-        """Writes a bundle to `path`, which appears when all of it is there and is what was asked for.
+        """Downloads a bundle to `path`. The file appears only when it is complete and verified.
 
-        What came before a break is kept, and the next call goes on from there, with whichever peer. It is nobody's
-        fault when that makes no bundle: then this returns False, and the next call asks for all of it.
+        After an interruption the next call resumes, with any peer. If a resumed bundle has the wrong hash, no single
+        peer can be blamed. Then this returns False, and the next call requests the whole bundle.
 
         Raises:
-            IntegrityError: the peer sent other bytes.
-            MegalfsError: the peer has none, or broke off.
+            IntegrityError: the peer sent wrong bytes.
+            MegalfsError: the peer lacks the bundle, or disconnected.
         """
         async with self._turns.setdefault(path, asyncio.Lock()):
             return await self._take(stream, repo, bundle, path)
@@ -206,10 +206,10 @@ class BundleTransfer:
         return True
 
     async def offer_bundles(self, peer: NodeKey, repo: RepoId, held: set[Oid]) -> None:
-        """Has a peer take what it lacks of these bundles: it may not be able to dial us.
+        """Offers bundles to a peer that may be unable to dial us, and sends those that it requests.
 
         Raises:
-            MegalfsError: the peer cannot be reached, or wants none.
+            MegalfsError: the peer cannot be reached, or refuses the offer.
         """
         remote = await self._p2p.open(peer, OFFER_BUNDLES, str(repo))
         try:
@@ -238,7 +238,7 @@ class BundleTransfer:
         await stream.finish()
 
     def _asked_for(self, stream: Stream) -> tuple[RepoId, int]:
-        """The subject: who clones by a URL knows a name only."""
+        """Parses the subject. It may have a name instead of an id, since a client with a URL knows only that."""
         name, _, after = stream.subject.partition("#")
         if not name.startswith("did:"):
             return self._repos.served_to(stream.peer, name).id, _number(after)
@@ -273,7 +273,7 @@ class BundleTransfer:
         await stream.finish()
 
     def _offered(self, repo: RepoId) -> set[Oid]:
-        """The bundles of its history and of its patches."""
+        """The bundles of a repository's history and patches."""
         row = self._repos.find(repo)
         patches = self._repos.notes(row).bundles() if row else set()
         return {
@@ -281,7 +281,7 @@ class BundleTransfer:
         } | patches
 
     def _open(self, repo: RepoId, oid: Oid) -> OpenBlob:
-        """A bundle; made again from our copy of the repository when its file is damaged or gone. Blocks."""
+        """Opens a bundle. A damaged or missing file is rebuilt from our copy of the repository. Blocks."""
         try:
             return self._store.open(oid)
         except (ChangedError, NotFoundError):
@@ -289,7 +289,7 @@ class BundleTransfer:
             found = [
                 (bundle, state.root) for state in states for bundle in state.bundles if bundle.oid == oid
             ]
-            if not found:  # of a patch
+            if not found:  # a patch's bundle cannot be rebuilt
                 raise
         path = self._repos.bundle_path(str(oid))
         remake_bundle(self._repos.mirror(repo), *found[0], path)

@@ -1,12 +1,12 @@
-"""What a client of upload-pack wants, looked at before git reads it.
+"""Filters the requests of an upload-pack client before git reads them.
 
-git gives any object that it has to whoever names it, whatever its settings say: protocol version 2 looks at no refs,
-and version 0 only at those of commits. So a commit that was taken back because of a password would still be there for
-all who know its name. A want of what is not shown becomes one of an object that nobody has, which git refuses in words.
+git serves any object that a client names, whatever its settings are. Protocol version 2 does not check reachability,
+and version 0 checks it only for commits. So a commit that was retracted because of a password would stay available by
+its id. The filter replaces a hidden id with one that does not exist, which git refuses with an error message.
 
-git also says which of the objects that a client has are here too, which size an object has, and whether there is a ref.
-Clients that have something name commits, which nobody guesses; of a file with a password somebody might, and would
-hear that he is right.
+git also reveals which of a client's "haves" it has, the size of an object, and whether a ref exists. Normal haves are
+commit ids, which cannot be guessed. But an attacker could guess the id of a file with a password, and git would confirm
+the guess.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from megalfs.git.repos.pipes import Pipe
 Hidden = Callable[[Mapping[str, set[str]]], Awaitable[set[str]]]
 _LENGTH = re.compile(rb"[0-9A-Fa-f]{4}")
 _NAMED = re.compile(rb"(want|oid|have|shallow|deepen-not) (\S+)")
-_MARKS = 4  # shorter lengths are no lengths: flush, delimiter, end
+_MARKS = 4  # smaller lengths mark special packets: flush, delimiter, end
 
 
 async def only_shown(blocks: AsyncIterator[bytes], hidden: Hidden) -> AsyncIterator[bytes]:
-    """The same packets, those that name something hidden changed.
+    """Passes packets on, with hidden names replaced by zeros.
 
     Args:
-        hidden: which of these names are not for this client; they are told by the word that stands before them.
+        hidden: takes names grouped by keyword, and returns those that this client must not see.
 
     Raises:
-        RemoteProtocolError: no packets of git.
+        RemoteProtocolError: the input is not in git's packet format.
     """
     rest = b""
     async for block in blocks:
@@ -49,7 +49,7 @@ async def only_shown(blocks: AsyncIterator[bytes], hidden: Hidden) -> AsyncItera
 
 
 def _name(named: re.Match[bytes]) -> str:
-    """git reads the names of objects in capitals too."""
+    """The matched name. Object names are lower-cased, because git accepts upper case too."""
     name = named[2].decode("utf-8", "replace")
     return name if named[1] == b"deepen-not" else name.lower()
 
@@ -69,7 +69,7 @@ def _cut(said: bytes) -> tuple[list[bytes], bytes]:
 
 
 class CheckedPipe:
-    """A client of whom git hears only what is shown to him."""
+    """A client's pipe that replaces hidden names before git reads them."""
 
     def __init__(self, client: Pipe, hidden: Hidden) -> None:
         self.write, self.finish = client.write, client.finish
