@@ -58,7 +58,7 @@ def read_size(field_bytes: bytes) -> int | None:
     if size == NOT_HERE:
         return None
     if size > BULK_BYTES_MAX:
-        raise RemoteProtocolError(f"a blob of {size} bytes among small ones")
+        raise RemoteProtocolError(f"a blob of {size} bytes is too large for a bulk answer")
     return size
 
 

@@ -57,7 +57,7 @@ class Numbers(Struct, frozen=True):
     def check(self, there: Collection[int], what: str) -> None:
         """Raises UsageError if the model lacks any of these numbers."""
         if not there:
-            raise UsageError(f"this model has no {what} of their own: its tensors hold all of them together")
+            raise UsageError(f"this model has no {what} in separate tensors: they are stored together")
         if not self.chosen <= set(there):
             raise UsageError(f"--{what} {self.text}: this model has {what} {min(there)}-{max(there)}")
 

@@ -48,7 +48,7 @@ class HfRepo(Struct, frozen=True, order=True):
         kind = next((each for each in get_args(Kind) if each == head and rest), None)
         name = text if kind is None else rest
         if not _NAME.match(name) or any(part in {".", ".."} for part in name.split("/")) or "--" in name:
-            raise UsageError(f"no repository of the Hub: {text[:200]!r}", hint="org/name is expected")
+            raise UsageError(f"not a repository of the Hub: {text[:200]!r}", hint="org/name is expected")
         return cls(kind or "models", name)
 
     @classmethod

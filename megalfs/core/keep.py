@@ -49,7 +49,7 @@ def parse_kept_name(text: str) -> str:
         text = HUB_NAMES + (f"{repo.path}@main/{pattern}{at}{revision}" if pattern else text)
     name = parse_name(text)
     if any(part.startswith(".") for part in name.split("/")):
-        raise UsageError(f"'{escape_for_terminal(name)}' begins with a dot, which no kept name may")
+        raise UsageError(f"'{escape_for_terminal(name)}' begins with a dot; a kept name must not")
     return name
 
 

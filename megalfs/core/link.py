@@ -66,7 +66,7 @@ class Link(Struct, frozen=True, kw_only=True):
         if _CUT_OFF.match(oid):
             raise UsageError(
                 f"the link is cut off: {len(oid)} of its first 64 digits are there",
-                hint="where it took two lines, type them as one, without a space",
+                hint="if the link spans two lines, join them without a space",
             )
         values = _values(query.split("&" if "?" in rest else ","))
         return cls(
@@ -151,14 +151,14 @@ def _values(pairs: Sequence[str]) -> Mapping[str, Sequence[str]]:
 def _one(values: Mapping[str, Sequence[str]], name: str, parse: Callable[[str], T]) -> T | None:
     given = values.get(name, ())
     if len(given) > 1:
-        raise UsageError(f"{name!r} stands {len(given)} times in a link")
+        raise UsageError(f"{name!r} occurs {len(given)} times in a link")
     return parse(given[0]) if given else None
 
 
 def _many(values: Mapping[str, Sequence[str]], name: str, parse: Callable[[str], T]) -> tuple[T, ...]:
     given = values.get(name, ())
     if len(given) > REPEATS_MAX:
-        raise UsageError(f"{name!r} stands {len(given)} times in a link; the limit is {REPEATS_MAX}")
+        raise UsageError(f"{name!r} occurs {len(given)} times in a link; the limit is {REPEATS_MAX}")
     return tuple(dict.fromkeys(parse(value) for value in given))
 
 
@@ -181,5 +181,5 @@ def _kind(text: str) -> Kind:
             return text
         case _:
             raise UsageError(
-                f"unknown kind {text[:80]!r} in a link", hint="is it cut off? else upgrade megalfs"
+                f"unknown kind {text[:80]!r} in a link", hint="is the link cut off? If not, upgrade megalfs"
             )

@@ -48,7 +48,7 @@ def name_fault(name: str) -> str | None:
     if any(unicodedata.category(char) in _HIDDEN_CATEGORIES and char not in _WRITTEN for char in name):
         return "it is not UTF-8, or holds a control, direction or invisible character"
     if _GIT_DIRECTORY.match(_as_git_folds(name)):
-        return "git would run what it names"
+        return "it is a git directory, and git would run programs configured there"
     is_long = len(name.encode("utf-8")) > NAME_BYTES_MAX
     return f"it is longer than {NAME_BYTES_MAX} bytes" if is_long else None
 
@@ -102,7 +102,7 @@ def paths_faults(paths: Iterable[str]) -> Iterator[str]:
             continue
         has_objects = is_directory(f"{inside}objects/") and is_directory(f"{inside}refs/")
         if has_objects or f"{inside}commondir/" in files:  # git treats this as a bare repository
-            yield f"git would run what is named beside {escape_for_terminal(path)}"
+            yield f"git would run programs configured in the bare repository of {escape_for_terminal(path)}"
 
 
 def escape_for_terminal(text: str) -> str:

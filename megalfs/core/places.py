@@ -31,18 +31,18 @@ _WITH_IPV4 = tuple(map(ipaddress.IPv6Network, ("64:ff9b::/96", "64:ff9b:1::/48",
 def place_fault(address: str, port: int) -> str | None:
     """Returns why only the user may name this resolved address; None if any source may name it."""
     if port < 1024 and port not in PORTS_BELOW_1024:
-        return f"port {port} is none that a node listens on"
+        return f"port {port} is a privileged port"
     try:
         found = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
-        return "it is no address"
+        return "it is not an IP address"
     for ip in meanings(found):
         if ip.is_loopback or ip.is_unspecified or ip in _THIS_NETWORK:
             return "it is this machine itself"
         if ip.is_link_local or ip in _METADATA:
-            return "it means something else on every machine"
+            return "it is a link-local or cloud metadata address"
         if ip.is_multicast or (ip.version == 4 and ip.is_reserved):
-            return "it is no single machine"
+            return "it is a multicast or reserved address"
     return None
 
 

@@ -80,7 +80,7 @@ def tensors_from_json(value: JsonValue) -> tuple[Tensor, ...] | None:
     if value is None:
         return None
     if not isinstance(value, list) or len(value) > TENSORS_MAX:
-        raise IntegrityError("the tensor table is no list, or too long")
+        raise IntegrityError("the tensor table is not a list, or is too long")
     return tuple(_tensor(entry) for entry in value)
 
 
@@ -192,7 +192,7 @@ def manifest_fault(
     if states not in (0, state_count(size)):
         return f"{states} states instead of {state_count(size)}"
     if size == 0 and oid != EMPTY_OID:
-        return "no bytes, but not the oid of no bytes"
+        return "the size is 0, but the oid is not that of the empty blob"
     fault = _lengths_fault(lengths, size, Profile.parse(profile).max)
     return fault or (layout_fault(layout, size) if isinstance(layout, Layout) else None)
 

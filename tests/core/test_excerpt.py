@@ -69,8 +69,8 @@ def test_the_layers_are_the_language_models() -> None:
     ("names", "layers", "experts", "said"),
     [
         (LLAMA, "0-12", "", "has layers 0-11"),
-        (LLAMA, "", "0-3", "no experts of their own"),
-        (FUSED, "", "0-3", "no experts of their own"),
+        (LLAMA, "", "0-3", "no experts in separate tensors"),
+        (FUSED, "", "0-3", "no experts in separate tensors"),
         (["weight"], "0", "", "no layers"),
         (LLAMA, "5-3", "", "not a range"),
         (LLAMA, "a", "", "not a range"),
