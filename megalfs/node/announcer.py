@@ -1,8 +1,8 @@
-"""Telling trackers what we have, asking them who else has it, and being a tracker ourselves.
+"""The tracker client and server: announces this node's blobs, looks up peers, and answers other nodes.
 
-One call per tracker and interval names everything that changed and renews the rest, so a node with a thousand blobs
-costs a tracker one call. The table itself is the core's (`core/tracker.py`). A node with more than fits into a call
-tells the rest in further parts, to trackers that say they take them: what others ask for first comes first.
+One call per tracker and interval lists all changes and renews the rest, so a node with a thousand blobs costs a tracker
+one call. The table is in `core/tracker.py`. An announcement that exceeds one call is sent in several parts, if the
+tracker accepts parts. Blobs that peers request first are announced first.
 """
 
 from __future__ import annotations
@@ -52,18 +52,18 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STORE_POLL_S = 1.0
-REST_SHARE = 10  # of the time that it took to look: 50,000 files take half a second
+REST_SHARE = 10  # pause as a multiple of the scan time; scanning 50,000 files takes half a second
 RETRY_S = 5.0
 LEAVE_S_MAX = 3.0  # a silent tracker must not delay the end of a node
 PEERS_PER_ANSWER_MAX = 50
 
 
 class _Announced(Struct):
-    """What a tracker answers to an announcement.
+    """A tracker's response to an announcement.
 
     Attributes:
-        parts_max: how many parts it takes; versions up to b3f75ce say nothing, and take one.
-        is_full: it had no room for these blobs, or not for all of the names.
+        parts_max: how many parts it accepts. Versions up to b3f75ce omit the field and accept one.
+        is_full: it had no room for these blobs, or for some of the names.
     """
 
     interval: float
@@ -72,7 +72,7 @@ class _Announced(Struct):
 
 
 class _PeersQuery(Struct):
-    """Who has this blob?"""
+    """Requests the peers that have a blob."""
 
     oid: Digest32
 
@@ -84,7 +84,7 @@ class _ListedPeer(Struct):
 
 
 class _Listed(Struct):
-    """What a tracker answers to that; `is_here` when it has something of the blob itself."""
+    """The response to `_PeersQuery`. `is_here` means that the tracker itself has pieces of the blob."""
 
     peers: Annotated[list[_ListedPeer], Meta(max_length=PEERS_PER_ANSWER_MAX)]
     is_here: bool
@@ -106,8 +106,8 @@ class Announcer:
     ) -> None:
         """
         Args:
-            may_read: whether a node gets a blob. What not everybody gets is told to trackers of our cluster alone.
-            is_tracker: names are taken as well, to be told on; any other node speaks for itself only.
+            may_read: whether a node may read a blob. Private blobs are announced only to trackers in our cluster.
+            is_tracker: also accept names and pass them on. Other nodes answer only from their own records.
         """
         self._store = store
         self._settings = settings
@@ -116,21 +116,21 @@ class Announcer:
         self._may_read = may_read
         self._loop = asyncio.get_running_loop()
         self._wake = swarms.has_news
-        self._lock = threading.Lock()  # of both tables: those who ask are answered in threads
-        # By whether only our cluster is told of it.
+        self._lock = threading.Lock()  # guards both tables, since threads answer the requests
+        # The key is True for the table that only our cluster may read.
         self._tables = {is_private: TrackerTable(rng=swarms.make_rng()) for is_private in (False, True)}
         self._names = {is_private: NameTable() for is_private in (False, True)} if is_tracker else {}
-        # By a tracker's address, if it cannot dial us: at which relay others can, and where we are in our own network.
+        # For a tracker that cannot dial us, returns our relayed address and our address in the local network.
         self.elsewhere: Callable[[HostPort], tuple[HostPort, HostPort] | None] = lambda _: None
         self.request_count = 0
-        # Trackers that a repository named: told of that repository's blobs, and of nothing else.
+        # Trackers that a repository names. Only that repository's blobs are announced to them.
         self.scoped: dict[str, set[Oid]] = {}
         self._look_s = 0.0
         self._troubles = Troubles(self._loop.time)
         self._table_troubles = Troubles(self._loop.time)  # used by threads, under the lock
         self.last_answers = last_answers
-        self.also: set[Oid] = set()  # ids of services: what else this node can tell of
-        self.found: set[Oid] = set()  # files of models that were here before, hashed or not
+        self.also: set[Oid] = set()  # ids of services, announced like blobs
+        self.found: set[Oid] = set()  # files of models found on disk, hashed or not
         hub.calls.serve("announce", TrackerAnnouncement, self._announced)
         hub.calls.serve("peers", _PeersQuery, self._listed)
 
@@ -141,7 +141,7 @@ class Announcer:
         self._wake.set()
 
     async def run(self) -> None:
-        """Announces to every tracker whenever something changed and when the interval says so."""
+        """Announces to every tracker after each change and once per interval."""
         version: object = None
         next_at = 0.0
         while True:
@@ -172,7 +172,7 @@ class Announcer:
         return min(intervals, default=INTERVAL_S)  # a reload may have removed the last tracker
 
     async def _announce(self, tracker: str, parts: Sequence[TrackerAnnouncement]) -> float:
-        """Tells a tracker as many parts as it takes; returns when to do it again, in seconds."""
+        """Sends a tracker as many parts as it accepts. Returns the seconds until the next announcement."""
         answer = _Announced(RETRY_S)
         for number, said in enumerate(parts):
             if number and number >= min(answer.parts_max, PARTS_MAX):
@@ -193,7 +193,7 @@ class Announcer:
         return min(max(answer.interval, RETRY_S), 3600.0)
 
     def _is_silent(self, tracker: str, error: MegalfsError | None) -> None:
-        """Whoever runs this node hears of it once, and again when it was well in between."""
+        """Warns once per outage of a tracker, and reports when it answers again."""
         self.last_answers.told(place_of(tracker), error)
         topic = "silent", tracker
         if error is not None:
@@ -204,7 +204,7 @@ class Announcer:
             tell("tracker answers", f"{tracker} answers again", tracker=tracker)
 
     def _say_left_out(self, tracker: str, parts: Sequence[TrackerAnnouncement], answer: _Announced) -> None:
-        """Who looks for what a tracker was not told finds it only by other ways."""
+        """Warns if a tracker accepted only some blobs or names. Peers must find the rest by other means."""
         topic, count = ("left out", tracker, parts[0].is_private), sum(len(each.listing) for each in parts)
         if answer.is_full:
             text = f"{tracker} has no room for all of this node's {count} files and its names"
@@ -221,7 +221,7 @@ class Announcer:
         self._troubles.say(text, topic=topic)
 
     async def _is_ours(self, tracker: str) -> bool:
-        """Whether a tracker has proven that it is of our cluster."""
+        """Whether a tracker has proven that it belongs to our cluster."""
         if self._hub.cluster.is_alone:
             return False
         place = place_of(tracker)
@@ -233,14 +233,14 @@ class Announcer:
             return False
 
     def _announcements(self) -> tuple[list[TrackerAnnouncement], list[TrackerAnnouncement]]:
-        """Of what everybody gets, and of what only our cluster does; each in parts. Blocks."""
+        """Builds the public announcement and the one for our cluster, each in parts. Blocks."""
         states = self._store.states().items()
         held = {oid for oid, state in states if state in {FileState.WHOLE, FileState.SUSPECT}}
-        # Those that we follow too: they are known as long as one machine is up that has what they mean.
+        # Include followed names, so that a name stays known while any machine with its blob is up.
         keys = self._settings.trusted_keys | {self._hub.key.public}
         names = [signed for signed in self._store.names() if signed.key in keys]
         names.sort(key=lambda each: (each.key != self._hub.key.public, -each.record.seq))
-        # What others ask for first, then the files of directories.
+        # Start with the blobs that peers request first. The files of directories follow.
         blobs = dict.fromkeys(self.also, True)
         blobs |= {
             oid: True for oid in (*(each.record.oid for each in names), *self._store.trees()) if oid in held
@@ -288,10 +288,10 @@ class Announcer:
                 await asyncio.gather(*(self._announce(tracker, [said]) for tracker in trackers))
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
-        """Who has a blob, by one tracker's word.
+        """Returns the peers that one tracker lists for a blob.
 
         Raises:
-            TemporaryError, RemoteProtocolError: it did not answer, or with nonsense.
+            TemporaryError, RemoteProtocolError: the tracker did not answer, or its response is invalid.
         """
         listed = await self._ask(tracker, "peers", _PeersQuery(oid.raw), _Listed, self._listed)
         peers = [place_of(tracker)] if listed.is_here else []
@@ -309,7 +309,7 @@ class Announcer:
         shape: type[Found],
         answer: Callable[[Asker, Question], Awaitable[Found]],
     ) -> Found:
-        """Asks a tracker; this very node, where all machines have one list of trackers, by `answer`."""
+        """Asks a tracker. Calls `answer` if this node is the tracker, as when all machines share one list."""
         place = place_of(tracker)
         try:
             return await self._hub.calls.ask(place, service, question, shape)
@@ -319,7 +319,7 @@ class Announcer:
     # --- as a tracker ----------------------------------------------------------------------------------------
 
     async def _announced(self, asker: Asker, said: TrackerAnnouncement) -> _Announced:
-        """A node told what it has; the answer says when to tell again."""
+        """Handles an announcement. The response says when to announce again."""
         self.request_count += 1
         return await for_asker(self._take_in, asker, said)
 
@@ -357,7 +357,7 @@ class Announcer:
         return _Announced(INTERVAL_S, PARTS_MAX, is_full=not has_room)
 
     async def _listed(self, asker: Asker, wanted: _PeersQuery) -> _Listed:
-        """Who has a blob, and whether this node has something of it."""
+        """Lists the peers of a blob, and says whether this node has pieces of it."""
         oid = Oid(wanted.oid)
         known = await for_asker(self.peers_of, oid, asker.key)
         peers = [
@@ -371,7 +371,7 @@ class Announcer:
     def names(
         self, name: str, *, keys: Set[NodeKey], is_any: bool, asker: NodeKey | None = None
     ) -> list[SignedName]:
-        """What others announced of a name, where this is a tracker; to whoever `asker` is."""
+        """The announced records of a name that `asker` may see. Empty unless this node is a tracker."""
         now = self._loop.time()
         tables = [
             table for is_private, table in self._names.items() if self._tells(asker, is_private=is_private)
@@ -380,7 +380,7 @@ class Announcer:
             return [each for table in tables for each in table.find(name, keys=keys, is_any=is_any, now=now)]
 
     def peers_of(self, oid: Oid, asker: NodeKey | None = None) -> list[tuple[TrackedPeer, bool]]:
-        """Some of the nodes that announced a blob, and whether each has all of it; to whoever `asker` is."""
+        """Some nodes that announced a blob and that `asker` may see, and whether each has the whole blob."""
         self.request_count += 1
         now = self._loop.time()
         tables = [
@@ -397,7 +397,7 @@ class Announcer:
 
 
 def _only(parts: Sequence[TrackerAnnouncement], oids: set[Oid]) -> list[TrackerAnnouncement]:
-    """An announcement for one repository's tracker: what else lies here, and its names, is not its business."""
+    """Filters an announcement for a repository's tracker, which must not see other blobs or any names."""
     blobs = [(oid, is_whole) for said in parts for oid, is_whole in said.listing.blobs() if oid in oids]
     starts = range(0, max(1, len(blobs)), BLOBS_PER_PART_MAX)
     listings = (Listing.of(dict(blobs[at : at + BLOBS_PER_PART_MAX])) for at in starts)

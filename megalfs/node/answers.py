@@ -1,4 +1,4 @@
-"""What this node tells other nodes of its files when they call."""
+"""Answers other nodes' requests about this node's files."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from megalfs.node.swarms import Swarms
 from megalfs.node.threads import for_asker
 from megalfs.store.blobs import Store
 
-PART_BYTES = 512 << 10  # of a manifest: what the swarm has to say waits no longer than for that
-HASHING_S = 2.0  # in which a gigabyte or two is hashed
+PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
+HASHING_S = 2.0  # enough to hash a gigabyte or two
 
 
 class Answers:
-    """Answers `questions.py`."""
+    """Handles the requests defined in `questions.py`."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Answers:
     ) -> None:
         """
         Args:
-            absence, names_of, meaning_of, may_read, readers_of: of the node.
+            absence, names_of, meaning_of, may_read, readers_of: see these methods of `PeerNode`.
         """
         self._store = store
         self._swarms = swarms
@@ -62,7 +62,7 @@ class Answers:
         self._readers_of = readers_of
 
     def serve(self, calls: Calls) -> None:
-        """Has all of them answered."""
+        """Registers all handlers."""
         calls.serve("offers", WantedBlob, self._offers)
         calls.serve("manifest", WantedManifest, self._manifest)
         calls.serve("names", WantedName, self._names)
@@ -79,7 +79,7 @@ class Answers:
 
     def _held(self, oid: Oid) -> Held:
         held = self._swarms.offers(oid)
-        if held or self._store.holds(oid):  # without a manifest all of it can be had, at `/v1/file`
+        if held or self._store.holds(oid):  # `/v1/file` serves the whole blob even without a manifest
             readers = self._readers_of(oid)
             return Held(held, readers=None if readers is None else [key.raw for key in readers][:READERS_MAX])
         absence = self._absence(f"manifest of {oid}", oid)

@@ -1,4 +1,4 @@
-"""The library's front door: run a pull, run a node. The command line and every other front end call these."""
+"""The library's entry points: run a pull, run a node. The command line and all other front ends use them."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 PROGRESS_INTERVAL_S = 0.1
-REPORT_SHARE_MAX = 0.1  # of the event loop: adding up 10,000 files takes 30 ms
-# Where a pull shares, beside a node on the first of them; any other port when all are taken.
+REPORT_SHARE_MAX = 0.1  # share of the event loop's time; adding up 10,000 files takes 30 ms
+# Ports on which a pull serves peers. A node may hold the first. If all are taken, any free port is used.
 PULL_PORTS = range(7427, 7448)
 
 
@@ -56,7 +56,7 @@ class NodeInfo(Struct, frozen=True):
 
 
 async def http_server(node: PeerNode) -> HttpServer:
-    """What answers HTTP; the event loop goes on while aiohttp is imported."""
+    """Creates the HTTP server. A thread imports aiohttp, so the event loop keeps running."""
 
     def load() -> Callable[[PeerNode], HttpServer]:
         from megalfs.node.http.server import AioHttpServer
@@ -140,10 +140,10 @@ async def run_pull(
 async def open_weights(
     target: HfTarget, options: PullOptions, *, store: Store, settings: Settings
 ) -> HfWeights:
-    """Finds out who has the weights of a model at the Hub; any part of them can be read then.
+    """Finds the sources of a Hub model's weights. The result can read any part of them.
 
     Raises:
-        MegalfsError: the Hub refuses or is not well, or has no safetensors files there.
+        MegalfsError: the Hub refuses or is unavailable, or the model has no safetensors files.
     """
     assert options.hf is not None
     node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
@@ -165,7 +165,7 @@ def _found(store: Store, options: PullOptions, settings: Settings) -> FoundModel
 
 
 async def _ends_before(stop: asyncio.Event, work: asyncio.Task[Any]) -> bool:
-    """Waits for the work, and raises what it raised; when `stop` comes first, cancels it."""
+    """Waits for the work and propagates its exception. Cancels the work if `stop` is set first."""
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait({work, stopping}, return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
@@ -186,7 +186,10 @@ async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T
 
 
 async def _until_out(node: PeerNode, stop: asyncio.Event, *, within_s: float) -> None:
-    """Until others have what this node read of an origin for all of them; no longer than the pull itself took."""
+    """Waits until peers have the pieces that this node read from an origin for the swarm.
+
+    The wait lasts at most as long as the pull took.
+    """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
             while node.swarms.is_only_holder and not stop.is_set():  # noqa: ASYNC110 - no event tells
@@ -197,7 +200,7 @@ async def _share(node: PeerNode, options: PullOptions) -> None:
     if options.listen is not None:
         await node.start(options.listen, http=http_server, answers_at_once=False)
     else:
-        # The port in the settings is a seeder's, which may run beside this pull.
+        # The configured port belongs to a seeder, which may run alongside this pull.
         host = node.settings.listen.host if node.settings.listen is not None else "0.0.0.0"  # noqa: S104 - so peers reach us
         await node.start(HostPort(host, 0), http=http_server, ports=PULL_PORTS, answers_at_once=False)
     node.is_ready = True
@@ -228,13 +231,13 @@ async def run_node(
     exclude: Sequence[str] = (),
     on_start: Callable[[PeerNode], None] = lambda _: None,
 ) -> None:
-    """Serves what is published, and `paths` once they are, until `stop` is set; then drains.
+    """Publishes `paths` and serves all published blobs until `stop` is set, then drains.
 
     Args:
         progress, name, exclude: for `paths`, as in `publish_link`.
-        ports: instead of the port of `listen`, the first of these that is free, else any.
-        opened: a socket that listens already, instead of `listen`.
-        on_start: told of the node as soon as it listens.
+        ports: replaces the port of `listen`. The first free one is used, or any port if all are taken.
+        opened: a listening socket to use instead of `listen`.
+        on_start: called with the node as soon as it listens.
 
     Raises:
         BusyError: the port is taken, or another node runs on this root.
@@ -273,7 +276,7 @@ async def run_node(
 
 
 async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> SigningKey:
-    """The root came to another machine: its key goes on, unless the one before still answers with it."""
+    """Returns the key for a root that moved here. Renews it if the previous machine still uses it."""
     node = PeerNode(store, settings, key)
     try:
         twin = await find_twin(node)
@@ -311,7 +314,7 @@ async def _publish_all(
     exclude: Sequence[str],
 ) -> list[PublishedLink]:
     def go_on(size: int) -> None:
-        # A thread cannot be cancelled, and the process ends only with it: hours later, for a large file.
+        # A thread cannot be cancelled, and the process waits for it at exit. A large file could take hours.
         if stop.is_set():
             raise CancelledByUserError("stopped", exit_code=143)
         if progress is not None:
@@ -334,7 +337,7 @@ async def _publish_all(
 
 
 def _key(store: Store, *, create: bool) -> SigningKey:
-    """The root's key; a pull of a root that has none makes one for this process only."""
+    """Returns the root's key. If the root has none, a pull uses a temporary key for this process."""
     import secrets
 
     key = store.root.load_or_create_key() if create else store.root.load_key()

@@ -1,7 +1,7 @@
-"""Which other versions of a blob the two ends of each link have: what is sent is the difference to one of these.
+"""Tracks bases: other versions of a blob that both ends of a link have. Only a delta crosses the link.
 
-Whoever pulls says which it has. Whoever sends and has one too takes the difference to it. Neither hears of a blob that
-it may not read: a difference would tell its bytes.
+The receiver announces its bases. A sender that has one of them sends deltas against it. A blob that the peer may not
+read is never announced or used as a base, since a delta would reveal its bytes.
 """
 
 from __future__ import annotations
@@ -19,46 +19,46 @@ from megalfs.store.blobs import Store
 
 
 class SwarmBases:
-    """Of one swarm. For the event loop; `sent_to` and `taken_from` for any thread.
+    """The bases of one swarm. Use it on the event loop; `sent_to` and `taken_from` are thread-safe.
 
     Attributes:
-        here: of a pull, the versions that this disk has.
+        here: during a pull, the versions on the local disk.
     """
 
     def __init__(self, store: Store, manifest: Manifest, may_read: Callable[[NodeKey, Oid], bool]) -> None:
         """
         Args:
-            may_read: whether a node gets a blob.
+            may_read: whether a node may read a blob.
         """
         self.here: Sequence[Oid] = ()
         self._store = store
         self._manifest = manifest
         self._may_read = may_read
-        self._sent: dict[int, Bases] = {}  # by the session on which differences to them go out
-        self._taken: dict[int, Bases] = {}  # and come in
+        self._sent: dict[int, Bases] = {}  # bases of outgoing deltas, by session
+        self._taken: dict[int, Bases] = {}  # bases of incoming deltas, by session
 
     def offer(self, session: Session) -> None:
-        """Says what we take differences to."""
+        """Announces our bases to a peer."""
         self._put(self._taken, session, self.here)
         if (bases := self._taken.get(session.id)) is not None:
             session.send(HaveBases(self._manifest.id, bases.oids))
 
     def offered(self, session: Session, oids: Iterable[Oid]) -> None:
-        """The other end says what it takes differences to."""
+        """Records the bases that a peer announced."""
         self._put(self._sent, session, oids)
 
     def misled(self, session: Session) -> None:
-        """A difference gave wrong bytes. The base may have changed at either end: from here on there is none."""
+        """Stops accepting deltas after one gave wrong bytes. The base may have changed at either end."""
         if session.id in self._taken:
             _close(self._taken, session.id)
             session.send(HaveBases(self._manifest.id, ()))
 
     def sent_to(self, session: Session) -> Bases | None:
-        """What it is sent differences to."""
+        """The bases for deltas that we send to a peer."""
         return self._sent.get(session.id)
 
     def taken_from(self, session: Session) -> Bases | None:
-        """What it may send differences to."""
+        """The bases for deltas that a peer may send to us."""
         return self._taken.get(session.id)
 
     def left(self, session: Session) -> None:
@@ -72,13 +72,13 @@ class SwarmBases:
             bases.let_go_below(directory)
 
     def take_none(self) -> None:
-        """The pull has ended."""
+        """Closes the bases of incoming deltas when the pull has ended."""
         self.here = ()
         for number in list(self._taken):
             _close(self._taken, number)
 
     def close(self) -> None:
-        """Closes all of them."""
+        """Closes all bases."""
         self.take_none()
         for number in list(self._sent):
             _close(self._sent, number)

@@ -1,11 +1,11 @@
-"""Questions between nodes, asked and answered on the connection that they have.
+"""Remote calls between nodes, over their existing connection.
 
     node.calls.serve("weather", Wanted, answer)          async def answer(asker: Asker, wanted: Wanted) -> Struct
     found = await node.calls.ask(place, "weather", Wanted(...), Found)
 
-Questions and answers are Structs, and travel as msgpack maps: a field that one of the two versions lacks is skipped, or
-has its default. They have a MiB at most; what is longer is a stream (`net/p2p/stream.py`). What the handler raises is
-raised at the node that asked. Who asks has proven his key, and is one of those that may ask at all.
+Requests and responses are Structs, sent as msgpack maps. Between different versions, an unknown field is skipped and a
+missing field gets its default. A message has at most 1 MiB; longer data needs a stream (`net/p2p/stream.py`). A
+handler's error is raised at the calling node. Every caller has proven its key and is allowed to connect.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from megalfs.node.threads import asker as asker_address
 from megalfs.node.threads import wait_for_loop
 
 ANSWER_S_MAX = 10.0
-OPEN_CALLS_MAX = 64  # of one node
+OPEN_CALLS_MAX = 64  # per peer
 
 Question = TypeVar("Question", bound=Struct)
 Found = TypeVar("Found", bound=Struct)
@@ -46,11 +46,11 @@ Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class OwnNodeError(RemoteProtocolError):
-    """Whoever was dialled is this very process."""
+    """The dialled address belongs to this process."""
 
 
 class Asker(Struct, frozen=True):
-    """Who asks: a process of a key, and the address that it calls from."""
+    """The caller: its key, its process and its source address."""
 
     key: NodeKey
     instance: bytes
@@ -63,12 +63,12 @@ class _Service(Struct, frozen=True):
 
 
 class Calls:
-    """What this node answers, and what it waits for. For the event loop; threads have `from_thread`."""
+    """This node's call handlers and pending calls. Use it on the event loop; threads use `from_thread`."""
 
     def __init__(self, connect: Callable[[str, int], Awaitable[Session]]) -> None:
         """
         Args:
-            connect: gives the session with whoever listens at a host and port; raises MegalfsError.
+            connect: returns the session with the node at a host and port; raises MegalfsError.
         """
         self._connect = connect
         self._loop = asyncio.get_running_loop()
@@ -86,11 +86,11 @@ class Calls:
         question: type[Question],
         answer: Callable[[Asker, Question], Awaitable[Struct]],
     ) -> None:
-        """Has questions to a service answered. What blocks goes through `threads.for_asker`."""
+        """Registers the handler of a service. Handlers run blocking work through `threads.for_asker`."""
         self._services[service] = _Service(question, answer)
 
     def received(self, session: Session, message: Call | Answer | Refuse) -> None:
-        """A message of a session's control connection."""
+        """Handles a message from a session's control connection."""
         if isinstance(message, Call):
             if self._open_count.get(session, 0) >= OPEN_CALLS_MAX:
                 busy = BusyError(f"{OPEN_CALLS_MAX} questions are open already")
@@ -101,7 +101,7 @@ class Calls:
             return
         waiting = self._waiting.get(session, {}).pop(message.number, None)
         if waiting is None or waiting.done():
-            return  # who asked has gone
+            return  # the caller no longer waits
         if isinstance(message, Answer):
             waiting.set_result(message.body)
         else:
@@ -140,13 +140,13 @@ class Calls:
     # --- asking ----------------------------------------------------------------------------------------------
 
     async def ask(self, place: HostPort, service: str, question: Struct, shape: type[Found]) -> Found:
-        """Asks whoever listens at an address.
+        """Calls a service of the node at an address.
 
         Raises:
-            OwnNodeError: this node does.
-            TemporaryError: nobody answers there, or not in time.
-            RemoteProtocolError: the answer is none.
-            MegalfsError: of the kind of the refusal.
+            OwnNodeError: the address belongs to this node.
+            TemporaryError: the node is unreachable, or the call timed out.
+            RemoteProtocolError: the response is invalid.
+            MegalfsError: the node refused; the class matches the kind of refusal.
         """
         return (await self._ask_session(place, service, question, shape))[1]
 
@@ -188,20 +188,20 @@ class Calls:
             raise TemporaryError(f"{session.name} did not answer within {ANSWER_S_MAX:.0f} s") from error
         finally:
             waiting.pop(number, None)
-            # Others may have asked since this answer came: their questions stand in a new table.
+            # Calls made since this response arrived may be in a new table, which must stay.
             if not waiting and self._waiting.get(session) is waiting:
                 del self._waiting[session]
 
     def is_busy(self, session: Session) -> bool:
-        """Whether a question of either side is open."""
+        """Whether a call is pending in either direction."""
         return session in self._waiting or session in self._open_count
 
     def left(self, session: Session) -> None:
-        """The session has ended: nobody will answer."""
+        """Fails the pending calls of a session that has ended."""
         for answer in self._waiting.pop(session, {}).values():
             if not answer.done():
                 answer.set_exception(TemporaryError(f"{session.name} went away: {session.closing_reason}"))
 
     async def close(self) -> None:
-        """Answers nobody any longer."""
+        """Cancels the running handlers."""
         await self._tasks.close()

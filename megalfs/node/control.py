@@ -56,10 +56,10 @@ class SeedOptions(Struct, frozen=True):
 
 
 def hand_over(root: Root, running: RunningNode, options: SeedOptions) -> list[str]:
-    """Has the running node obey the options until it stops. Returns its warnings.
+    """Applies the options to the running node until it stops. Returns the node's warnings.
 
     Raises:
-        BusyError: it cannot obey all of them, and has changed nothing.
+        BusyError: the node cannot apply all options, and has changed nothing.
     """
     if options == SeedOptions():
         return []

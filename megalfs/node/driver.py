@@ -1,7 +1,7 @@
-"""Drives one swarm: feeds the core what happened, performs the effects it returns, owns its clock.
+"""Drives one swarm: passes events to the core, performs the returned effects, and runs the timer.
 
-Decisions are the core's and are synchronous; nothing is awaited between reading its state and changing it.
-Everything here runs on the event loop. Lane threads report through the hub, which posts to the loop.
+The core makes all decisions, synchronously. Nothing is awaited between reading its state and changing it. Everything
+here runs on the event loop. Lane threads report through the hub, which posts to the loop.
 """
 
 from __future__ import annotations
@@ -47,18 +47,19 @@ log = logging.getLogger(__name__)
 MIB = 1 << 20
 
 PEERS_TOLD_MAX = 50
-# Who is new is told together: sixteen nodes that begin together would each hear 200 messages of one address.
+# New peers are announced in batches. Otherwise 16 nodes that start together would each get 200 messages with one
+# address each.
 NEWCOMERS_S = 0.02
-RELAYS_MAX = 2  # of one peer
+RELAYS_MAX = 2  # per peer
 
 
 def _told(session: Session) -> list[PeerAddress]:
-    """How other peers hear of this one; nothing when it cannot be dialled."""
+    """A peer's addresses for peer exchange. Empty if it cannot be dialled."""
     return [PeerAddress(each.host, each.port, session.hello.instance) for each in session.addresses]
 
 
 class _UploadCount(Struct):
-    """What one peer was sent, and how many runs lanes still send to it."""
+    """The bytes sent to one peer, and the number of runs still being sent."""
 
     key: NodeKey
     size: int = 0
@@ -100,12 +101,12 @@ class SwarmDriver:
         self.manifest = manifest
         self.bases = bases
         self.parts = manifest.parts
-        """What this swarm calls pieces."""
+        """The pieces of this swarm."""
         self.totals = Tally()
         self.names: dict[PeerId, str] = {}
         self._origin_names: set[str] = set()
         self.is_origin_failing = False
-        """The last that was asked of an origin did not come."""
+        """Whether the latest request to an origin failed."""
         self.origin_failures = 0
         self._hub = hub
         self._source = source
@@ -117,14 +118,14 @@ class SwarmDriver:
         self._exchanges = exchanges
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[PeerId, Session] = {}
-        self._newcomers: list[Session] = []  # of whom the others have not heard yet
+        self._newcomers: list[Session] = []  # not yet announced to the other peers
         self._web_seeds: dict[PeerId, WebSeed] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._expected_count = 0
         self._is_closed = False
         self._is_draining = False
         self._sent: dict[PeerId, _UploadCount] = {}
-        self._incomparable: set[int] = set()  # sessions with nodes that count other pieces
+        self._incomparable: set[int] = set()  # sessions whose peers have a different piece count
         self._encoded_message: SwarmMessage | None = None
         self._encoded = b""
         self.swarm = Swarm(
@@ -157,10 +158,10 @@ class SwarmDriver:
         return list(self._sessions.values())
 
     def join(self, session: Session) -> asyncio.Event:
-        """Tells a node that we take part; it answers with its own Join when it does too.
+        """Sends Join to a peer. The peer answers with its own Join if it takes part too.
 
         Returns:
-            What is set once it takes part no longer, or has said that it does not.
+            An event that is set when the peer leaves or declines.
         """
         if session.is_closed:
             return session.closed
@@ -176,9 +177,10 @@ class SwarmDriver:
         return end
 
     def joined(self, session: Session, piece_count: int) -> None:
-        """The other side takes part: from here on the core knows it.
+        """Adds a peer that has joined to the core's swarm.
 
-        Not where it cuts the blob into another number of pieces: none of its words would fit. It may have the file.
+        A peer with a different piece count is declined, although it may have the file. Its piece numbers would not
+        match ours.
         """
         if piece_count != self.parts.count:
             self._decline(session, piece_count)
@@ -216,7 +218,7 @@ class SwarmDriver:
             end.set()
 
     def _introduce(self, session: Session) -> None:
-        """Peer exchange: the newcomer hears of the others, and they of the newcomer."""
+        """Peer exchange: introduces a new peer and the existing peers to each other."""
         if not self._exchanges:
             return
         self._tell(session, self._sessions.values())
@@ -224,7 +226,7 @@ class SwarmDriver:
         self._announce(session)
 
     def _announce(self, session: Session) -> None:
-        """The others hear of a node soon."""
+        """Schedules the announcement of a peer to the other peers."""
         if not self._newcomers:
             self._loop.call_later(NEWCOMERS_S, self._tell_newcomers)
         self._newcomers.append(session)
@@ -232,27 +234,27 @@ class SwarmDriver:
     def _tell_newcomers(self) -> None:
         newcomers, self._newcomers = self._newcomers, []
         for session in self._sessions.values():
-            # Itself a newcomer, it has heard of those before it.
+            # A new peer already knows the peers that joined before it.
             later = newcomers[newcomers.index(session) + 1 :] if session in newcomers else newcomers
             here = [other for other in later if PeerId(other.id) in self._sessions]
             for at in range(0, len(here), PEERS_TOLD_MAX):
                 self._tell(session, here[at : at + PEERS_TOLD_MAX])
 
     def _tell(self, session: Session, others: Iterable[Session]) -> None:
-        """Names others to a node, those that can be dialled, as many as one message may."""
+        """Sends a peer the addresses of other dialable peers, up to the limit of one message."""
         addresses = tuple(address for other in others for address in _told(other))
         if addresses:
             session.send(Peers(self.manifest.id, addresses[:PEERS_TOLD_MAX]))
 
     def tell_relays(self, sessions: Iterable[Session]) -> None:
-        """Tells nodes at which relays others reach this one."""
+        """Sends peers this node's relayed addresses."""
         addresses = [PeerAddress(each.host, each.port, self._hub.instance) for each in self._hub.relayed]
         if addresses and self._exchanges:
             for session in sessions:
                 session.send(Peers(self.manifest.id, tuple(addresses)))
 
     def update_addresses(self, session: Session, relayed: Sequence[PeerAddress]) -> None:
-        """A node said so of itself: the others hear of it."""
+        """Records the relayed addresses that a peer reports for itself, and passes them on."""
         found = [HostPort(peer.host, peer.port) for peer in relayed[:RELAYS_MAX]]
         addresses = list(dict.fromkeys([*session.addresses[:1], *found]))
         if addresses != session.addresses:
@@ -260,17 +262,17 @@ class SwarmDriver:
             self._announce(session)
 
     def expect(self, count: int) -> None:
-        """So many nodes are in the swarm or on their way into it: when it is one, it gets a second lane."""
+        """Sets the number of peers that have joined or are about to. A single peer gets a second lane."""
         self._expected_count = count
         for session in self._sessions.values():
             self._hub.want_lanes(session, self._lanes_per_session())
 
     def _lanes_per_session(self) -> int:
-        # Two threads fill two cores; with several peers one lane each does, and more of them only cost.
+        # Two threads fill two cores. With several peers one lane each is enough, and more only add overhead.
         return 2 if max(self._expected_count, len(self._sessions)) <= 1 else 1
 
     def left(self, session: Session) -> None:
-        """The session ended, or the node takes part no longer."""
+        """Removes a peer whose session ended or that left the swarm."""
         peer = PeerId(session.id)
         if (end := session.joins_sent.pop(self.manifest.id, None)) is not None:
             end.set()
@@ -284,7 +286,7 @@ class SwarmDriver:
             self._arrival.source_lost()
 
     def _tell_sent(self, peer: PeerId) -> None:
-        """Of a peer that has left, once no lane sends to it any more."""
+        """Logs the upload to a peer, once the peer has left and no lane sends to it."""
         sent = self._sent.get(peer)
         if sent is None or sent.open_count or peer in self._sessions:
             return
@@ -299,7 +301,7 @@ class SwarmDriver:
             )
 
     def received(self, session: Session, message: SwarmMessage) -> None:
-        """A control message of this swarm; raises RemoteProtocolError."""
+        """Handles a control message of this swarm; raises RemoteProtocolError."""
         peer = PeerId(session.id)
         if peer not in self._sessions:
             return
@@ -314,7 +316,7 @@ class SwarmDriver:
     def add_origin(
         self, url: str, *, proxies: Mapping[str, str], limiter: Limiter, headers: Mapping[str, str]
     ) -> None:
-        """Adds a plain HTTP server that has the whole blob; `headers` are sent to it and to nobody else."""
+        """Adds a plain HTTP server that has the whole blob. `headers` are sent only to that server."""
         assert self._sink is not None
         peer = self._hub.next_peer_id()
         self.names[peer] = name = shown_url(url)
@@ -372,7 +374,7 @@ class SwarmDriver:
         return self._sink
 
     def bases_for(self, session: Session) -> BaseReader | None:
-        """What a node may take differences to."""
+        """The bases for deltas that a peer may send to us."""
         return self.bases.taken_from(session)
 
     def arriving(self, session: Session, first: int, count: int) -> None:
@@ -386,7 +388,7 @@ class SwarmDriver:
         self._verified_many([(PeerId(session.id), first, count) for session, first, count in parts])
 
     def corrupt(self, session: Session, pieces: list[int]) -> None:
-        """Wrong bytes from a node."""
+        """A peer sent wrong bytes."""
         self._corrupt(PeerId(session.id), pieces)
 
     def interrupted(self, session: Session) -> None:
@@ -396,31 +398,31 @@ class SwarmDriver:
             self._step()
 
     def progressed(self, session: Session, size: int) -> None:
-        """Bytes of a granule came from a node that is too slow to fill it soon."""
+        """A slow peer sent part of a granule, and will not complete it soon."""
         self._progressed(PeerId(session.id), size)
 
     def saved(self, session: Session, size: int) -> None:
-        """Of what a node sends, so many bytes did not have to come."""
+        """Counts bytes from a peer that did not have to cross the link."""
         session.totals.bytes_saved += size
         self.totals.bytes_saved += size
 
     def misled(self, session: Session) -> None:
-        """A difference from a node gave wrong bytes, which is nobody's fault."""
+        """A delta from a peer gave wrong bytes. The peer is not blamed."""
         log.info("peer %s: a difference to another version gave wrong bytes", session.name)
         if not self._is_closed:
             self.bases.misled(session)
 
     def _progressed(self, peer: PeerId, size: int) -> None:
         if not self._is_closed:
-            self.swarm.progressed(peer, size, now=self._loop.time())  # wants nothing: it only buys time
+            self.swarm.progressed(peer, size, now=self._loop.time())  # no effects; only extends deadlines
 
     def have_chunks(self) -> Bitfield:
-        """The chunks of which all is here."""
+        """The chunks that are complete here."""
         return self.parts.whole_chunks(self.swarm.have)
 
     def found(self, first: int, count: int) -> None:
         """Pieces were found on this disk and are in the partial."""
-        if self._is_closed:  # the partial may count under another manifest by now
+        if self._is_closed:  # the partial may belong to another manifest by now
             return
         self.totals.bytes_reused += self.parts.extent(first, count)[1]
         self.swarm.verified(None, first, count, now=self._loop.time())
@@ -428,7 +430,7 @@ class SwarmDriver:
         self._step()
 
     def not_found(self, first: int, count: int) -> None:
-        """Pieces that a local source was to bring could not be had there."""
+        """Releases pieces that a local source failed to supply."""
         if self._is_closed:
             return
         self.swarm.release(first, count, now=self._loop.time())
@@ -470,7 +472,7 @@ class SwarmDriver:
     # --- effects -----------------------------------------------------------------------------------------
 
     def _step(self) -> None:
-        """Performs everything the core wants, then sleeps until its next deadline."""
+        """Performs all effects of the core, then sets the timer for its next deadline."""
         if self._is_draining or self._is_closed:
             return
         self._is_draining = True
@@ -485,7 +487,7 @@ class SwarmDriver:
             self._wake_at(deadline)
 
     def _wake_at(self, deadline: float) -> None:
-        # Most deadlines only move away, and waking early does no harm: the timer is set anew when it goes off.
+        # Most deadlines only move later. Waking early is harmless, since the timer is set again when it fires.
         if self._timer is not None:
             if self._timer.when() <= deadline:
                 return
@@ -564,7 +566,7 @@ class SwarmDriver:
         self._step()
 
     def _has_changed(self) -> bool:
-        """Whether the file that we serve from is another one by now; then this swarm ends."""
+        """Whether the served file has changed. If so, this swarm ends."""
         try:
             self._source.check()
         except StoreError:
@@ -590,7 +592,7 @@ class SwarmDriver:
             self._hub.post(function, *arguments)
 
     def close(self) -> None:
-        """Takes no part any longer: tells the peers, ends the web seeds, keeps the sessions."""
+        """Leaves the swarm: notifies the peers and closes the web seeds. The sessions stay open."""
         if self._is_closed:
             return
         self._is_closed = True

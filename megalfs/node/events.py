@@ -1,21 +1,21 @@
-"""What a server tells whoever runs it: one line for each thing that is done, nothing for each piece.
+"""A server's event log for its operator: one line per finished action, none per piece.
 
-People read a sentence on a terminal; a log has the name of the event and its facts, which programs can read.
+A terminal shows a sentence. A log gets the event's name and its fields in machine-readable form.
 """
 
 from __future__ import annotations
 
 import logging
 
-EVENTS = "megalfs.events"  # off, but in servers: whoever pulls sees progress
+EVENTS = "megalfs.events"  # enabled only in servers; a pull shows progress instead
 log = logging.getLogger(EVENTS)
 
 
 def tell(event: str, text: str = "", /, **facts: str | float) -> None:
-    """Tells of an event.
+    """Logs an event.
 
     Args:
-        text: the sentence for people; "" for what only a log is to have.
+        text: the sentence for a terminal; "" if the event belongs only in a log.
         facts: sizes in bytes, durations in seconds.
     """
     if log.isEnabledFor(logging.INFO):
@@ -23,5 +23,5 @@ def tell(event: str, text: str = "", /, **facts: str | float) -> None:
 
 
 def warn(event: str, text: str, /, **facts: str | float) -> None:
-    """As `tell`, of what somebody should look at."""
+    """As `tell`, for an event that needs the operator's attention."""
     log.warning("%s", text, extra={"event": event, "facts": facts})

@@ -1,4 +1,4 @@
-"""`publish --to`: what this root published goes to a bucket, from which a cluster can start when no node is up."""
+"""`publish --to`: uploads published blobs to a bucket, so that a cluster can start when no node is up."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OBJECTS_AT_ONCE = 8
 
 
 class Filled(Struct):
-    """What was sent: objects and their bytes. What the bucket had already does not count."""
+    """The uploaded objects and bytes, excluding those that the bucket already had."""
 
     files: int = 0
     bytes: int = 0
@@ -32,14 +32,16 @@ class Filled(Struct):
 def fill(
     url: str, store: Store, oid: Oid, kind: Kind, *, name: SignedName | None, reached: Callable[[int], None]
 ) -> Filled:
-    """Sends a blob, or a tree with its files, that the bucket has not; the name last, so that it never leads nowhere.
+    """Uploads a blob, or a tree with its files, and skips objects that the bucket has.
+
+    The name is uploaded last, so it never points to a missing blob.
 
     Args:
-        reached: told of bytes that are there, also those that were.
+        reached: called with byte counts as the upload advances, including skipped objects.
 
     Raises:
-        StoreError: a file is not as it was published.
-        MegalfsError: the bucket did not take it.
+        StoreError: a file has changed since it was published.
+        MegalfsError: the bucket did not accept the upload.
     """
     bucket, stop = Bucket(url), StopSignal()
     done, counting = Filled(), threading.Lock()
@@ -83,7 +85,7 @@ def _files_of(store: Store, oid: Oid, kind: Kind) -> dict[Oid, int]:
 
 
 def _steps(reached: Callable[[int], None]) -> Callable[[int], None]:
-    """Takes how many bytes of one file are there, and tells how many came."""
+    """Returns a callback that turns one file's running byte total into increments for `reached`."""
     before = 0
 
     def step(count: int) -> None:

@@ -1,4 +1,4 @@
-"""Tells trackers what this machine keeps, and shows what they know of all: `GET /v1/fleet`, and the page at `/`."""
+"""Reports this machine's kept names to trackers, and shows all machines at `GET /v1/fleet` and `/`."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ RETRY_S = 5.0
 REMEMBER_S = 60.0
 LEAVE_S_MAX = 2.0
 LOOK_S = 1.0
-LOOK_SHARE = 100  # of the CPU time that a look at all kept names took
+LOOK_SHARE = 100  # pause as a multiple of the CPU time for checking all kept names
 FORGET_PATH = "/v1/local/fleet/forget"
-# Texts of other machines reach the page as text; this holds even if one did not.
+# The page inserts strings from other machines as plain text. This policy is a second line of defence.
 _HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
@@ -70,7 +70,7 @@ _HEADERS = {
 
 
 class _Told(Struct):
-    """When to tell again, in seconds, and how many names may be told then."""
+    """The seconds until the next report, and how many names that report may hold."""
 
     interval: float
     names_max: int = OLDER_NAMES_MAX
@@ -84,13 +84,13 @@ class _FleetQuery(Struct):
 
 
 class _Retired(Struct):
-    """A machine that does not come back."""
+    """A machine that is permanently gone."""
 
     name: str
 
 
 class _Forgotten(Struct):
-    """Whether it is forgotten now; False: it is there, None: nobody knows it."""
+    """True if the machine was removed, False if it is still active, None if it is unknown."""
 
     is_gone: bool | None
 
@@ -106,7 +106,7 @@ class _Known(Struct):
 
 
 class FleetService:
-    """For every server. As `node.node.Service`."""
+    """The fleet service, which every server runs. Implements `node.node.Service`."""
 
     def __init__(self, node: PeerNode) -> None:
         self._node = node
@@ -115,15 +115,15 @@ class FleetService:
         self._path = node.store.root.host / "fleet.json"
         self._remembered: set[bytes] = set()
         self._remembered_at = self._look_s = 0.0
-        self._last: MachineState | None = None  # what the trackers were told
-        self._names_max: dict[str, int] = {}  # that each of them takes
+        self._last: MachineState | None = None  # the latest report to the trackers
+        self._names_max: dict[str, int] = {}  # by tracker
         node.calls.serve("fleet-state", MachineState, self._told)
         node.calls.serve("fleet", _FleetQuery, self._known)
         node.calls.serve("fleet-forget", _Retired, self._forget)
         node.guard.logins.append(lambda request: request.path == FORGET_PATH and uid_of(request) is not None)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """For people and programs."""
+        """The status page and the JSON routes."""
         return [
             web.get("/", self._page),
             web.get("/v1/fleet", self._document),
@@ -131,7 +131,7 @@ class FleetService:
         ]
 
     async def start(self) -> None:
-        """Begins to tell."""
+        """Loads the saved machines and starts reporting."""
         try:
             told = msgspec.json.decode(await asyncio.to_thread(self._path.read_bytes), type=list[Told])
         except FileNotFoundError:
@@ -143,7 +143,7 @@ class FleetService:
         self._tasks.start(self._tell())
 
     async def close(self) -> None:
-        """Tells the trackers that this machine is not looked after: who waits for all of them waits for it, too."""
+        """Reports this node as stopped, so that a client that waits for all machines waits for it too."""
         await self._tasks.close()
         if self._last is not None:
             gone = [replace(each, state="failed", why=STOPPED) for each in self._last.kept]
@@ -154,7 +154,7 @@ class FleetService:
         await self._remember()
 
     async def _remember(self) -> None:
-        """Who is there, for the next start: a machine that never comes back is missed then, too."""
+        """Saves the known machines, so that a missing machine is still noticed after a restart."""
         now = self._node.now()
         told = self._fleet.told(now=now, date=time.time())  # noqa: TID251 - outlives this process
         keys = {each.key for each in told} - {self._node.key.public.raw}
@@ -184,7 +184,7 @@ class FleetService:
             await self._pause(interval_s, states)
 
     async def _tell_all(self, state: MachineState) -> float:
-        """Returns when to tell again, in seconds."""
+        """Reports to all trackers. Returns the seconds until the next report."""
         await self._told(Asker(self._node.key.public, self._node.hub.instance, ""), state)
         answers = await asyncio.gather(
             *(self._tell_one(each, state) for each in self._node.settings.trackers)
@@ -192,7 +192,7 @@ class FleetService:
         return min(answers, default=RETRY_S)
 
     def _troubles(self) -> Iterator[Trouble]:
-        """What is wrong with this machine, beside the names that it keeps."""
+        """This machine's problems, other than those of its kept names."""
         for each in self._node.last_answers.silent():
             since = (
                 datetime.fromtimestamp(each.at, UTC).strftime("since %Y-%m-%d %H:%M UTC") if each.at else ""
@@ -201,7 +201,7 @@ class FleetService:
         yield from self._node.troubles.values()
 
     async def _pause(self, interval_s: float, states: object) -> None:
-        """Until it is time, or a name has come to another state."""
+        """Waits until the interval ends or a name changes its state."""
         end_s = self._node.now() + interval_s
         while (left_s := end_s - self._node.now()) > 0:
             await asyncio.sleep(min(left_s, max(LOOK_S, LOOK_SHARE * self._look_s)))
@@ -212,7 +212,7 @@ class FleetService:
                 return
 
     def _states(self, keeping: Keeping) -> object:
-        """The facts whose change trackers hear of at once."""
+        """The values whose change is reported to trackers immediately."""
         kept = [
             (each.name, each.state, each.have, each.version, each.hook, bool(each.why))
             for each in keeping.kept
@@ -230,12 +230,12 @@ class FleetService:
             return answer.interval
         except OwnNodeError:
             return RETRY_S
-        except MegalfsError:  # the announcer says it already
+        except MegalfsError:  # the announcer already logs this
             self._names_max.pop(tracker, None)  # it may have gone back to an older version
             return RETRY_S
 
     async def _told(self, asker: Asker, state: MachineState) -> _Told:
-        """A machine said what it keeps; it has proven its key, so none speaks for another."""
+        """Records a machine's report under its proven key, so no machine can report for another."""
         if not self._node.cluster.is_alone:
             self._check(asker)
         return _Told(self._fleet.put(NodeKey(asker.key.raw), state, now=self._node.now()), NAMES_MAX)
@@ -245,7 +245,7 @@ class FleetService:
         return _Forgotten(self._fleet.forget(retired.name, now=self._node.now()))
 
     async def _forget_everywhere(self, request: web.Request) -> web.Response:
-        """Somebody retired a machine: no tracker shows it any more."""
+        """Removes a retired machine from all trackers."""
         if not (may_steer(request) or self._node.guard.is_local(request)):
             raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
         match await read_json(request):
@@ -284,7 +284,7 @@ class FleetService:
         return _Known(host_name(), seen[:count], events, has_more=count < len(seen), is_full=is_full)
 
     def _signed(self, seen: list[SeenMachine], only_key: str = "") -> dict[Name, int]:
-        """The newest versions that this node knows of what most machines follow, its own and those it was told."""
+        """The newest known versions of the most followed names, from stored and announced records."""
         followed = Counter(
             (kept.name, kept.key)
             for each in seen
@@ -317,7 +317,7 @@ class FleetService:
         return replace(page, seen=await asyncio.to_thread(brought_up, seen, own))
 
     async def _ask(self) -> _Known:
-        """What the first tracker knows that answers; where this node is the tracker, what we know."""
+        """Returns the fleet from the first tracker that answers, which may be this node."""
         failed: MegalfsError | None = None
         for tracker in self._node.settings.trackers:
             try:

@@ -1,4 +1,4 @@
-"""Follows names: asks for their newest records, and knows why one cannot be followed."""
+"""Follows names: polls for their newest records, and records why a name cannot be followed."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
     from megalfs.node.troubles import Troubles
 
-BUCKETS_S = 60.0  # how often buckets are asked for newer versions: each question costs money there
-LOOK_S = 4.0  # a new version is heard of so soon; a tracker answers 64 machines 16 times a second then
-REST_SHARE = 10  # of the CPU time that a look took: 2,000 names are a second's work
+BUCKETS_S = 60.0  # poll interval for buckets, where each request costs money
+LOOK_S = 4.0  # poll interval for new versions; 64 machines send a tracker 16 requests a second
+REST_SHARE = 10  # pause as a multiple of a poll's CPU time; 2,000 names take a second
 REST_S_MAX = 20.0
 AT_ONCE = 64
 
@@ -36,8 +36,8 @@ class Follower:
     ) -> None:
         """
         Args:
-            hub: what `hf/...` means.
-            changed: called when something may be known that was not.
+            hub: resolves `hf/...` names.
+            changed: called when the records or errors may have changed.
         """
         self._node = node
         self._hub = hub
@@ -54,7 +54,7 @@ class Follower:
         return {name for name, error in self.unknown.items() if isinstance(error, WithdrawnError)}
 
     async def run(self, names: Callable[[], Collection[str]]) -> None:
-        """Looks again and again."""
+        """Polls until cancelled."""
         while True:
             began, cpu_s = self._node.now(), time.thread_time()
             subscribed = names()
@@ -64,7 +64,7 @@ class Follower:
                 del self.unknown[name]
             await self.look(subscribed, asks_buckets=began >= self._buckets_at + BUCKETS_S)
             await asyncio.sleep(min(REST_S_MAX, REST_SHARE * (time.thread_time() - cpu_s)))
-            # All machines of a cluster look at once: who starts late gets from the publisher what others have.
+            # All machines poll at the same moment. A late one would fetch from the publisher what its peers have.
             await asyncio.sleep(LOOK_S - time.time() % LOOK_S)  # noqa: TID251
 
     async def look(self, names: Collection[str], *, asks_buckets: bool) -> None:
@@ -75,7 +75,7 @@ class Follower:
         asked = Names(
             self._node.calls,
             self._node.record_questions,
-            # Nobody's word counts but that of keys in the configuration: not that of a peer who is named there.
+            # Only configured keys are trusted. Listing a peer in the settings does not make it trusted.
             replace(sources, strangers=frozenset(map(str, sources.peers))),
             neighbours=self._node.neighbours.heard if uses_lan else no_neighbours,
             doubts=self._troubles.say,

@@ -1,16 +1,16 @@
-"""The port of a node: one for everything, told apart by how a connection begins.
+"""Serves all protocols on one port, and dispatches each connection by its first bytes.
 
-    TLS, protocol megalfs/2    another node, which shows its key
-    TLS, any other protocol    https; of a node, which shows its key there as well, where it asks for `ALPN_HTTP`
-    a ticket                   a lane, for the bulk of a node that is connected already
-    the name of another node   a call for one that waits here, as this node is its relay
+    TLS, protocol megalfs/2    another node, which presents its key
+    TLS, any other protocol    https; with `ALPN_HTTP` the client is a node and presents its key too
+    a ticket                   a lane for the bulk data of a connected node
+    the name of another node   a call to a node that uses this one as its relay
     anything else              http: people, git, git-lfs, commands on this machine
 
-What a connection begins with is looked at where it lies in the socket (MSG_PEEK), so whoever gets it reads all of it.
-Who has not said enough within some seconds is hung up on, and one address has a share of the places, not all: a
-thousand silent connections are cheap for a stranger and would cost a node its descriptors.
+The first bytes stay in the socket (MSG_PEEK), so the handler reads the whole stream. A connection that sends too little
+within some seconds is closed, and one address may hold only a share of the connections. A thousand idle connections are
+cheap for an attacker and would exhaust the node's descriptors.
 
-A pull that only nodes call never starts the HTTP server, which takes 0.15 s to be imported.
+A pull that only nodes connect to never starts the HTTP server, whose import takes 0.15 s.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ from megalfs.node.relay import Relay
 log = logging.getLogger(__name__)
 
 ACCEPTED_AT_ONCE = 64
-# As asyncio's own server: no descriptor is free for another connection, perhaps one is by then.
+# Delay before accepting again when no descriptor is free, as in asyncio's own server.
 RETRY_S = 1.0
 FIRST_WORDS_S_MAX = 10.0
-HEAD_BYTES_MAX = 16 << 10  # of HTTP; who has more to say says it to the HTTP server
+HEAD_BYTES_MAX = 16 << 10  # the HTTP server reads the rest of a longer request head
 TLS_HANDSHAKE = 0x16
-# Of the descriptors that a process may have, the share of one address.
+# One address may use the process's descriptor limit divided by this number.
 ADDRESS_SHARE = 4
 
-# What connections begin with that are no TLS, and how much of them is read here.
+# The magic prefixes of non-TLS connections, and how many bytes are read here for each.
 _OPENINGS = {LANE_MAGIC: TICKET_BYTES, CALL_MAGIC: CALL_BYTES, RING_MAGIC: RING_BYTES}
 
 HttpProtocol = Callable[[], asyncio.Protocol]
@@ -67,10 +67,10 @@ class FrontDoor:
         Args:
             node: takes over the connection of a node.
             lane: takes over a lane, whose ticket was read.
-            http: what makes the protocol of one HTTP connection.
-            https: what the node shows to those who know no key of it.
-            node_http: what it shows to other nodes.
-            relay: takes over whoever calls a node that waits here.
+            http: returns the protocol factory for HTTP connections.
+            https: returns the TLS context for clients that do not know the node's key.
+            node_http: the TLS context for https from other nodes.
+            relay: takes over connections to nodes that wait here.
         """
         self.for_guests: set[socket.socket] = set()  # listening sockets whose callers count as relayed
         self._node = node
@@ -81,13 +81,13 @@ class FrontDoor:
         self._relay = relay
         self._loop = asyncio.get_running_loop()
         self._listening: dict[socket.socket, asyncio.TimerHandle | None] = {}
-        self._waiting: dict[socket.socket, _Caller] = {}  # who has not said enough yet
-        self._open: dict[str, list[socket.socket]] = {}  # by address; closed ones are dropped when one comes
+        self._waiting: dict[socket.socket, _Caller] = {}  # connections of still unknown protocol
+        self._open: dict[str, list[socket.socket]] = {}  # by address; closed sockets are pruned on accept
         self._share = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // ADDRESS_SHARE
         self._tasks = Tasks()
 
     def listen(self, sock: socket.socket) -> None:
-        """Accepts from now on what comes to a socket, which listens and does not block. `close` closes it."""
+        """Starts accepting on a listening, non-blocking socket. `close` closes it."""
         self._listening[sock] = None
         self._loop.add_reader(sock, self._accept, sock)
 
@@ -113,14 +113,14 @@ class FrontDoor:
                 connection.close()
 
     def take(self, connection: socket.socket) -> None:
-        """Leads a connection to whom it is for, once it has said enough."""
+        """Dispatches a connection as soon as its first bytes identify the protocol."""
         self._waiting[connection] = _Caller(
             self._loop.call_later(FIRST_WORDS_S_MAX, self._hang_up, connection)
         )
         self._look(connection)
 
     def _has_place(self, connection: socket.socket, host: str) -> bool:
-        """Whether this address has not taken its share; people on this machine are not counted."""
+        """Whether this address is below its connection limit. Loopback has no limit."""
         if is_loopback(host):
             return True
         host = network_of(host)
@@ -145,10 +145,10 @@ class FrontDoor:
         except OSError:
             head = b""
         if head is not None and len(head) <= caller.seen_bytes:
-            self._hang_up(connection)  # woken, and nothing more came: that was all
+            self._hang_up(connection)  # readable without new bytes: end of stream
         elif head is None or (missing := _missing_bytes(head)):
             if head is not None:
-                # Else the loop is woken for what lies here already, again and again.
+                # Otherwise the bytes already in the socket would wake the loop repeatedly.
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, len(head) + missing)
                 caller.seen_bytes = len(head)
             if not caller.is_watched:
@@ -164,7 +164,7 @@ class FrontDoor:
         if magic == LANE_MAGIC or (magic in _OPENINGS and not is_guest):
             try:
                 octets = connection.recv(_OPENINGS[magic])
-            except OSError:  # reset since it was looked at
+            except OSError:  # reset since the peek
                 connection.close()
                 return
             self._openings[magic](connection, octets)
@@ -178,7 +178,10 @@ class FrontDoor:
             self._relay.lead(connection, key_called(hello.server_name), self._node)
 
     def _lead_http(self, connection: socket.socket, protocols: Collection[str] | None) -> None:
-        """To the HTTP server; of those who come by no port of ours only nodes, which show their keys."""
+        """Passes a connection to the HTTP server.
+
+        A connection that did not arrive at one of our ports must come from a node that presents its key.
+        """
         if isinstance(connection, Guest) and ALPN_HTTP not in (protocols or ()):
             connection.close()
         else:
@@ -214,7 +217,7 @@ class FrontDoor:
             self._loop.remove_reader(connection)
 
     async def close(self) -> None:
-        """Accepts nobody any longer; who has not said enough yet is hung up on."""
+        """Stops accepting, and closes the connections that are not yet dispatched."""
         for sock, retry in self._listening.items():
             if retry is not None:
                 retry.cancel()
@@ -226,7 +229,7 @@ class FrontDoor:
 
 
 class _Caller:
-    """A connection that has not said enough yet."""
+    """A connection whose protocol is not known yet."""
 
     def __init__(self, deadline: asyncio.TimerHandle) -> None:
         self.deadline = deadline
@@ -235,7 +238,7 @@ class _Caller:
 
 
 class _Secured(asyncio.Protocol):
-    """An https connection until its first request is here: the HTTP server would wait for that for ever."""
+    """Holds an https connection until its first request arrives. The HTTP server would never time out."""
 
     def __init__(self, http: HttpProtocol) -> None:
         self._http = http
@@ -263,12 +266,12 @@ class _Secured(asyncio.Protocol):
 
 
 def _is_whole(head: bytes) -> bool:
-    """Whether an HTTP request has said all but its body."""
+    """Whether the head of an HTTP request is complete."""
     return b"\r\n\r\n" in head or b"\n\n" in head or len(head) >= HEAD_BYTES_MAX
 
 
 def _missing_bytes(head: bytes) -> int:
-    """How many more bytes are needed at least to know who calls, 0 when that is known."""
+    """The minimum number of further bytes needed to identify the protocol; 0 if it is known."""
     if head[0] == TLS_HANDSHAKE:
         wanted = record_bytes(head) if len(head) >= RECORD_HEAD_BYTES else RECORD_HEAD_BYTES
         return max(0, min(wanted, HEAD_BYTES_MAX) - len(head))

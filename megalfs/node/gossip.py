@@ -1,7 +1,7 @@
-"""Runs the gossip of the core over links: dials, accepts, ticks, and performs what the core decides.
+"""Runs the core's gossip over links: dials, accepts, ticks, and performs the core's effects.
 
-Bootstrap nodes are dialled for ever, with back-off; beyond them a few of the nodes that gossip told of, so that
-the graph holds when a bootstrap node leaves. Gossip goes over QUIC, over TLS where UDP does not pass.
+Bootstrap nodes are redialled indefinitely, with back-off. A few nodes learned from gossip are dialled too, so the graph
+stays connected when a bootstrap node leaves. Gossip uses QUIC, or TLS where UDP is blocked.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ SERVICE = "gossip"
 NEIGHBOURS_WANTED = 4
 NEIGHBOURS_MAX = 64
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 60.0
-SILENCE_INTERVALS, SILENCE_S_MIN = 4, 3.0  # neighbours compare digests every interval of theirs
+SILENCE_INTERVALS, SILENCE_S_MIN = 4, 3.0  # each neighbour compares digests at its own interval
 STALE_INTERVALS = 6
-NEWS_MAX = 200  # of one neighbour, on their way to the disk; it is not listened to meanwhile
+NEWS_MAX = 200  # pending disk writes per neighbour; at this limit we stop reading from it
 QUEUE_FRAMES_MAX = 50_000
-QUEUES_BYTES_MAX = 256 << 20  # of all neighbours together; who takes nothing makes it grow
+QUEUES_BYTES_MAX = 256 << 20  # for all neighbours; a queue grows when its neighbour does not read
 RENEW_S = 1200.0  # a third of how long liveness is remembered
-RENEWED_MAX = 200  # of one interval
+RENEWED_MAX = 200  # per interval
 KEEPER_S = 0.5
 
 Listener = Callable[[Learned], Coroutine[Any, Any, None] | None]
-"""Told of all that is new; returns what is still to be done for it."""
+"""Called for each new announcement. Returns a coroutine if there is more work to do."""
 WhoAmI = Callable[[bytes], NodeBody]
 
 
@@ -90,9 +90,9 @@ class GossipDriver:
     ) -> None:
         """
         Args:
-            bootstrap: whom to join by.
-            dial: opens a stream to the gossip of another node; raises MegalfsError.
-            who_am_i: what this node says about itself, given the digest of what it has.
+            bootstrap: the nodes through which to join.
+            dial: opens a gossip stream to another node; raises MegalfsError.
+            who_am_i: builds this node's description from the digest of its inventory.
         """
         self.gossip = Gossip(
             key.public,
@@ -117,7 +117,7 @@ class GossipDriver:
         self._rng = rng
         self._last_time_ms = 0
 
-    # --- life ------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Begins to tick and to dial."""
@@ -128,17 +128,15 @@ class GossipDriver:
         """Ends every stream."""
         await self._tasks.close()
 
-    # --- what we say -----------------------------------------------------------------------------------------
+    # --- announcements ---------------------------------------------------------------------------------------
 
     def announce(self, body: RepoBody | FileBody) -> None:
-        """Says something of ours now, and again before it is forgotten."""
+        """Publishes an announcement now, and renews it before it expires."""
         self._own[_subject(body)] = (_now(), body)
         self._publish(announce(self._key, self._time_ms(), body))
 
     def announce_state(self, signed: SignedState) -> None:
-        """Passes a state on: our own, or one from our disk. One that is too long for gossip, or not for everybody, is
-        asked for instead.
-        """
+        """Gossips our own or a stored state. Peers must request private or oversized states instead."""
         if signed.state.readers:
             return
         announcement = announce_state(signed)
@@ -149,7 +147,7 @@ class GossipDriver:
         self._perform(self.gossip.publish(_now(), announcement))
 
     def _time_ms(self) -> int:
-        """Strictly newer than the last one, whatever the clock does."""
+        """A strictly increasing timestamp, even if the clock goes back."""
         self._last_time_ms = max(int(_now() * 1000), self._last_time_ms + 1)
         return self._last_time_ms
 
@@ -159,7 +157,7 @@ class GossipDriver:
             await asyncio.sleep(self.interval_s)
 
     def tick(self) -> None:
-        """Says that we are here, and compares with the neighbours."""
+        """Announces that this node is alive, and compares digests with the neighbours."""
         now = _now()
         aged = [subject for subject, (at, _) in self._own.items() if now - at > RENEW_S][:RENEWED_MAX]
         for subject in aged:
@@ -205,10 +203,10 @@ class GossipDriver:
     # --- neighbours ------------------------------------------------------------------------------------------
 
     async def handle(self, stream: Stream) -> None:
-        """A neighbour that dialled us."""
+        """Handles a neighbour that dialled us."""
         known = self._neighbours.get(stream.peer)
-        # Two that dial each other keep what the lower key dialled; a second call of one caller means that the
-        # first is dead: it was restarted.
+        # If two nodes dial each other, both keep the stream that the lower key dialled. A second stream from the same
+        # caller means that it restarted and its first stream is dead.
         is_kept = known is not None and known.is_dialled and self._key.public < stream.peer
         if is_kept or stream.peer == self._key.public:
             await stream.refuse(BusyError("we gossip already"))
@@ -222,7 +220,7 @@ class GossipDriver:
         await self._converse(stream, is_dialled=False)
 
     def _make_room(self, host: str) -> bool:
-        """Whoever has most of the places loses the oldest; whom we dialled stays."""
+        """Evicts the oldest neighbour from the busiest network. Neighbours that we dialled stay."""
         hosts = {key: each.stream.host for key, each in self._neighbours.items() if not each.is_dialled}
         crowd = crowd_of(hosts.values(), host) if hosts else None
         oldest = next((key for key, its_host in hosts.items() if network_of(its_host) == crowd), None)
@@ -249,7 +247,7 @@ class GossipDriver:
         except (MegalfsError, TimeoutError) as error:
             log.debug("gossip with %s ended: %s", peer, error)
         finally:
-            self._tasks.start(neighbour.news.join())  # what it told is true without it
+            self._tasks.start(neighbour.news.join())  # its announcements stay valid after it leaves
             sender.cancel()
             with contextlib.suppress(asyncio.CancelledError, MegalfsError):
                 await sender
@@ -267,7 +265,7 @@ class GossipDriver:
             await asyncio.sleep(KEEPER_S)
 
     def _wanted(self) -> list[NodeKey]:
-        """Bootstrap nodes, always; others while there are few neighbours."""
+        """The nodes to dial: always the bootstrap nodes, and others while there are too few neighbours."""
         wanted = [key for key in self._bootstrap if key not in self._neighbours]
         few = NEIGHBOURS_WANTED - len(self._neighbours) - len(self._dialling)
         others = [each.key for each in self.gossip.known("node") if each.key not in self._neighbours]
@@ -285,7 +283,7 @@ class GossipDriver:
                 log.info("joined %s", key)
                 await self._converse(remote.stream, is_dialled=True)
         except MegalfsError as error:
-            # Somebody else answers where the user said that this node is: he mistyped one of the two, or is lied to.
+            # Another key answers at the given address. The user mistyped key or address, or the peer is an impostor.
             is_news = (
                 isinstance(error, NotAuthorisedError) and key in self._bootstrap and key not in self._failures
             )

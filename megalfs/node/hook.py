@@ -1,4 +1,4 @@
-"""Runs the program that the configuration names for a switch; its output goes to the log."""
+"""Runs the configured hook when a name switches to another version. Its output goes to the log."""
 
 from __future__ import annotations
 
@@ -97,8 +97,8 @@ class HookRunner:
 async def run_hook(command: str, *, name: str, path: str, old: str) -> str:
     """Runs a shell command for one switch. Returns why it failed, or "" if it succeeded in time."""
     values = (f"MEGALFS_NAME={name}", f"MEGALFS_PATH={path}", f"MEGALFS_OLD={old}")
-    ours = ("-u", "OPENBLAS_NUM_THREADS")  # one is enough for us, not for a server that is started here
-    with tempfile.TemporaryFile() as output:  # no pipe: a server that it starts may keep that open for ever
+    ours = ("-u", "OPENBLAS_NUM_THREADS")  # our limit of one thread must not apply to a server started here
+    with tempfile.TemporaryFile() as output:  # a server started by the hook may never close a pipe
         process = await asyncio.create_subprocess_exec(
             *("env", *ours, *values, "sh", "-c", command),
             stdin=asyncio.subprocess.DEVNULL,
@@ -115,7 +115,7 @@ async def run_hook(command: str, *, name: str, path: str, old: str) -> str:
         finally:
             if process.returncode is None:
                 with suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)  # what it started, too
+                    os.killpg(process.pid, signal.SIGKILL)  # including its children
                 await process.wait()
         output.seek(max(0, output.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
         lines = output.read().decode("utf-8", "replace").strip().splitlines()

@@ -1,6 +1,6 @@
-"""What a node shows to those who speak https: the operator's certificate, or one of its own making.
+"""The certificate for https clients: the operator's, or a self-signed one.
 
-Never the node's key: no signature may serve two protocols, and browsers take no Ed25519.
+It never uses the node's key. One key must not sign for two protocols, and browsers do not accept Ed25519.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ CERTIFICATE_NAME = "https.pem"
 
 
 def https_context(settings: Settings, directory: Path) -> ssl.SSLContext:
-    """Blocks.
+    """Builds the TLS context for https. Blocks.
 
     Args:
-        directory: keeps the certificate of our own making, so that who once accepted it is not asked again.
+        directory: stores the self-signed certificate, so that a user has to accept it only once.
 
     Raises:
         ConfigError: the operator's certificate cannot be used.
@@ -45,7 +45,7 @@ def https_context(settings: Settings, directory: Path) -> ssl.SSLContext:
 
 
 def _make_certificate() -> bytes:
-    """Key and certificate for ever, signed by itself."""
+    """Creates a key and a self-signed certificate that never expires."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.hashes import SHA256

@@ -1,9 +1,9 @@
-"""The connections of this node with others: dialling, accepting, lanes, bans. One `PeerHub` a process.
+"""This node's connections to peers: dialling, accepting, lanes, bans. Each process has one `PeerHub`.
 
-A node is a key, as TLS proves it, and a process of that key is an instance; two processes have one control connection
-with each other, whoever dialled it. The hub knows sessions and messages, not pieces: what belongs to a swarm is handed
-to that swarm's driver, and what a driver wants sent or opened it asks for here. Everything runs on the event loop
-except the lanes themselves.
+A node is identified by the key that it proves in TLS, and each process with that key is an instance. Two processes
+share one control connection, regardless of which one dialled. The hub handles sessions and messages, not pieces. It
+passes swarm messages to the swarm's driver, and drivers ask it to send messages and open lanes. Everything except the
+lanes runs on the event loop.
 """
 
 from __future__ import annotations
@@ -72,11 +72,11 @@ SESSIONS_MAX = 256
 # A node that sent wrong bytes stays out for this long; after a restart of either side it may try again.
 BAN_S = 600.0
 LANES_PER_SESSION_MAX = 4
-# Lanes that ended since a piece came through any, and the pause before the next, doubled each time: 1.4 s in all.
+# The limit on lanes that end without a piece crossing any lane in between. The retry delay doubles: 1.4 s in all.
 LANES_FAILED_MAX = 5
 LANE_RETRY_S = 0.05
-# Of two nodes that hear of each other one dials. The other lets it for a second, or for some times what its own last
-# dials took: sixteen nodes that began together on two cores dialled every third pair twice, which made it worse.
+# When two nodes learn of each other, one dials. The other waits a second, or a multiple of its recent dial time.
+# Without this, 16 nodes that started together on two cores dialled every third pair twice, which added to the load.
 DIAL_GRACE_S = 1.0
 DIAL_GRACE_FACTOR = 4
 KEYS_MET_MAX = 10_000
@@ -102,11 +102,11 @@ class SwarmEnd(Protocol):
 
 
 class PeerHubOptions(Struct, frozen=True):
-    """Who we say we are, and our limits.
+    """This node's description for the handshake, and its limits.
 
     Attributes:
-        sessions_max: of peers.
-        askers_max: of all together, where there may be more that only ask, as at a tracker: they cost less.
+        sessions_max: the limit on sessions with peers.
+        askers_max: a higher limit on all sessions, as at a tracker. Sessions that only make calls cost less.
     """
 
     advertise: str = ""
@@ -137,7 +137,7 @@ class PeerHub:
         self.key = key
         self.instance = secrets.token_bytes(16)
         self.port = 0
-        self.relayed: tuple[HostPort, ...] = ()  # where others reach us beside where they see us
+        self.relayed: tuple[HostPort, ...] = ()  # our addresses at relays, in addition to the direct one
         self.sessions: dict[int, Session] = {}
         self.rejected: dict[str, int] = {}
         self.ban_count = 0
@@ -153,13 +153,13 @@ class PeerHub:
         self._loop = asyncio.get_running_loop()
         self.calls = Calls(self.connect)
         self._ids = 0
-        self._by_number: dict[int, Session] = {}  # of those that dialled us
+        self._by_number: dict[int, Session] = {}  # incoming sessions only
         self._banned: dict[tuple[NodeKey, bytes] | NodeKey | str, float] = {}
-        self._met: dict[NodeKey, None] = {}  # in the order in which they came
+        self._met: dict[NodeKey, None] = {}  # in order of arrival
         self._tasks = Tasks()
         self._dialling: dict[tuple[str, int], asyncio.Task[Session]] = {}
-        self._silent: dict[tuple[str, int], TemporaryError] = {}  # where nobody answered last time, and why
-        self._dial_s = 0.0  # what the slowest of the last dials took
+        self._silent: dict[tuple[str, int], TemporaryError] = {}  # addresses whose last dial failed
+        self._dial_s = 0.0  # duration of the slowest recent dial
         self._starter = ThreadPoolExecutor(1, thread_name_prefix="megalfs-start")
         self._reports = Reports(self._verified)
         self._troubles = Troubles(self._loop.time)
@@ -169,29 +169,30 @@ class PeerHub:
     # --- opening and closing -------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begins to notice when this machine has another address."""
+        """Starts watching for changes of this machine's address."""
         self._stop_watching = watch_network(self._network_changed)
 
     def next_peer_id(self) -> PeerId:
-        """A number for a session, a web seed, or whatever else the core shall know as a peer."""
+        """Returns a new id for a session, a web seed, or any other source that the core treats as a peer."""
         self._ids += 1
         return PeerId(self._ids)
 
     @property
     def dial_grace_s(self) -> float:
-        """How long a node that should dial us is let, before we dial it."""
+        """How long we wait for a peer that should dial us, before we dial it."""
         return max(DIAL_GRACE_S, DIAL_GRACE_FACTOR * self._dial_s)
 
     async def connect(self, host: str, port: int) -> Session:
-        """The session with a node, dialled when there is none; concurrent calls share one dial.
+        """Returns the session with a node, and dials if there is none. Concurrent calls share one dial.
 
-        Of who was silent last time nobody waits for more than `dial_grace_s`. He may be back, so the dial goes on.
+        If the address did not answer last time, the caller waits at most `dial_grace_s`. The dial continues in the
+        background, since the peer may be back.
 
         Raises:
-            TemporaryError: nobody answers.
-            RemoteProtocolError: not a megalfs node, or it broke the protocol.
+            TemporaryError: the address does not answer.
+            RemoteProtocolError: the peer is not a megalfs node, or it broke the protocol.
         """
-        # Where the user named only this place, whoever says that he listens there has not shown it.
+        # An address that the user named must be dialled. A peer's claim to listen there proves nothing.
         is_named = reach.is_named(HostPort(host, port))
         for session in self.sessions.values():
             known = (session.dialled, None if is_named else session.source)
@@ -211,16 +212,16 @@ class PeerHub:
     def _dialled(self, place: tuple[str, int], task: asyncio.Task[Session]) -> None:
         self._dialling.pop(place, None)
         self._silent.pop(place, None)
-        error = None if task.cancelled() else task.exception()  # who waited for it may have gone
+        error = None if task.cancelled() else task.exception()  # the caller may no longer wait
         if isinstance(error, TemporaryError):
             self._silent[place] = TemporaryError(str(error), hint=error.hint)  # without its traceback
             if len(self._silent) > SILENT_MAX:
                 del self._silent[next(iter(self._silent))]
 
     def expect(self, peers: Sequence[HostPort]) -> None:
-        """Opens sessions and a data connection each, before it is known that they are needed: two round trips sooner.
+        """Opens a session and one lane to each peer speculatively, which saves two round trips.
 
-        Who needs one calls `connect`, and hears what failed.
+        Errors are ignored here. A caller that needs the session gets them from `connect`.
         """
 
         async def prepare(peer: HostPort) -> None:
@@ -233,7 +234,7 @@ class PeerHub:
     async def _dial(self, host: str, port: int) -> Session:
         started_at = self._loop.time()
         connection = await connect(HostPort(host, port), self.key)
-        with contextlib.suppress(OSError):  # it ended already, which the next word shows
+        with contextlib.suppress(OSError):  # already closed; the next message detects that
             tune(connection.socket, self._options.socket)
         control = Control(connection)
         try:
@@ -274,7 +275,7 @@ class PeerHub:
             log.debug("a connection was refused: %s", error)
             sock.close()
             return
-        try:  # from here on the socket is the connection's to close, and it does so on any fault
+        try:  # the connection now owns the socket, and closes it on any error
             await connection.shake()
             if opens_stream(await connection.peek(FIRST_BYTES)):
                 self.streams.take(connection)
@@ -291,7 +292,7 @@ class PeerHub:
             self._check(control.peer, hello, host=host)
             self._make_room(host)
         except OwnNodeError:
-            control.greet(self._hello(connection))  # so that we hear whom we have dialled
+            control.greet(self._hello(connection))  # so our dialling side sees that it reached itself
             connection.close()
             raise
         except MegalfsError as error:
@@ -317,10 +318,10 @@ class PeerHub:
             self._by_number[number] = session
 
     def _make_room(self, host: str) -> None:
-        """Where all places are taken, one that nobody uses is free; else whoever takes most of them has one less.
+        """At the session limit, evicts an idle session, or else one from the busiest network.
 
         Raises:
-            TemporaryError: that is who asks.
+            TemporaryError: the caller's own network is the busiest.
         """
         sessions_max, count = self._options.sessions_max, len(self.sessions)
         if count < sessions_max:
@@ -345,9 +346,10 @@ class PeerHub:
         self._forget(idlest)
 
     def _register(self, session: Session) -> Session:
-        """The one session with that process: where both dialled at once, what the lower instance id dialled.
+        """Registers a session, and returns the one to use for that process.
 
-        Who dialled twice, such as by two addresses, ends one himself: we might end the one that he keeps.
+        If both sides dialled at once, the session that the lower instance id dialled stays. A peer that dialled us
+        twice, such as at two addresses, closes one session itself. We might close the one that it keeps.
         """
         for other in list(self.sessions.values()):
             if (other.key, other.hello.instance) == (session.key, session.hello.instance):
@@ -391,9 +393,10 @@ class PeerHub:
                 swarm.left(session)
 
     def ban(self, session: Session, reason: str) -> None:
-        """Ends a session and refuses its node for a while; from its address, every key that was never here before.
+        """Ends a session and bans its node for a while. Also bans unknown keys from the same address.
 
-        Keys cost nothing, so without the address a liar would be back at once. Processes of our own key are told apart.
+        Keys are free to create, so a malicious peer would otherwise return at once. Processes with our own key are
+        banned individually.
         """
         until, host = self._loop.time() + BAN_S, session.control.connection.remote[0]
         is_ours = session.key == self.key.public
@@ -407,7 +410,7 @@ class PeerHub:
         session.close(reason)
 
     def _network_changed(self) -> None:
-        """Connections from an address that this machine had are dead, which TCP would find out after many minutes."""
+        """Closes connections from a local address that is gone. TCP would take many minutes to notice."""
         for session in list(self.sessions.values()):
             if not is_own_address(session.control.connection.socket):
                 session.close("this machine has another address now")
@@ -446,21 +449,21 @@ class PeerHub:
         )
 
     def _is_plain(self, connection: Connection, hello: Hello) -> bool:
-        """Whether lanes need no seal."""
+        """Whether lanes may be unencrypted."""
         path = named_path(connection, self._options.plain_networks)
         return self._is_local(connection, hello) or is_same_path(path, hello.path)
 
     def _is_local(self, connection: Connection, hello: Hello) -> bool:
-        """Whether both ends are on this machine, where nobody is on the path."""
+        """Whether both ends are on this machine, where there is no eavesdropper."""
         assert connection.peer is not None
         proof = machine_proof(connection.peer, self.key.public)
         return is_loopback(connection.remote[0]) and secrets.compare_digest(proof, hello.machine)
 
     def _check(self, peer: NodeKey, hello: Hello, *, host: str | None = None) -> None:
-        """Whether we talk with this node.
+        """Raises an error unless we accept a session with this node.
 
         Args:
-            host: where it called from; None where we called.
+            host: the source address of an incoming connection; None if we dialled.
         """
         if (peer, hello.instance) == (self.key.public, self.instance):
             raise OwnNodeError("this is our own node")
@@ -474,14 +477,14 @@ class PeerHub:
             raise NotAuthorisedError(f"this node answers only keys it lists, and not {peer}")
 
     def _admits(self, peer: NodeKey, proof: bytes) -> bool:
-        """Whether we answer a key, which says this in proof of its cluster."""
+        """Checks a key's proof of cluster membership, and returns whether the key may connect."""
         self.cluster.hear(peer, proof)
         return self._is_allowed(peer)
 
     # --- lanes ---------------------------------------------------------------------------------------
 
     def close_unauthorised(self) -> None:
-        """Who may not take part any more does not, from now on."""
+        """Closes the sessions and streams of keys that are no longer allowed."""
         for session in list(self.sessions.values()):
             if not self._is_allowed(session.key):
                 session.close("it is not listed any more")
@@ -500,7 +503,7 @@ class PeerHub:
             session.send(OpenData(missing))
 
     def _seal_for(self, session: Session, oid: Oid) -> None:
-        """Where lanes are plain and a blob is private, they end before it comes, and sealed ones take their place."""
+        """Replaces plain lanes with encrypted ones before a private blob is transferred."""
         if not (session.is_plain and session.is_exposed) or self._is_open(oid):
             return
         session.is_plain = False
@@ -540,9 +543,10 @@ class PeerHub:
             self._start_lane(session, sock, ticket, sends=bulk is Bulk.FROM_DIALLER)
 
     def _replace_lane(self, session: Session, bulk: Bulk, reason: str) -> None:
-        """Anybody on the path can cut a lane, so that ends no session; a path on which none holds does.
+        """Replaces a broken lane. Only repeated failures end the session, as any middlebox can cut a lane.
 
-        Who dialled a lane dials the next. After a plain one it is sealed: something is between the two ends.
+        The side that dialled the lane dials its replacement. A plain lane is replaced by an encrypted one, because
+        something on the path interferes.
         """
         session.lanes_failed += 1
         session.is_plain = False
@@ -552,7 +556,7 @@ class PeerHub:
             self._dial_lanes(session, bulk, 1)
 
     def accept_lane(self, sock: socket.socket, octets: bytes) -> None:
-        """Takes over a socket that begins with a ticket; without a word when that is good for nothing."""
+        """Takes over a socket that begins with a ticket. Closes it without a reply if the ticket is invalid."""
         try:
             ticket = Ticket.parse(octets)
             session = self._by_number.get(ticket.number)
@@ -631,8 +635,10 @@ class PeerHub:
         self._start(session, lane)
 
     def _start(self, session: Session, lane: ReceiveLane | SendLane) -> None:
-        """Starts a lane from a thread: `Thread.start` waits until the new one runs, which takes 13 ms where 16
-        nodes that meet share two cores, and the event loop waited for 30 of them."""
+        """Starts a lane from a helper thread, because `Thread.start` blocks until the new thread runs.
+
+        That takes 13 ms when 16 connecting nodes share two cores, and the event loop would wait for 30 such starts.
+        """
 
         def started(done: Future[None]) -> None:
             if (error := done.exception()) is not None:
@@ -678,16 +684,16 @@ class PeerHub:
                     self._to_swarm(manifest_id, lambda swarm: swarm.interrupted, session)
 
     def post(self, function: Callable[..., None], *arguments: object) -> None:
-        """From a thread to the event loop; after the loop has ended nobody is left to tell."""
+        """Schedules a call on the event loop from a thread. Does nothing after the loop has ended."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *arguments)
 
     def report(self, function: Callable[..., None], *arguments: object) -> None:
-        """As `post`, together with what lanes report."""
+        """As `post`, but batched with the lanes' reports."""
         self._reports.put(partial(function, *arguments))
 
     def catch_up(self) -> None:
-        """Hears what lanes reported without waking the loop; whoever is awake now and then calls it."""
+        """Processes the lane reports that did not wake the loop. Code that runs anyway calls this regularly."""
         self._reports.catch_up()
 
     # --- messages ------------------------------------------------------------------------------------
@@ -729,7 +735,7 @@ class PeerHub:
 
 
 def _addresses_of(hello: Hello, host: str) -> list[HostPort]:
-    """Where a peer that dialled us may be dialled: where it says, else the address we see and its port."""
+    """The address for dialling an incoming peer: the advertised one, else its source host and its port."""
     if hello.advertise:
         with contextlib.suppress(UsageError):
             return [HostPort.parse(hello.advertise)]

@@ -1,7 +1,7 @@
-"""Keeps on this machine what is wished: follows names, fetches versions, switches, and lets the old ones go.
+"""Keeps subscribed names on this machine: follows them, fetches versions, switches, removes old ones.
 
-`core/keep.py` decides; here is what it takes to do it. `Follower` asks for the newest records. Whenever one came, or
-something else changed, the plan is made anew from what is on the disk. So a step that failed or was killed is simply
+`core/keep.py` makes the plan, and this module carries it out. `Follower` polls for the newest records. After a new
+record or any other change, the plan is rebuilt from the state on disk. So a step that failed or was killed is simply
 planned again.
 """
 
@@ -76,24 +76,25 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOOK_S = 4.0
-REST_SHARE = 10  # of the CPU time that a plan took; with 2,000 names it takes 50 ms
-CHECK_S = 60.0  # how often the files of whole versions are looked at
-CHECK_SHARE = 20  # and of the time that this took
+REST_SHARE = 10  # pause as a multiple of a plan's CPU time; 2,000 names take 50 ms
+CHECK_S = 60.0  # interval for checking the files of complete versions
+CHECK_SHARE = 20  # minimum pause as a multiple of the check's duration
 RETRY_S = 10.0
-# A small model has come by then. So many begin at once: each has connections and threads, and 2,000 had no memory left.
+# A fetch counts as starting for this long, which is enough for a small model. Starting fetches are limited, since each
+# has connections and threads: 2,000 at once ran out of memory.
 BEGINNING_S = 20.0
 BEGINNING_MAX = 8
 PATHS = ("/v1/local/keep", "/v1/local/drop")
-ANSWER_S_MAX = 5.0  # who waits for a name asks again then, and shows how far it is meanwhile
+ANSWER_S_MAX = 5.0  # a waiting client then shows progress and asks again
 
 
 class _Fetch(Struct):
-    """One version that arrives."""
+    """One version that is being fetched."""
 
     version: Version
     pulls: PullSet
     task: asyncio.Task[None]
-    needed: int = 0  # bytes that it takes from the disk, in all
+    needed: int = 0  # total disk space that it needs, in bytes
     since: float = 0.0
     _is_stopped: bool = False
 
@@ -101,9 +102,8 @@ class _Fetch(Struct):
         """Cancels the pull once: a second cancellation would interrupt its clean-up."""
         if not self._is_stopped:
             self._is_stopped = True
-            self.task.get_loop().call_soon(
-                self.task.cancel
-            )  # after its first step, so that its `finally` runs
+            # Cancel the task after its first step, so that its `finally` runs.
+            self.task.get_loop().call_soon(self.task.cancel)
 
     def taken(self) -> int:
         """Bytes that have come and are on the disk now."""
@@ -111,12 +111,12 @@ class _Fetch(Struct):
 
 
 class Keeper:
-    """The service that `node start` adds to a node. As `node.node.Service`."""
+    """The service that `node start` adds to a node. Implements `node.node.Service`."""
 
     def __init__(self, node: PeerNode, hub: HubNames) -> None:
         """
         Args:
-            hub: what `hf/...` means.
+            hub: resolves `hf/...` names.
         """
         self._node = node
         self._hub = hub
@@ -126,19 +126,19 @@ class Keeper:
         self._notes = KeepRecords.read(node.store.root)
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
-        # of versions, by path: and when to try again
+        # The error and retry time of each failed version, by path.
         self._failures: dict[str, tuple[MegalfsError, float]] = {}
         self._fetches: dict[str, _Fetch] = {}  # by path
-        self._to_fetch: deque[Version] = deque()  # by the last plan
-        self._blocked: dict[Spot, MegalfsError] = {}  # what else has the place of a name
+        self._to_fetch: deque[Version] = deque()  # from the latest plan
+        self._blocked: dict[Spot, MegalfsError] = {}  # names whose path is occupied by something else
         # The path of the version that each name leads to. None until the links were first checked.
         self._linked: dict[Spot, str] | None = None
         self._hooks = HookRunner(node.settings, self._notes, save=self._try_write)
-        self._room = asyncio.Lock()  # two versions that arrive do not count on the same bytes
+        self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
         self._writing = asyncio.Lock()
-        self._changes = self._written = 0  # of the notes, and how many of them are on the disk
+        self._changes = self._written = 0  # changes to the notes: made, and saved to disk
         self._wake = asyncio.Event()
-        self._changed = asyncio.Event()  # set after each look, and made anew
+        self._changed = asyncio.Event()  # set and replaced after each pass
         self._tasks = Tasks()
         self._disk: Disk | None = None
         node.last_answers.recall(self._notes.answered)
@@ -148,12 +148,12 @@ class Keeper:
     # --- as a service ------------------------------------------------------------------------------------
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """For this root's commands."""
+        """The routes for this root's commands."""
         keep, drop = PATHS
         return [web.post(keep, self._keep), web.post(drop, self._drop)]
 
     async def start(self) -> None:
-        """Begins to keep."""
+        """Starts following, fetching and checking."""
         sources = self._settings.sources
         if self._settings.discover and not sources and self._all_subscriptions():
             await self._node.neighbours.browse(self._node.host)
@@ -164,7 +164,7 @@ class Keeper:
         self._tasks.start(self._check_files())
 
     async def close(self) -> None:
-        """Stops what arrives; it goes on there at the next start."""
+        """Stops all fetches. They resume at the next start."""
         await self._tasks.close()
         await self._hooks.close()
         await self._try_write()
@@ -173,9 +173,9 @@ class Keeper:
         self._wake.set()
 
     async def _keep(self, request: web.Request) -> web.Response:
-        """Notes wishes, and answers when they are here or have failed, or after `wait` seconds.
+        """Records subscriptions, and answers when they are ready or have failed, or after `wait` seconds.
 
-        Without names it reports the wishes of `who`, or all names if `who` is empty.
+        Without names it reports the subscriptions of `who`, or all names if `who` is empty.
         """
         match await read_json(request):
             case {
@@ -224,7 +224,7 @@ class Keeper:
         return web.json_response({"kept": to_builtins(self._states(spots, who))})
 
     async def _drop(self, request: web.Request) -> web.Response:
-        """Nobody called `who` wishes these names any more; without names, none."""
+        """Removes the subscriptions of `who` to the given names, or all of them if no name is given."""
         self._check(request, is_change=True)
         match await read_json(request):
             case {"names": list(names), "who": str(who)}:
@@ -245,13 +245,13 @@ class Keeper:
         return web.json_response({"dropped": sorted(dropped), "still": sorted(still)})
 
     def _check(self, request: web.Request, *, is_change: bool) -> None:
-        """Every user of this machine may see what is kept; who wishes must be its owner, root, or in the group."""
+        """Checks access. Any local user may read; changes need the node's owner, root, or a group member."""
         is_user = may_steer(request) if is_change else uid_of(request) is not None
         if not (is_user or self._node.guard.is_local(request)):
             raise web.HTTPUnauthorized(text="megalfs: this needs the token of the root\n")
 
     async def _take(self, subscriptions: Sequence[Subscription], *, again: bool) -> None:
-        """Notes wishes; with `again`, what failed before is tried now."""
+        """Records subscriptions. With `again`, earlier failures are retried now."""
         known = {
             (subscription.spot, subscription.who): subscription for subscription in self._notes.subscriptions
         }
@@ -277,10 +277,10 @@ class Keeper:
                 self._follower.look({subscription.name for subscription in subscriptions}, asks_buckets=True)
             )
 
-    # --- what is here --------------------------------------------------------------------------------------
+    # --- status --------------------------------------------------------------------------------------------
 
     def kept(self) -> list[Kept]:
-        """Every name that is wished, and how far it is."""
+        """Every subscribed name, with its progress."""
         return self._states(by_spot(self._all_subscriptions()), "")
 
     def _states(self, spots: Iterable[Spot], who: str) -> list[Kept]:
@@ -310,7 +310,7 @@ class Keeper:
         return found
 
     def _at_link(self, state: Kept, link: Spot, here: Sequence[Version]) -> Kept:
-        """Corrects a state by what programs find at the name's path: a version counts once the link leads to it."""
+        """Adjusts a state to match the name's path. A version counts only once the link points to it."""
         hook, failure = self._hooks.state(link)
         state = replace(state, path="/".join(link), hook=hook)
         if self._linked is not None:
@@ -327,7 +327,7 @@ class Keeper:
         return replace(state, why="; ".join(filter(None, [failure, state.why])))
 
     def _how(self, spot: Spot, here: Sequence[Version], *, is_followed: bool) -> Kept:
-        """Reports on a name by its versions."""
+        """Derives the state of a name from its versions."""
         directory, name = spot
         wanted = max(here, key=lambda each: each.seq, default=None)
         have = max((each.seq for each in here if each.is_whole), default=0)
@@ -382,7 +382,7 @@ class Keeper:
             await wait_at_most(LOOK_S, self._wake)
 
     async def _arrange(self) -> None:
-        """Does what follows from the wishes and from what is here."""
+        """Makes a plan from the subscriptions and the local versions, and carries it out."""
         now = time.time()  # noqa: TID251 - compared with dates of publishers and of wishes
         before = self._notes.subscriptions, self._notes.versions
         newest = self._follower.newest
@@ -393,7 +393,7 @@ class Keeper:
             await self._try_write()
         await self._lead(self._plan(now).links)
         self._hooks.start()
-        plan = self._plan(now)  # again: what a name left just now stays for `keep_grace`
+        plan = self._plan(now)  # plan again: a version that was just replaced stays for `keep_grace`
         wanted = {version.path for version in plan.fetch}
         for path in self._fetches.keys() - wanted:
             self._fetches[path].stop()
@@ -415,14 +415,13 @@ class Keeper:
         )
 
     async def _check_files(self) -> None:
-        """A version that lost a file is fetched again: that file, that is."""
+        """Checks complete versions periodically. If one has lost files, only those are fetched again."""
         while True:
             began = self._node.now()
             try:
                 self._disk = await asyncio.to_thread(disk_of, Path(self._directory))
-            except (
-                MegalfsError
-            ):  # the kept names report the error, and the fleet must still list this machine
+            except MegalfsError:
+                # The kept names report the error, and the fleet must still list this machine.
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in list(self._notes.versions):
                 if version.is_whole and not await asyncio.to_thread(is_whole, self._node.store, version):
@@ -432,7 +431,7 @@ class Keeper:
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
 
     async def _write(self) -> None:
-        """Returns when the notes are on the disk as they are now. Who waits meanwhile shares the next write."""
+        """Returns when the current notes are on disk. Concurrent callers share the next write."""
         self._changes += 1
         mine = self._changes
         async with self._writing:
@@ -454,7 +453,7 @@ class Keeper:
         ]
 
     async def _lead(self, links: Mapping[Spot, Version | None]) -> None:
-        """Makes each name lead to its version, and records the names for which that fails."""
+        """Links each name to its version, and records the names for which that fails."""
         changed, blocked = await asyncio.to_thread(changed_links, links)
         linked = {spot: each.path for spot, each in links.items() if each is not None and spot not in blocked}
         failed = await self._switch(links, changed) if changed else {}
@@ -506,7 +505,7 @@ class Keeper:
     # --- fetching ----------------------------------------------------------------------------------------------
 
     def _fetch_more(self) -> None:
-        """Begins with what is to be fetched next, where fewer than `BEGINNING_MAX` have begun just now."""
+        """Starts queued fetches while fewer than `BEGINNING_MAX` have started recently."""
         now = self._node.now()
         beginning = sum(now < each.since + BEGINNING_S for each in self._fetches.values())
         while self._to_fetch and beginning < BEGINNING_MAX:
@@ -567,17 +566,17 @@ class Keeper:
         finally:
             fetch = self._fetches.pop(version.path, None)
             if fetch is not None and self._disk is not None and self._disk.path == version.directory:
-                taken = fetch.taken()  # until the disk is looked at again
+                taken = fetch.taken()  # an estimate until the next disk check
                 self._disk = replace(self._disk, free=self._disk.free - taken, ours=self._disk.ours + taken)
             self._wake.set()
             if not self._node.is_draining:
                 self._fetch_more()
 
     async def _make_room(self, version: Version, sizes: Mapping[Oid, int]) -> None:
-        """Returns when the files of a version fit; what nobody wishes goes for that, and nothing else.
+        """Makes room for the files of a version. Removes only versions that no subscription needs.
 
         Raises:
-            SpaceError: they do not.
+            SpaceError: the files do not fit.
         """
         store, directory = self._node.store, Path(version.directory)
         quota = self._settings.keep_quota if version.directory == self._directory else None
@@ -603,7 +602,7 @@ class Keeper:
                     return
 
     async def _let_one_go(self, directory: str) -> bool:
-        """Makes room by one version, if there is one that may go."""
+        """Removes one version to free space. Returns False if none can be removed."""
         plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
         for each in (*plan.drop, *plan.spare):
             if each.directory == directory and await self._let_go(each):
@@ -611,17 +610,17 @@ class Keeper:
         return False
 
     async def _let_go(self, version: Version) -> bool:
-        """Removes a version that nobody wishes; False while its name leads to it, or a program has it open."""
+        """Removes an unneeded version. Returns False while its name links to it or a program has it open."""
         if (fetch := self._fetches.get(version.path)) is not None:
             fetch.stop()
             return False
         if self._linked is None or version.path in self._linked.values():
-            return False  # the next look leads the name on
+            return False  # the next pass switches the link
         others = [each for each in self._notes.versions if each.path != version.path]
         self._node.swarms.let_go_below(Path(version.path))
         if version.is_whole and await asyncio.to_thread(is_open, version, others):
             return False
-        # Noted first: half of a version is not taken for a whole one by whoever comes after a crash.
+        # Save this first, so that a half-removed version does not count as complete after a crash.
         self._note(version, is_whole=False)
         await self._try_write()
         await asyncio.to_thread(remove_version, self._node.store, version)
@@ -641,14 +640,14 @@ def _failed(state: Kept, error: MegalfsError) -> Kept:
 
 
 def _ready(state: Kept, version: Version, unknown: MegalfsError | None, silent: int | None) -> Kept:
-    """What is here is whole, and the newest version that is known.
+    """The state of a name whose newest known version is complete here.
 
     Args:
         unknown: why the name is not followed any more.
-        silent: since when nobody has told of newer versions.
+        silent: the time since which no source of newer versions has answered.
     """
     state = replace(state, state="ready", bytes=version.size, done=version.size)
-    if unknown is not None and not unknown.is_retryable:  # such as a name that expired: what is here stays
+    if unknown is not None and not unknown.is_retryable:  # such as an expired name; its files stay
         since = 0 if isinstance(unknown, WithdrawnError) else state.have
         return replace(state, why=unknown.line, since=since)
     if silent is None:

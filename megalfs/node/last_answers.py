@@ -1,6 +1,7 @@
-"""When those who can tell of newer versions answered last: the trackers, peers, buckets and the Hub of the settings.
+"""Records when each source of new versions last answered: configured trackers, peers, buckets, the Hub.
 
-Without an answer nobody knows that what is here is the newest: a machine that was cut off would say so for ever.
+Only an answer confirms that the local version is the newest. Without this record, a disconnected machine would report
+itself up to date indefinitely.
 """
 
 from __future__ import annotations
@@ -15,17 +16,17 @@ from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 
-SILENT_S = 60.0  # some fifteen questions without an answer
+SILENT_S = 60.0  # about 15 unanswered polls
 
 
 def places_of(settings: Settings) -> list[str]:
-    """Who can tell of newer versions, by these settings."""
+    """The configured sources of new versions."""
     sources = settings.sources
     return [*map(str, sources.peers), *(str(place_of(each)) for each in sources.trackers), *sources.origins]
 
 
 class LastAnswer(Struct, frozen=True, kw_only=True):
-    """Of one place. `at` in seconds since 1970, 0 for never; `why` it does not answer now, "" when it does."""
+    """One source's last answer. `at` is Unix time, 0 for never. `why` is its current error, or ""."""
 
     place: str
     at: int
@@ -33,38 +34,38 @@ class LastAnswer(Struct, frozen=True, kw_only=True):
 
 
 class LastAnswers:
-    """Of one node."""
+    """The last answers that one node got from its sources."""
 
     def __init__(self, places: Iterable[str], *, clock: Callable[[], float] = time.time) -> None:  # noqa: TID251
         """
         Args:
-            places: those of the settings, which are remembered each for itself.
-            clock: seconds since 1970: the times are shown to people, and outlive this process.
+            places: the configured sources, which are tracked individually.
+            clock: Unix time, because the times are shown to people and outlive this process.
         """
         self._clock = clock
         self._started = clock()
         self._at = dict.fromkeys(places, 0)
         self._why: dict[str, str] = {}
         self._last = 0
-        self._answering: set[str] = set()  # places that answered their latest question
+        self._answering: set[str] = set()  # sources that answered the latest request
 
     def follow(self, places: Iterable[str]) -> None:
-        """Other places are named from now on."""
+        """Replaces the set of tracked sources."""
         self._at = {place: self._at.get(place, 0) for place in places}
         self._why = {place: why for place, why in self._why.items() if place in self._at}
         self._answering &= self._at.keys()
 
     def recall(self, at: dict[str, int]) -> None:
-        """Takes what an earlier process noted."""
+        """Restores the times that an earlier process saved."""
         self._at |= {place: max(known, self._at[place]) for place, known in at.items() if place in self._at}
         self._last = max(self._last, *self._at.values(), 0)
 
     def noted(self) -> dict[str, int]:
-        """For `recall`."""
+        """The times to save for `recall`."""
         return {place: at for place, at in self._at.items() if at}
 
     def told(self, place: HostPort | str, error: MegalfsError | None) -> None:
-        """Somebody was asked. A refusal is an answer; what may go away by itself is none."""
+        """Records the result of a request. A refusal counts as an answer; a temporary error does not."""
         where = str(place)
         if error is not None and error.is_retryable:
             if where in self._at:
@@ -78,18 +79,18 @@ class LastAnswers:
             self._answering.add(where)
 
     def all(self) -> list[LastAnswer]:
-        """Each place of the settings."""
+        """The last answer of each configured source."""
         return [
             LastAnswer(place=place, at=at, why=self._why.get(place, "")) for place, at in self._at.items()
         ]
 
     def silent(self) -> list[LastAnswer]:
-        """Those that have not answered for a while, though they were asked."""
+        """The sources that have not answered requests for a while."""
         now = self._clock()
         return [each for each in self.all() if each.why and now > max(each.at, self._started) + SILENT_S]
 
     def silence(self) -> dict[str, float]:
-        """How many seconds each place has not answered; 0 for one that did when it was asked last."""
+        """The seconds since each source last answered; 0 if it answered the latest request."""
         now = self._clock()
         return {
             each.place: round(now - max(each.at, self._started)) if each.why else 0 for each in self.all()
@@ -97,7 +98,7 @@ class LastAnswers:
 
     @property
     def silent_since(self) -> int | None:
-        """Since when nobody at all has answered; None: somebody did a moment ago."""
+        """The time since which no source has answered; None if one answered recently."""
         if self._answering:  # buckets are asked only once a minute
             return None
         last = self._last or int(self._started)

@@ -39,7 +39,7 @@ def running_server(root: Root) -> RunningNode:
 
 
 def own_addresses(root: Root, settings: Settings) -> tuple[HostPort, ...]:
-    """Where others can dial the node of this root, nearest first: the one that runs, or would with these settings."""
+    """The addresses of this root's node, nearest first. If no node runs, they come from the settings."""
     from megalfs.net.sockets import reachable_host
 
     if settings.advertise is not None:
@@ -55,11 +55,11 @@ def own_addresses(root: Root, settings: Settings) -> tuple[HostPort, ...]:
 
 
 def ask_node(root: Root, running: RunningNode, path: str) -> dict[str, object]:
-    """The JSON object that the node answers on `path`.
+    """Returns the JSON object that the node serves at `path`.
 
     Raises:
-        TemporaryError: it does not answer, or with something else.
-        NotAuthorisedError: it may not say.
+        TemporaryError: the node does not answer, or its response is not such an object.
+        NotAuthorisedError: the node refuses access.
     """
     return _request(root, running, "GET", path, TIMEOUT_S)
 
@@ -67,18 +67,18 @@ def ask_node(root: Root, running: RunningNode, path: str) -> dict[str, object]:
 def post_node(
     root: Root, running: RunningNode, path: str, *, timeout_s: float = TIMEOUT_S, body: object = None
 ) -> dict[str, object]:
-    """As `ask_node`, for what the node is to do; `body` is sent as JSON."""
+    """As `ask_node`, but sends a POST request with `body` as JSON."""
     return _request(root, running, "POST", path, timeout_s, json.dumps(body).encode() if body else None)
 
 
 def wake_node(root: Root, *, timeout_s: float = TIMEOUT_S) -> bool:
-    """Tells the node of a root that a command changed the table of repositories; False when none looks after it."""
+    """Notifies a root's node that the repository table changed. Returns False if no node manages it."""
     import socket
 
     running = root.read_node()
     if running is None:
         return False
-    # In so many words: http.client would take a tenth of the time of a command that writes one line.
+    # The request is built by hand: http.client would take a tenth of the time of a command that writes one line.
     place = HostPort(_host_of(running), running.http_port)
     words = ["POST /v1/local/p2p/wake HTTP/1.0", f"Host: {place}", f"Authorization: Bearer {root.token()}"]
     try:
@@ -86,7 +86,7 @@ def wake_node(root: Root, *, timeout_s: float = TIMEOUT_S) -> bool:
             connection.sendall("\r\n".join([*words, "", ""]).encode())
             return connection.recv(len(_WOKEN)) == _WOKEN
     except TimeoutError:
-        return True  # it is busy, and looks by itself soon
+        return True  # the node is busy, and will soon notice the change itself
     except OSError:
         return False
 
@@ -94,11 +94,11 @@ def wake_node(root: Root, *, timeout_s: float = TIMEOUT_S) -> bool:
 def post_machine(
     settings: Settings, path: str, *, timeout_s: float = TIMEOUT_S, body: object = None
 ) -> dict[str, object]:
-    """As `post_node`, asked of the node that another user runs for the whole machine: it sees which user asks.
+    """As `post_node`, for the machine-wide node of another user. That node sees which user is calling.
 
     Raises:
-        NotFoundError: there is none.
-        NotAuthorisedError: that is not for this user.
+        NotFoundError: no such node runs.
+        NotAuthorisedError: this user may not make the request.
     """
     from megalfs.config import SYSTEM_FILE, load
 
@@ -152,7 +152,7 @@ def _exchange(
     place: HostPort, method: str, path: str, timeout_s: float, headers: dict[str, str], body: bytes | None
 ) -> tuple[int, bytes]:
     """Status and body of an answer; raises OSError."""
-    import http.client  # with ssl and email: a command that finds no node does without
+    import http.client  # loads ssl and email, which a command that finds no node does not need
 
     connection = http.client.HTTPConnection(place.host, place.port, timeout=timeout_s)
     try:

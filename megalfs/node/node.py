@@ -1,12 +1,12 @@
 """The node: one process with a store, an HTTP port, peers, and the swarms it takes part in.
 
-It owns the event loop's long-lived parts and little else: peers are the hub's, swarms are `swarms.py`'s, one
-pull is `node/pull`'s, what is announced is the announcer's.
+It owns the event loop's long-lived parts and little else. The hub manages peers, `swarms.py` manages swarms,
+`node/pull` runs each pull, and the announcer talks to trackers.
 
-What a layer above adds to a running node: routes of its own, and a life beside the node's.
+A higher layer extends a node with a service, which has its own routes and starts and stops with the node.
 
-The node knows nothing of git; an entry point hands it services (an LFS server, the repositories' layer), so
-imports keep pointing inward.
+The node does not depend on git. An entry point passes in the services (an LFS server, the repository layer), so imports
+keep pointing inward.
 """
 
 from __future__ import annotations
@@ -79,19 +79,19 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 BACKLOG = 512
-ASKERS_MAX = 8192  # of a tracker: twice as many machines as it shows (`core/fleet.py`)
-# How others reach a pull is asked only if it takes long: most have ended by then.
+ASKERS_MAX = 8192  # sessions of a tracker: twice as many as the machines it shows (`core/fleet.py`)
+# A pull checks its reachability only after this delay. Most pulls have ended by then.
 PULL_S = 2.0
 
 
 class HttpServer(Protocol):
-    """Answers the routes of one node; whoever starts the node says how it is made."""
+    """Serves the routes of one node. The code that starts the node supplies the factory."""
 
     async def start(self) -> HttpProtocol:
-        """Begins to answer; returns what makes the protocol of one connection."""
+        """Starts serving, and returns the protocol factory for connections."""
 
     async def close(self) -> None:
-        """Ends what is being answered."""
+        """Ends the requests in progress."""
 
 
 class PeerNode:
@@ -115,16 +115,16 @@ class PeerNode:
         reach.name(settings.sources.places)
         self.cluster = _cluster_of(key.public, settings)
         self.peer_http = HttpClient(private=key)
-        self._repos: Repos | None = None  # opened when there is something in it
+        self._repos: Repos | None = None  # opened only once it has content
         self.is_ready = False
         self.is_draining = False
         self.host = ""
         self.port = 0
-        self.link_port = 0  # of the peer-to-peer layer, where a service brought one
-        self.keeping: Callable[[], Keeping] = Keeping  # where a service keeps names
-        self.troubles: dict[str, Trouble] = {}  # of this machine, for whoever looks after the cluster
-        self.found: FoundModels | None = None  # models that were here before
-        self.seed_options: list[SeedOptions] = []  # of later `seed` commands; they outlast a reload
+        self.link_port = 0  # port of the peer-to-peer layer, if a service added one
+        self.keeping: Callable[[], Keeping] = Keeping  # replaced by the service that keeps names
+        self.troubles: dict[str, Trouble] = {}  # this machine's problems, for the cluster's operator
+        self.found: FoundModels | None = None  # models found on disk
+        self.seed_options: list[SeedOptions] = []  # from later `seed` commands; they outlast a reload
         self._hashing: set[Oid] = set()
         self._loop = asyncio.get_running_loop()
         self.limits = TierLimits(settings)
@@ -232,7 +232,7 @@ class PeerNode:
             return None
         return relayed, self.own_addresses()[0]
 
-    # --- life ----------------------------------------------------------------------------------------
+    # --- lifecycle -----------------------------------------------------------------------------------
 
     async def start(
         self,
@@ -243,15 +243,17 @@ class PeerNode:
         opened: socket.socket | None = None,
         answers_at_once: bool = True,
     ) -> None:
-        """Listens; with `ports`, on the first free one of them, else on any; or on what is `opened` already.
+        """Starts listening, on the socket `opened` if it is given.
+
+        With `ports`, the node uses the first free one, or any port if all are taken.
 
         Args:
-            http: makes what answers HTTP.
-            answers_at_once: False for a node that may end before anybody but peers calls: the HTTP server is then
-                made and started when the first such connection comes in, which waits for it.
+            http: creates the HTTP server.
+            answers_at_once: False for a node that may end before any HTTP client connects. The HTTP server then
+                starts on the first HTTP connection, which waits for it.
 
         Raises:
-            BusyError: the port is taken; others as `cannot_listen`.
+            BusyError: the port is taken. See `cannot_listen` for other errors.
         """
         self._make_http = http
         if self.settings.tls_cert:
@@ -274,37 +276,37 @@ class PeerNode:
         self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
 
     def look_after_files(self) -> None:
-        """Hashes again what changes from now on: for a node that stays."""
+        """Starts rehashing files that change. Meant for a long-running node."""
         self._tasks.start(self.watch.run())
 
     def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
-        """Whether a node gets a blob: some are for those whom their owner lists. From any thread."""
+        """Whether a node may read a blob. Some blobs have an access list from their owner. Thread-safe."""
         if self.found is not None and self.found.is_private(oid) and not self.cluster.has(key):
             return False
         return not self._has_repos or self.repos.access.may_read(key, oid)
 
     def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
-        """Every key that gets one of these blobs that not everybody gets; None: there is none. From any thread."""
+        """All keys that may read any restricted blob among these; None if all are public. Thread-safe."""
         return self.repos.access.readers_of(oids) if self._has_repos else None
 
     def restrict(self, oid: Oid) -> None:
-        """A blob comes with a password, so it is for us and for listed keys: said before its first byte. Blocks."""
+        """Restricts a blob that needs a password to us and `allow_keys`. Call before its first byte. Blocks."""
         self.repos.access.set_readers(oid, {self.key.public, *self.settings.allow_keys})
 
     def open_up(self, oid: Oid) -> None:
-        """Everybody may read a blob after all: the same bytes came without a password. Blocks."""
+        """Makes a blob public, because the same bytes were available without a password. Blocks."""
         if not self.may_read(None, oid):
             self.repos.access.set_readers(oid, ())
 
     def give_out(self, oids: Iterable[Oid]) -> None:
-        """The user loads a model that the Hub shows to everybody: from now on so do we, if it is here. Blocks."""
+        """Makes the local files of a public Hub model public when the user loads it. Blocks."""
         if self.found is not None and (fresh := self.found.share(oids)):
             for oid in fresh:
                 self.open_up(oid)
             self.announcer.wake()
 
     def _is_being_hashed(self, oid: Oid) -> bool:
-        """Whether a model that was here before has a blob, which is hashed when somebody first wants it."""
+        """Whether a blob belongs to a model found on disk. The first request starts hashing it."""
         if self.found is None or not self.found.has(oid):
             return False
         if oid not in self._hashing:
@@ -323,7 +325,7 @@ class PeerNode:
             self._hashing.discard(oid)
 
     def inherit_readers(self, readers: Iterable[NodeKey], oid: Oid) -> None:
-        """A blob comes from a node that gives it only to some: so will we, unless it was here before. Blocks."""
+        """Adopts the sender's access list for an incoming blob, unless the blob was already here. Blocks."""
         if self.may_read(None, oid) and not self.store.holds(oid):
             self.repos.access.set_readers(oid, {self.key.public, *readers})
 
@@ -333,16 +335,16 @@ class PeerNode:
 
     @property
     def repos(self) -> Repos:
-        """Repositories, and who may read what; made when it is first asked for."""
+        """The repositories and access lists, opened on first use."""
         if self._repos is None:
             self._repos = Repos(self.store.root, is_ours=self.cluster.has)
         return self._repos
 
     def absence(self, what: str, oid: Oid | None = None) -> MegalfsError:
-        """Why `what` cannot be had here: a TemporaryError when it will be soon, else a NotFoundError. From any thread.
+        """The error for a missing `what`: TemporaryError if it is expected soon, else NotFoundError. Thread-safe.
 
         Args:
-            oid: the blob whose file could not be opened, if it is one.
+            oid: the blob whose file could not be opened, if any.
         """
         if not self.is_ready:
             return TemporaryError(f"no {what} here yet: this node is not ready")
@@ -354,29 +356,28 @@ class PeerNode:
         return NotFoundError(f"no {what} here")
 
     def listen_too(self, listen: HostPort, *, flag: str) -> HostPort:
-        """Opens the same door on another port; returns where.
+        """Serves the same protocols on another port, and returns its address.
 
         Raises:
-            BusyError: the port is taken; others as `cannot_listen`.
+            BusyError: the port is taken. See `cannot_listen` for other errors.
         """
         sock = _listen(listen, None, flag=flag)
         opened = HostPort(*sock.getsockname()[:2])
-        if (
-            socks.server()
-        ):  # an onion service may lead here: its callers come from loopback, but are strangers
+        if socks.server():
+            # An onion service may forward to this port. Its clients come from loopback, but are untrusted.
             self.door.for_guests.add(sock)
         self._answer_at(sock, listen.host)
         self._unmark.append(reach.listening(opened.port))
         return opened
 
     def _answer_at(self, sock: socket.socket, host: str) -> None:
-        """Opens the door; where `host` means all addresses, at the same port also for those who have IPv6 only."""
+        """Accepts on a socket. If `host` is the wildcard, also listens on that port for IPv6-only clients."""
         self.door.listen(sock)
         if host == "0.0.0.0" and (also := _listen_ipv6(sock.getsockname()[1])) is not None:  # noqa: S104 - compared
             self.door.listen(also)
 
     async def _http_protocol(self) -> HttpProtocol:
-        """What answers an HTTP connection; the server is started when it is first asked for."""
+        """Returns the protocol factory for HTTP connections. Starts the server on first use."""
         if self._starting is None:
             self._starting = asyncio.create_task(self._start_http())
         return await asyncio.shield(self._starting)
@@ -424,12 +425,12 @@ class PeerNode:
         keys: Set[NodeKey] = frozenset(),
         is_any: bool = False,
     ) -> list[SignedName]:
-        """What this node says of a name: its own record, and those of keys it trusts. Blocks.
+        """Returns this node's own record of a name, and the records of trusted keys. Blocks.
 
         Args:
-            asker: who gets to hear only of what he may read.
-            keys: whose records are told as well, where others announced them to this tracker.
-            is_any: some of whoever announced one.
+            asker: gets only records of blobs that it may read.
+            keys: also return the records of these keys that were announced to this tracker.
+            is_any: also return some announced records of any other key.
         """
         own = {self.key.public, *self.settings.trusted_keys}
         said = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
@@ -440,10 +441,10 @@ class PeerNode:
         return [signed for signed in found if self.may_read(asker, signed.record.oid)]
 
     def meaning_of(self, digits: str) -> Meant:
-        """The blob whose id begins so, and what its file is called here. Blocks.
+        """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
 
         Raises:
-            NotFoundError: there is none, or more than one.
+            NotFoundError: no blob matches, or several do.
         """
         found = self.store.index.oids(digits.lower())
         blob = self.store.find(found[0]) if len(found) == 1 else None
@@ -454,7 +455,7 @@ class PeerNode:
         return Meant(str(blob.oid), name, "tree" if blob.directories else "blob")
 
     def own_addresses(self) -> tuple[HostPort, ...]:
-        """Where others can dial us, as far as we know, nearest first; nowhere before we listen."""
+        """This node's known addresses, nearest first. Empty before it listens."""
         if self.settings.advertise is not None:
             return (self.settings.advertise,)
         if socks.server():
@@ -464,14 +465,14 @@ class PeerNode:
         return tuple(dict.fromkeys([HostPort(reachable_host(self.host), self.port), *self.reached.addresses]))
 
     def _relays(self) -> Iterable[tuple[HostPort, None]]:
-        """Nodes that may know how others reach us: trackers, and where those wait whom we called."""
+        """Nodes that can test our reachability: trackers, and the relays of peers that we dialled."""
         yield from ((place_of(tracker), None) for tracker in self.settings.trackers)
         for session in list(self.hub.sessions.values()):
             if session.dialled and (waiting := split_relayed(HostPort(*session.dialled))):
                 yield waiting[0], None
 
     def _moved(self) -> None:
-        """Others reach us elsewhere than before: trackers and peers hear of it."""
+        """Notifies trackers and peers that our addresses have changed."""
         self.hub.relayed = self.reached.relayed
         self.announcer.wake()
         for driver in self.swarms.drivers():
@@ -517,7 +518,7 @@ def _hub_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> Pee
 
 def _cluster_of(own: NodeKey, settings: Settings) -> Cluster:
     known: tuple[bytes, ...] = ()
-    with suppress(NotAuthorisedError):  # a user of a machine of the cluster is not the cluster
+    with suppress(NotAuthorisedError):  # a user of a cluster machine is not a cluster member
         known = read_secrets(settings.cluster_secret)
     return Cluster(own, known, trusted=settings.trusted_keys)
 
@@ -535,7 +536,7 @@ def _listen(listen: HostPort, ports: range | None, *, flag: str = "--listen") ->
         try:
             sock.bind((listen.host, port))
             sock.listen(BACKLOG)
-        except (OSError, UnicodeError) as error:  # the latter: a host name that IDNA cannot write
+        except (OSError, UnicodeError) as error:  # UnicodeError: IDNA cannot encode the host name
             sock.close()
             if ports is None or port == 0:
                 raise cannot_listen(listen, error, flag=flag) from error
@@ -546,7 +547,7 @@ def _listen(listen: HostPort, ports: range | None, *, flag: str = "--listen") ->
 
 
 def _listen_ipv6(port: int) -> socket.socket | None:
-    """The same port for those who have IPv6 only; None where this machine has none of it."""
+    """Listens on the same port for IPv6-only clients. Returns None if this machine has no IPv6."""
     with suppress(OSError):
         sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
         try:
@@ -563,7 +564,10 @@ def _listen_ipv6(port: int) -> socket.socket | None:
 
 
 class Service(Protocol):
-    """Made before the node listens; started when its port is known; closed before the node's peers are."""
+    """An extension of a node.
+
+    It is created before the node listens, started once the port is known, and closed before the peer sessions.
+    """
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
         """Routes beside the node's own; the guard runs before them too."""

@@ -1,7 +1,7 @@
-"""The base peer-to-peer layer of a node: listens on both carriers, finds peers by key, hands streams to services.
+"""A node's base peer-to-peer layer: listens on TLS and QUIC, finds peers by key, passes streams to services.
 
-It knows no git. A layer above registers what it serves (`git-upload-pack`, `state`, ...) and asks for streams
-to a key; where that key can be found is told by the caller, by gossip, or by who bootstrapped us.
+It does not depend on git. A higher layer registers its services (`git-upload-pack`, `state`, ...) and opens streams to
+a key. The key's addresses come from the caller, from gossip, or from the bootstrap nodes.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SILENT_S = 30.0
 
 
 class P2pOptions(Struct, frozen=True, kw_only=True):
-    """What the user asked for; `addr` None is the default port, or any when that is taken."""
+    """The user's options. If `addr` is None, the default port is used, or any port if that is taken."""
 
     alias: str = ""
     addr: HostPort | None = None
@@ -90,14 +90,14 @@ class P2p:
 
     @property
     def key(self) -> NodeKey:
-        """This node."""
+        """This node's key."""
         return self._node.key.public
 
     def register(self, service: str, handler: Handler) -> None:
-        """Who answers streams that ask for a service."""
+        """Registers the stream handler of a service."""
         self._node.hub.streams.handlers[service] = partial(_serve, handler)
 
-    # --- life ----------------------------------------------------------------------------------------------
+    # --- lifecycle -----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Listens with TLS on TCP and with QUIC on UDP, on one port.
@@ -115,7 +115,7 @@ class P2p:
         self.gossip.start()
 
     async def _listen(self, address: HostPort) -> None:
-        """UDP first: it can give a port back, while the node keeps each TCP port that it listens on."""
+        """Binds UDP first. A UDP port can be released, but the node keeps each TCP port that it listens on."""
         address = socks.listen_at(address)
         for left in reversed(range(PORT_TRIES)):
             udp = await self._listen_on_udp(address)
@@ -133,7 +133,7 @@ class P2p:
             return
 
     async def _listen_on_udp(self, address: HostPort) -> QuicListener | None:
-        """None where this machine forbids it. Nodes reach each other over TCP then."""
+        """Returns None if this machine forbids UDP. Nodes then connect over TCP."""
         if socks.server():
             return None
         try:
@@ -143,13 +143,13 @@ class P2p:
             return None
 
     async def close(self) -> None:
-        """Ends every stream; nobody opens another one."""
+        """Ends every stream and accepts no new ones."""
         await self.gossip.close()
         await self._node.hub.streams.close()
         if self._udp is not None:
             await self._udp.close()
 
-    # --- whom we know --------------------------------------------------------------------------------------
+    # --- known nodes ---------------------------------------------------------------------------------------
 
     def own_addresses(self) -> tuple[HostPort, ...]:
         """Where others can dial us, as far as we know."""
@@ -168,7 +168,7 @@ class P2p:
         return tuple(dict.fromkeys([own, *self._node.reached.addresses]))
 
     def _reachable_host(self, host: str) -> str:
-        """Where others find a socket bound to `host`: what the user says, else the address that routes have."""
+        """The address by which peers reach a socket bound to `host`: as advertised, else by the routing table."""
         if self._node.settings.advertise is not None:
             return self._node.settings.advertise.host
         return reachable_host(host, towards=[each.address.host for each in self.options.bootstrap])
@@ -178,7 +178,7 @@ class P2p:
         return NodeBody(alias, addresses, self.http_addresses(), "full", __version__, digest.hex())
 
     async def places_for_others(self) -> tuple[list[HostPort], bool]:
-        """Addresses for URLs that are sent to somebody, and whether they are good outside of this network too."""
+        """Addresses for URLs to share, and whether they also work outside this network."""
         assert self.address is not None
         own = HostPort(self._reachable_host(self.address.host), self.address.port)
         if self._node.settings.advertise is not None:
@@ -186,12 +186,12 @@ class P2p:
         return await self._node.reached.places_for(own)
 
     def _relays(self) -> Iterable[tuple[HostPort, NodeKey]]:
-        """Nodes that may know how others reach us: those that the user named, then neighbours that we dialled."""
+        """Nodes that can test our reachability: the bootstrap nodes, then neighbours that we dialled."""
         yield from ((each.address, each.key) for each in self.options.bootstrap)
         yield from ((self._reached[key], key) for key in self.gossip.gossip.peers if key in self._reached)
 
     def note_node(self, announcement: Announcement) -> None:
-        """Writes down what a node says about itself: at once when it is new, else now and then."""
+        """Saves a node's announcement: immediately for a new node, otherwise at most once per `NOTE_S`."""
         body = announcement.body
         assert isinstance(body, NodeBody)
         now = asyncio.get_running_loop().time()
@@ -210,7 +210,7 @@ class P2p:
         self._writes.start(asyncio.to_thread(self._repos.nodes.put, node))
 
     def nodes(self) -> list[KnownNode]:
-        """Every node we know of: from gossip where it is there, else as it was last written down."""
+        """All known nodes. An entry from gossip takes precedence over the saved one."""
         heard = {
             each.key: KnownNode(
                 each.key,
@@ -228,7 +228,7 @@ class P2p:
         return [*heard.values(), *(node for node in self._repos.nodes.all() if node.key not in heard)]
 
     def addresses_of(self, key: NodeKey) -> tuple[HostPort, ...]:
-        """Where a key was last seen: as the user said, then as gossip says, then where it answered last."""
+        """A key's addresses in order: those from the user, those from gossip, and the last that answered."""
         named = [each.address for each in self.options.bootstrap if each.key == key]
         known = next((node.addresses for node in self.nodes() if node.key == key), ())
         reached = filter(None, [self._reached.get(key)])
@@ -244,15 +244,15 @@ class P2p:
         via: str | None = None,
         prefer: str = "tls",
     ) -> PeerStream:
-        """A stream to a key: `addresses` first, then what we know; the preferred carrier first.
+        """Opens a stream to a key. Tries `addresses` before known ones, and the preferred carrier first.
 
         Args:
-            addresses: as the user said.
+            addresses: addresses that the user gave.
             via: the only carrier to use.
 
         Raises:
-            NotFoundError: nobody told us where the key is.
-            TemporaryError: nobody answers there.
+            NotFoundError: no address of the key is known.
+            TemporaryError: no address answers.
             MegalfsError: the peer refused.
         """
         addresses = tuple(addresses)
@@ -274,7 +274,7 @@ class P2p:
         return await PeerStream.on(link, service, subject, proof=self._node.cluster.proof(key))
 
     def _failed(self, dial: Dial) -> None:
-        """Silence on UDP costs seconds, so an address that was silent is spared a while."""
+        """Avoids QUIC to a failed address for a while, because a UDP timeout costs seconds."""
         if dial.carrier == "quic":
             self._silent[dial.address] = asyncio.get_running_loop().time()
 
@@ -287,7 +287,7 @@ class P2p:
 
 
 async def _serve(handler: Handler, stream: Stream) -> None:
-    asker.set(stream.host or str(stream.peer))  # keys cost nothing
+    asker.set(stream.host or str(stream.peer))  # limit by address, since keys are free to create
     try:
         await handler(stream)
     except MegalfsError as error:
@@ -296,7 +296,7 @@ async def _serve(handler: Handler, stream: Stream) -> None:
 
 
 def _write_certificate(key: NodeKey, directory: Path) -> None:
-    """What TLS shows of this node, for whoever wants to compare; raises StoreError."""
+    """Writes this node's TLS certificate to a file, so that users can compare it; raises StoreError."""
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         pem = ssl.DER_cert_to_PEM_cert(certificate_of(key))

@@ -1,4 +1,4 @@
-"""What nodes ask each other about their files, and the shapes of the answers (`calls.py` says how it is asked)."""
+"""The requests and responses that nodes exchange about their files. `calls.py` transports them."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ NAMES_PER_QUESTION_MAX = 512
 MARK_BYTES = 8
 MARKS_MAX = 4096
 NEWS_BYTES_MAX = 512 << 10  # a record has some 600 bytes
-READERS_MAX = 1000  # whom others are told of; beyond that each is let in by the owner
+READERS_MAX = 1000  # readers listed in a response; further readers must be admitted by the owner
 
 
 class WantedBlob(Struct):
-    """`offers`: under which manifests do you have pieces of this blob?"""
+    """`offers`: requests the manifests under which the peer has pieces of a blob."""
 
     oid: Digest32
 
 
 class HeldManifest(Struct):
-    """One of them, with the signatures of those who vouch for it."""
+    """One offered manifest, with the signatures that vouch for it."""
 
     manifest: str
     size: Annotated[int, Meta(ge=0)]
@@ -33,9 +33,9 @@ class HeldManifest(Struct):
 
 
 class Held(Struct):
-    """All of them; `ready_s` when there may be some after so many seconds, once it is hashed.
+    """All offered manifests. `ready_s` is the delay after which a blob being hashed may have some.
 
-    `readers` when only some may have the blob: who asks is one of them, and gives it to nobody else.
+    `readers` is the access list of a restricted blob. The caller is a reader, and serves the blob only to readers.
     """
 
     manifests: list[HeldManifest]
@@ -44,7 +44,7 @@ class Held(Struct):
 
 
 class WantedManifest(Struct):
-    """`manifest`: its encoding, from there on."""
+    """`manifest`: requests the encoded manifest from `offset` on."""
 
     oid: Digest32
     manifest: Digest32
@@ -52,14 +52,17 @@ class WantedManifest(Struct):
 
 
 class ManifestPart(Struct):
-    """As much of it as is sent at a time, and how long all of it is."""
+    """One part of an encoded manifest, and the total size."""
 
     octets: bytes
     size: int
 
 
 class WantedName(Struct):
-    """`names`: what do you say of this name? Of these keys and, with `is_any`, of others, also what you were told."""
+    """`names`: requests the peer's records of a name.
+
+    The response also includes announced records of `keys` and, with `is_any`, of other keys.
+    """
 
     name: str
     keys: Annotated[list[Digest32], Meta(max_length=NAMES_PER_ANSWER_MAX)] = []
@@ -73,9 +76,9 @@ class Records(Struct):
 
 
 class WantedNews(Struct):
-    """`news`: as `WantedName` for each of these names, but for the records that are `known`, by their marks.
+    """`news`: as `WantedName` for several names, but omits the records whose marks are in `known`.
 
-    A mark is the beginning of a record's SHA-256.
+    A mark is a prefix of a record's SHA-256.
     """
 
     names: Annotated[list[str], Meta(max_length=NAMES_PER_QUESTION_MAX)]
@@ -85,20 +88,20 @@ class WantedNews(Struct):
 
 
 class NameUpdates(Struct):
-    """Signed name records, each with the place of its name in the question; of the first `count` names."""
+    """Signed records of the first `count` requested names, each with its name's index in the request."""
 
     records: list[tuple[int, bytes]]
     count: int
 
 
 class WantedMeaning(Struct):
-    """`meaning`: of the first digits of an oid. So many that nobody finds a file by guessing."""
+    """`meaning`: resolves an oid prefix. The minimum length prevents finding a file by guessing."""
 
     digits: Annotated[str, Meta(pattern="^[0-9a-f]{12,63}$")]
 
 
 class Meant(Struct):
-    """The only blob that begins so, and what its file is called."""
+    """The only blob with that prefix, and its file name."""
 
     oid: str
     name: str

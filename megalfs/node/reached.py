@@ -1,8 +1,8 @@
-"""How others reach this node: where they dial it, or else the relays at which it waits for their calls.
+"""Finds out how peers can reach this node: at a direct address, or through relays where it waits.
 
-Trackers, nodes that we join by, and relays at which others wait whom we called are asked from where they see us come,
-and whether they can dial us there. One that cannot is a relay for us if it likes; two of them are enough. Calls come to
-the front door like any other connection.
+The node asks its trackers, its bootstrap nodes and the relays of peers that it dialled. Each reports the source address
+that it sees, and whether it can dial us there. If it cannot, it may offer to relay for us. Two relays are enough.
+Relayed calls go to `FrontDoor` like any other connection.
 """
 
 from __future__ import annotations
@@ -35,44 +35,44 @@ log = logging.getLogger(__name__)
 RELAYS_WANTED = 2
 ASKED_AT_ONCE = 4
 LOOK_S = 1.0
-AGAIN_S = 300.0  # addresses change, and so does what relays do
+AGAIN_S = 300.0  # addresses and the behaviour of relays can change
 RETRY_S = 5.0
 SETTLE_S_MAX = 5.0
 ANSWER_S_MAX = 15.0  # a relay tries for some seconds to dial us
 
 
 Candidates = Callable[[], Iterable[tuple[HostPort, NodeKey | None]]]
-"""Nodes that may know how we are reached, the best first, with their keys where these are known."""
+"""Returns the nodes that can test our reachability, best first, with their keys if known."""
 
 
 class Reached:
-    """Asks for ever, and waits where that is needed."""
+    """Tests reachability periodically, and waits at relays if necessary."""
 
     def __init__(self, hub: PeerHub, *, port: Callable[[], int], take: Callable[[Guest], None]) -> None:
         """
         Args:
-            port: where we listen.
-            take: gets the connection of each call.
+            port: returns our listening port.
+            take: gets the connection of each relayed call.
         """
         self.candidates: list[Candidates] = []
-        self.listeners: list[Callable[[], None]] = []  # told when others reach us elsewhere than before
+        self.listeners: list[Callable[[], None]] = []  # called when our addresses change
         self._hub = hub
         self._key = hub.key
         self._port = port
         self._take = take
-        self._seen: dict[HostPort, HostPort] = {}  # where others dialled us
-        self._relays: dict[HostPort, NodeKey] = {}  # at which we wait
+        self._seen: dict[HostPort, HostPort] = {}  # the address at which each candidate reached us
+        self._relays: dict[HostPort, NodeKey] = {}  # the relays at which we wait
         self._not_before: dict[HostPort, float] = {}
         self._asking: dict[HostPort, asyncio.Task[None]] = {}
-        self._settled = asyncio.Event()  # whoever was asked first has answered
-        self._refused: HostPort | None = None  # by whom: he neither reaches us nor relays
+        self._settled = asyncio.Event()  # set once the first candidate has answered
+        self._refused: HostPort | None = None  # a node that neither reaches us nor relays for us
         self._own_host = ""
         self._stop_watching: Callable[[], None] = lambda: None
         self._tasks = Tasks()
 
     @property
     def addresses(self) -> tuple[HostPort, ...]:
-        """Where others were seen to reach us: directly, then by way of relays."""
+        """Our confirmed addresses: direct ones, then relayed ones."""
         return tuple(dict.fromkeys([*self._seen.values(), *self.relayed]))
 
     @property
@@ -87,22 +87,22 @@ class Reached:
 
     @property
     def is_missed_by(self) -> HostPort | None:
-        """Who cannot reach us, where nobody else does and nobody relays for us."""
+        """A node that failed to reach us. None if we have any direct or relayed address."""
         return None if self.addresses else self._refused
 
     def known_at(self, place: HostPort) -> HostPort | None:
-        """Our address for those who ask a node about us; None for the one that it sees."""
+        """The address that the node at `place` should list for us. None means the address that it sees."""
         if place in self._seen or not self._relays:
             return None
         return at_relay(place if place in self._relays else next(iter(self._relays)), self._key.public)
 
     async def places_for(self, own: HostPort) -> tuple[list[HostPort], bool]:
-        """What to tell somebody who wants to reach us, and whether it is good outside of our network too.
+        """Returns the addresses to share, and whether they also work outside our network.
 
-        Where that is a relay, the other one as well: either may be off one day.
+        If the best address is a relay, the other relay is included, since either may go down.
 
         Args:
-            own: where we listen, as far as routes say.
+            own: our listening address according to the routing table.
         """
         await self.settle()
         found = [*self._seen.values(), *self._relays, own]
@@ -114,7 +114,7 @@ class Reached:
         return [best, *also], is_good and self.is_missed_by is None
 
     async def settle(self) -> None:
-        """Gives those who know how we are reached some seconds to say so."""
+        """Waits some seconds at most for the first reachability result."""
         await wait_at_most(SETTLE_S_MAX, self._settled)
 
     async def settle_with(self, place: HostPort) -> None:
@@ -123,18 +123,18 @@ class Reached:
             await asyncio.sleep(0.05)
 
     def start(self, *, after_s: float = 0.0) -> None:
-        """Begins to ask."""
+        """Starts testing reachability."""
         self._own_host = reachable_host("::")
         self._stop_watching = watch_network(self._network_changed)
         self._tasks.start(self._ask_for_ever(after_s))
 
     async def close(self) -> None:
-        """Waits nowhere any longer."""
+        """Stops testing, and disconnects from all relays."""
         self._stop_watching()
         await self._tasks.close()
 
     def _network_changed(self) -> None:
-        """With another address we may be in another network: what was said of us before is worth nothing."""
+        """Discards all results when our address changes, since we may be in another network."""
         before, self._own_host = self._own_host, reachable_host("::")
         if self._own_host != before:
             log.info("this machine has another address now")
@@ -160,9 +160,9 @@ class Reached:
     async def _ask(self, place: HostPort, key: NodeKey | None) -> None:
         pause_s = AGAIN_S
         try:
-            if key is None:  # a session says more, such as of which cluster we are
+            if key is None:  # a session also conveys more, such as our cluster membership
                 key = (await self._hub.connect(place.host, place.port)).key
-            if key not in self._relays.values():  # by another address
+            if key not in self._relays.values():  # it may already be our relay at another address
                 link = await TlsCarrier(self._key).dial(place, key)
                 remote = await PeerStream.on(link, WAIT, str(self._port()))
                 try:
@@ -186,7 +186,7 @@ class Reached:
             self._not_before[place] = asyncio.get_running_loop().time() + pause_s
 
     async def _wait(self, place: HostPort, remote: PeerStream) -> None:
-        """Hears how a node sees us, and then of calls for as long as it is our relay."""
+        """Receives our observed address from a node, then accepts calls for as long as it is our relay."""
         stream = remote.stream
         if stream.connection.way != DialRoute() and not stream.connection.way.is_proxied:
             return  # it is behind a relay itself
@@ -226,7 +226,7 @@ class Reached:
 
 
 async def _say_here(remote: PeerStream) -> None:
-    with suppress(TemporaryError):  # who reads hears of the end too
+    with suppress(TemporaryError):  # the reading task notices the disconnect too
         while True:
             await asyncio.sleep(HERE_S)
             await remote.stream.send(b"\0")

@@ -1,8 +1,7 @@
-"""Asks nodes for the records of names; many names that are asked of one node at about the same time are one question.
+"""Requests name records from nodes. Concurrent lookups at one node are batched into one request.
 
-A machine that keeps 2,000 names, and a tracker of 1,000 machines, would do little else otherwise. Records that are
-known already are not sent again. Nodes of version b3f75ce and before do not know this question: they are asked for each
-name alone.
+Without batching, a machine that keeps 2,000 names or a tracker of 1,000 machines would do little else. Known records
+are not sent again. Versions up to b3f75ce do not support the batched request, and get one request per name.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ from megalfs.node.questions import (
     WantedNews,
 )
 
-ASKED_ALONE_MAX = 16  # a node answers 64 questions of one other at once, and has others to hear of
-OLDER_S = 600.0  # a node that is older may have been upgraded by then
+ASKED_ALONE_MAX = 16  # a node allows 64 open calls per peer, and other calls need some of them
+OLDER_S = 600.0  # try batching again after this time, since an old node may have been upgraded
 
 
 def mark_of(record: bytes) -> bytes:
-    """What stands for a record that is known."""
+    """The short hash that identifies a known record."""
     return sha256(record).digest()[:MARK_BYTES]
 
 
@@ -45,7 +44,7 @@ class _PendingName(Struct, eq=False):
 
 
 class _Place(Struct, eq=False):
-    """Whom to ask, and what is to be asked next."""
+    """The queue of lookups for one remote node."""
 
     pending: list[_PendingName] = field(default_factory=list)
     is_busy: bool = False
@@ -54,7 +53,7 @@ class _Place(Struct, eq=False):
 
 
 class RecordQuestions:
-    """Of one node. `keys` as in `WantedName`: the same for all names."""
+    """Batches one node's name lookups. All names in a batch have the same `keys` (see `WantedName`)."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -85,7 +84,7 @@ class RecordQuestions:
         return await asked_name.answer
 
     async def close(self) -> None:
-        """Asks nobody any more."""
+        """Cancels all lookups."""
         await self._tasks.close()
 
     async def _ask_all(
@@ -94,7 +93,7 @@ class RecordQuestions:
         told = [key.raw for key in sorted(keys)[:NAMES_PER_ANSWER_MAX]]
         try:
             while asked.pending:
-                await asyncio.sleep(0)  # whoever asks at the same time is in time
+                await asyncio.sleep(0)  # lets concurrent lookups join this batch
                 now, asked.pending = (
                     asked.pending[:NAMES_PER_QUESTION_MAX],
                     asked.pending[NAMES_PER_QUESTION_MAX:],
@@ -113,7 +112,7 @@ class RecordQuestions:
     async def _ask_together(
         self, place: HostPort, asked: _Place, pending: list[_PendingName], keys: list[bytes], *, is_any: bool
     ) -> list[_PendingName]:
-        """Returns what has to be asked for alone."""
+        """Sends batched requests. Returns the names that must be requested individually."""
         while pending:
             known = b"".join(mark_of(record) for asked_name in pending for record in asked_name.known)
             wanted = WantedNews(
@@ -150,7 +149,7 @@ class RecordQuestions:
 
 def _settle(asked_name: _PendingName, result: list[bytes] | MegalfsError) -> None:
     if asked_name.answer.done():
-        return  # who asked has gone
+        return  # the caller no longer waits
     if isinstance(result, MegalfsError):
         asked_name.answer.set_exception(result)
     else:

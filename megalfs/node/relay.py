@@ -1,14 +1,14 @@
-"""Relaying for nodes that nobody can dial: they wait here, and whoever calls one is joined to a connection of its.
+"""The relay for nodes that cannot be dialled. Such a node waits here, and connects back for each caller.
 
-    waiting node   a stream of service `wait`; on it 16 random bytes for each call
-    caller         TLS that names the key wanted, or `CALL_MAGIC` in front of a lane
-    waiting node   a new connection with `RING_MAGIC` and those bytes; it is told where both ends come from, and joined
+    waiting node   opens a stream of service `wait`, and receives a token of 16 random bytes for each call
+    caller         names the wanted key in TLS, or sends `CALL_MAGIC` in front of a lane
+    waiting node   connects with `RING_MAGIC` and the token, receives both ends' addresses, and is joined to the caller
 
-What passes is sealed from end to end. The relay sees whom somebody calls, from where, and how much they say. It asks
-each node that wants to wait whether that is needed, by dialling it where it came from.
+Traffic is encrypted end to end. The relay sees the called key, the caller's address and the traffic volume. It first
+dials a node at its source address, to check that the node needs a relay.
 
-Machines of our cluster and keys whose repositories we follow may wait at any node; strangers where `relay` is set, and
-what passes for one of them in a day is limited.
+Machines of our cluster and keys whose repositories we follow may wait at any node. Strangers may wait only where
+`relay` is set, and each has a daily traffic limit.
 """
 
 from __future__ import annotations
@@ -45,10 +45,8 @@ log = logging.getLogger(__name__)
 
 WAIT = "wait"  # the service that waiting nodes ask for; the subject is the port that they listen on
 WAITING_MAX = 128  # half of the streams that a node has at one time
-HERE_S = (
-    30.0  # a waiting node says so often that it is there, which also keeps its gateway from forgetting it
-)
-CALLS_MAX = 64  # of one waiting node, at one time
+HERE_S = 30.0  # keep-alive interval of a waiting node; it also refreshes the NAT mapping
+CALLS_MAX = 64  # concurrent calls per waiting node
 JOINED_MAX = 1000
 RING_S_MAX = 10.0
 TRY_S_MAX = 3.0
@@ -67,7 +65,7 @@ class _Waiting:
 
 
 class _Call(Struct, frozen=True):
-    """Somebody who waits for a waiting node to come."""
+    """A call for which the waiting node has not yet connected back."""
 
     caller: socket.socket
     waiting: _Waiting
@@ -75,7 +73,7 @@ class _Call(Struct, frozen=True):
 
 
 class _Used(Struct):
-    """What passed for a stranger since a moment."""
+    """The bytes relayed for a stranger since a given time."""
 
     since: float
     size: int = 0
@@ -89,7 +87,7 @@ class Relay:
         Args:
             is_open: whether strangers may wait here.
         """
-        self.knows: list[Callable[[NodeKey], bool]] = []  # whether a key is no stranger; called in a thread
+        self.knows: list[Callable[[NodeKey], bool]] = []  # tests for known keys; called in a thread
         self._private = private
         self._is_open = is_open
         self._waiting: dict[NodeKey, _Waiting] = {}
@@ -99,7 +97,7 @@ class Relay:
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
 
-    # --- who waits -------------------------------------------------------------------------------------------
+    # --- waiting nodes ---------------------------------------------------------------------------------------
 
     async def wait(self, stream: Stream) -> None:
         """Answers the service `WAIT`."""
@@ -122,7 +120,7 @@ class Relay:
         return key in self._waiting
 
     def _has_place(self, host: str) -> bool:
-        """Where all places are taken, whoever has most of them loses the oldest."""
+        """Whether another node can wait here. At the limit, evicts the oldest from the busiest network."""
         if len(self._waiting) < WAITING_MAX:
             return True
         streams = [waiting.stream for waiting in self._waiting.values()]
@@ -136,7 +134,7 @@ class Relay:
         return any(knows(key) for knows in self.knows)
 
     async def _reaches(self, address: HostPort, key: NodeKey) -> bool:
-        """Whether others can dial a node where it came from."""
+        """Whether a node can be dialled at its source address."""
         if not address.port:
             return False
         try:
@@ -148,11 +146,11 @@ class Relay:
         return True
 
     async def _hold(self, waiting: _Waiting) -> None:
-        """Tells a node of its calls, until it leaves or comes again."""
+        """Notifies a node of its calls until it leaves or reconnects."""
         key = waiting.stream.peer
         before, self._waiting[key] = self._waiting.get(key), waiting
         for token, call in self._calls.items():
-            if call.waiting is before:  # it was told by a connection that may be dead
+            if call.waiting is before:  # the token went over a connection that may be dead
                 waiting.rings.put_nowait(token)
         log.info("%s waits here", key)
         telling = asyncio.create_task(self._tell(waiting))
@@ -173,10 +171,10 @@ class Relay:
         while True:
             await waiting.stream.send(await waiting.rings.get())
 
-    # --- who calls -------------------------------------------------------------------------------------------
+    # --- callers ---------------------------------------------------------------------------------------------
 
     def lead(self, caller: socket.socket, key: NodeKey | None, node: Callable[[socket.socket], None]) -> None:
-        """Takes over the socket of a node that names the key it wants; `node` takes those who want this one."""
+        """Routes a caller by the key that it names. Calls for this node go to `node`."""
         if key in {None, self._private.public}:
             node(caller)
         else:
@@ -191,7 +189,7 @@ class Relay:
             caller.close()
 
     def _call(self, caller: socket.socket, key: NodeKey) -> None:
-        """Rings; hangs up without a word where the key does not wait here."""
+        """Notifies a waiting node of a call. Closes the socket without a reply if the key does not wait here."""
         waiting = self._waiting.get(key)
         if (
             waiting is None
@@ -213,7 +211,7 @@ class Relay:
         call.caller.close()
 
     def ring(self, sock: socket.socket, octets: bytes) -> None:
-        """Takes over the socket of a waiting node that comes for a call."""
+        """Takes over the socket of a waiting node that connects back for a call."""
         call = self._calls.pop(octets[len(RING_MAGIC) :], None) if len(octets) == RING_BYTES else None
         if call is None:
             sock.close()
@@ -242,7 +240,7 @@ class Relay:
                 if end.transport is None:
                     its_socket.close()
 
-    # --- what it costs ---------------------------------------------------------------------------------------
+    # --- limits ----------------------------------------------------------------------------------------------
 
     def _has_room(self, waiting: _Waiting) -> bool:
         used = self._used.get(waiting.stream.peer)
@@ -253,7 +251,7 @@ class Relay:
         return not is_spent and len(self._joined) < 2 * JOINED_MAX
 
     def _passed(self, waiting: _Waiting, size: int) -> bool:
-        """Counts what passes for a node; whether more may."""
+        """Counts the bytes relayed for a node. Returns whether it is still within its limit."""
         if not waiting.is_stranger:
             return True
         used = self._used.setdefault(waiting.stream.peer, _Used(self._loop.time()))
@@ -261,7 +259,7 @@ class Relay:
         return used.size <= STRANGER_BYTES_A_DAY
 
     async def close(self) -> None:
-        """Ends every connection that was joined, and hangs up on who waits to be."""
+        """Closes all joined connections and pending calls."""
         for token, call in list(self._calls.items()):
             call.deadline.cancel()
             self._give_up(token)
@@ -269,7 +267,7 @@ class Relay:
 
 
 class _End(asyncio.Protocol):
-    """One side of a joined connection: what comes there leaves at the other, no faster than that is read."""
+    """One side of a joined connection. Forwards incoming bytes to the other side, with back-pressure."""
 
     def __init__(self, passed: Callable[[int], bool]) -> None:
         self.other: _End
@@ -314,12 +312,12 @@ class _End(asyncio.Protocol):
         self.other.close()
 
     def close(self) -> None:
-        """Ends when what was written has left."""
+        """Closes the connection after flushing its buffer."""
         if self.transport is not None:
             self.transport.close()
 
     def abort(self) -> None:
-        """Ends now."""
+        """Closes the connection immediately."""
         if self.transport is not None:
             self.transport.abort()
 

@@ -1,7 +1,7 @@
-"""Settings that change while a node runs.
+"""Reloads the settings of a running node.
 
-Everything in a node holds the same `Settings`, so they change in place, and only what was made of them at the start is
-made again here. What cannot change is named, and stays as it was until the next start.
+All parts of a node share one `Settings` object, so it is changed in place. Only values derived from it at startup are
+rebuilt here. Settings that cannot change are logged, and keep their values until the next start.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ CHANGEABLE = frozenset(
 
 
 def reload(node: PeerNode, read: Callable[[], Settings]) -> None:
-    """Applies what `read` says now; faulty settings change nothing."""
+    """Applies the settings that `read` returns. Invalid settings change nothing."""
     try:
         new = read()
         changed, left = apply(node, new)
@@ -48,10 +48,10 @@ def reload(node: PeerNode, read: Callable[[], Settings]) -> None:
 
 
 def apply(node: PeerNode, new: Settings) -> tuple[list[str], list[str]]:
-    """Returns which settings changed, and which would only by a restart.
+    """Returns the settings that changed, and those that need a restart.
 
     Raises:
-        ConfigError: a file that they name cannot be read; then nothing changes.
+        ConfigError: a file named in the settings cannot be read. Nothing has changed.
     """
     settings = node.settings
     differ = [name for name in KEYS if getattr(settings, name) != getattr(new, name)]

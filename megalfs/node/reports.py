@@ -1,9 +1,9 @@
-"""What lane threads have to tell the event loop, in order, in one wake-up for all lanes.
+"""Delivers reports from lane threads to the event loop, in order, with one wake-up for all lanes.
 
-A loop that each of 64 lanes wakes for every granule spends its time on waking up: at 3 GB/s that is 2,900 times a
-second, and each time the scheduler asks anew what to do. So the loop hears of pieces at once when none have come for
-`REPORT_INTERVAL_S`, and else once per interval. What can wait until the loop is awake for another reason does not
-wake it at all.
+If each of 64 lanes woke the loop for every granule, wake-ups would use up its time. At 3 GB/s there would be 2,900 a
+second, and each runs the scheduler. So pieces are reported immediately only if none have arrived for
+`REPORT_INTERVAL_S`, and otherwise once per interval. Reports that are not urgent wait until the loop wakes for another
+reason.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from megalfs.net.session import Session
 from megalfs.net.sinks import REPORT_INTERVAL_S
 
 Part = tuple[Session, int, int]
-"""Verified pieces: from whom, the first of them, how many."""
+"""Verified pieces: the sender's session, the first piece, and the count."""
 
 
 class _Verified(Struct, frozen=True):
@@ -40,7 +40,7 @@ class Reports:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._waiting: list[_Verified | Callable[[], None]] = []
-        self._is_awaited = False  # the loop knows that something waits
+        self._is_awaited = False  # a flush is already scheduled
         self._told_at = self._loop.time() - REPORT_INTERVAL_S
 
     def verified(self, manifest_id: ManifestId, session: Session, first: int, count: int) -> None:
@@ -48,21 +48,21 @@ class Reports:
         self.put(_Verified(manifest_id, (session, first, count)))
 
     def put(self, report: _Verified | Callable[[], None], *, may_wait: bool = False) -> None:
-        """Has the loop call this, after everything that was put before.
+        """Queues a report for the loop, after all earlier reports.
 
         Args:
-            may_wait: until `catch_up`, or until something is put that may not.
+            may_wait: defer the report until `catch_up` or the next urgent report.
         """
         with self._lock:
             self._waiting.append(report)
             if self._is_awaited or may_wait:
                 return
             self._is_awaited = True
-        with suppress(RuntimeError):  # after the loop has ended nobody is left to tell
+        with suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(self._arrange)
 
     def catch_up(self) -> None:
-        """On the loop, which is awake anyway: tells what could wait for that."""
+        """Delivers deferred reports. Call it on the loop when the loop is awake anyway."""
         if self._waiting and not self._is_awaited:
             self._flush()
 

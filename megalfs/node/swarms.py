@@ -37,12 +37,12 @@ from megalfs.store.stamp import ChangedError
 log = logging.getLogger(__name__)
 
 IDLE_SWARM_S = 60.0
-IDLE_BYTES_PER_S = 1000.0  # what a rate has come down to some seconds after the last byte
+IDLE_BYTES_PER_S = 1000.0  # a rate decays to this value some seconds after the last byte
 IDLE_CHECK_S = 15.0
 
 
 class Totals(Struct):
-    """Since the process started."""
+    """Counters since the process started."""
 
     bytes_served_http: int = 0
     bulk_answers: int = 0
@@ -67,7 +67,7 @@ class _Active(Struct, eq=False):
 
 
 class Swarms:
-    """Opens them, counts what went through them, closes them."""
+    """Opens and closes a node's swarms, and counts their traffic."""
 
     def __init__(
         self,
@@ -82,8 +82,8 @@ class Swarms:
     ) -> None:
         """
         Args:
-            may_read: whether a node gets a blob.
-            doubt: called when a file turned out to be changed.
+            may_read: whether a node may read a blob.
+            doubt: called when a file is found to have changed.
         """
         self.labels = labels
         self.totals = Totals()
@@ -91,7 +91,7 @@ class Swarms:
         self._settings = settings
         self._hub = hub
         self._rng = rng
-        self.has_news = asyncio.Event()  # for the announcer: we take part in one more
+        self.has_news = asyncio.Event()  # wakes the announcer when a swarm is added
         self._active: dict[ManifestId, _Active] = {}
         self._loop = asyncio.get_running_loop()
         self._may_read = may_read
@@ -102,10 +102,10 @@ class Swarms:
         return Random(self._rng.getrandbits(64))  # noqa: S311 - schedules, not secrets
 
     def bases(self, manifest: Manifest) -> SwarmBases:
-        """What a new swarm may take differences to."""
+        """Creates the table of delta bases for a new swarm."""
         return SwarmBases(self._store, manifest, self._may_read)
 
-    # --- which there are -----------------------------------------------------------------------------
+    # --- lookup --------------------------------------------------------------------------------------
 
     def driver(self, manifest_id: ManifestId) -> SwarmDriver | None:
         """The swarm that runs here under this manifest. Safe to call from lane threads."""
@@ -114,10 +114,10 @@ class Swarms:
 
     def drivers(self) -> list[SwarmDriver]:
         """Every swarm that runs here."""
-        return [active.driver for active in list(self._active.values())]  # threads ask, too
+        return [active.driver for active in list(self._active.values())]  # copied: threads call this
 
     def drivers_of(self, oid: Oid) -> list[SwarmDriver]:
-        """The swarms of one blob whose pieces are verified; those of a growing one are only claimed."""
+        """The swarms of a blob that have verified pieces. Excludes growing ones, which have only claims."""
         return [
             driver
             for driver in self.drivers()
@@ -138,18 +138,18 @@ class Swarms:
     # --- opening and closing -------------------------------------------------------------------------
 
     def add_pull(self, driver: SwarmDriver, source: OpenBlob) -> None:
-        """A pull's swarm takes part from now on."""
+        """Registers the swarm of a pull."""
         self.remove(driver.manifest.id)
         self._active[driver.manifest.id] = _Active(driver, source, is_pull=True)
         self.has_news.set()
 
     def keep_seeding(self, manifest_id: ManifestId) -> None:
-        """A pull has ended well: its swarm becomes an ordinary one, closed when idle."""
+        """Turns the swarm of a successful pull into a seeding swarm, which is closed when idle."""
         if (active := self._active.get(manifest_id)) is not None:
             active.is_pull = False
 
     def open(self, join: Join) -> SwarmDriver | None:
-        """A peer wants a blob that may lie in the store under that manifest, or that it takes for a growing one."""
+        """Opens a seeding swarm for a stored blob, if the peer names a known or a growing manifest of it."""
         known = self._store.manifests(join.oid)
         if not known:
             return None
@@ -181,7 +181,7 @@ class Swarms:
         return driver
 
     def remove(self, manifest_id: ManifestId) -> None:
-        """Ends our part in a swarm."""
+        """Leaves a swarm."""
         active = self._active.pop(manifest_id, None)
         if active is not None:
             gone = active.driver.totals
@@ -195,7 +195,7 @@ class Swarms:
             active.source.close()
 
     async def close_idle(self) -> None:
-        """Closes, now and then, the swarms whose file is gone or that no peer takes part in; until cancelled."""
+        """Periodically closes swarms that have lost their file or have no peers. Runs until cancelled."""
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
             now = self._loop.time()
@@ -213,9 +213,10 @@ class Swarms:
                     self.remove(manifest_id)
 
     def let_go_below(self, directory: Path) -> None:
-        """Closes the files at a path or below it that no peer fetches: who asks whether they are open means others.
+        """Closes the files at or below a path that no peer is fetching.
 
-        What peers hold does not tell: those who are complete need not hear of each other's last pieces.
+        A later check for open files then finds only other programs. The peers' bitfields cannot show whether they still
+        fetch, because complete peers need not announce their last pieces to each other.
         """
         now = self._loop.time()
         for manifest_id, active in list(self._active.items()):
@@ -227,7 +228,7 @@ class Swarms:
                 self.remove(manifest_id)
 
     def close(self) -> None:
-        """Ends our part in all of them."""
+        """Leaves all swarms."""
         for manifest_id in list(self._active):
             self.remove(manifest_id)
 
@@ -241,7 +242,7 @@ class Swarms:
     def offers(self, oid: Oid) -> list[HeldManifest]:
         """The manifests under which this node has pieces of a blob."""
         held: tuple[ManifestId, ...] = ()
-        # Opened, since a file that somebody removed is known to be gone only then: a peer would wait for it.
+        # Only opening the file reveals that it was removed. A peer would otherwise wait for a missing file.
         with contextlib.suppress(NotFoundError, ChangedError), self._store.open(oid) as opened:
             blob = self._store.find(opened.oid)
             held = blob.manifests if blob is not None else ()
@@ -264,7 +265,7 @@ class Swarms:
         )
 
     def signatures(self, manifest_id: ManifestId, oid: Oid) -> list[str]:
-        """Who signed a manifest, in the text form of a header."""
+        """The signatures of a manifest, in the text form of a header."""
         return [str(signature) for signature in self._store.signatures(manifest_id, oid)]
 
     # --- figures -----------------------------------------------------------------------------------------
@@ -274,7 +275,7 @@ class Swarms:
         return self.totals.bytes_received + sum(driver.totals.bytes_fetched for driver in self.drivers())
 
     def bytes_saved(self) -> int:
-        """How many fewer came over the links than these."""
+        """How many of `bytes_received` did not have to cross the links."""
         return self.totals.bytes_saved + sum(driver.totals.bytes_saved for driver in self.drivers())
 
     def bytes_sent(self) -> int:
@@ -282,5 +283,5 @@ class Swarms:
         return self.totals.bytes_sent + sum(driver.totals.bytes_sent for driver in self.drivers())
 
     def bytes_sent_wire(self) -> int:
-        """How many these were on the links."""
+        """The size of `bytes_sent` on the wire."""
         return self.totals.bytes_sent_wire + sum(driver.totals.bytes_sent_wire for driver in self.drivers())

@@ -1,14 +1,14 @@
-"""Threads for what must not block the event loop.
+"""Threads for work that must not block the event loop.
 
 | | for | may wait for |
 |---|---|---|
-| `asyncio.to_thread` | disk and processor, for this node | neither the network nor the event loop |
-| `for_asker` | the same, for what others asked for | the same |
-| `in_daemon_thread`, `each_in_daemon_thread` | questions to others | everything |
+| `asyncio.to_thread` | disk and CPU work for this node | neither the network nor the event loop |
+| `for_asker` | disk and CPU work for incoming requests | neither the network nor the event loop |
+| `in_daemon_thread`, `each_in_daemon_thread` | outgoing requests | everything |
 
-The first two have pools, and the event loop needs their threads itself: to resolve a host name, for one. So a thread of
-a pool that waited for the loop could wait for itself. `wait_for_loop` raises there. The threads of the third kind
-belong to no pool. The interpreter does not wait for them when it exits, so a peer that never answers holds up nothing.
+The first two use pools. The event loop itself needs pool threads, for example to resolve a host name. So a pool thread
+that waits for the loop could deadlock, and `wait_for_loop` raises an error in such a thread. Daemon threads belong to
+no pool. The interpreter does not wait for them, so a peer that never answers cannot delay the exit.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ asker: ContextVar[str] = ContextVar("asker", default="")
 
 
 class _Thread(threading.local):
-    """What is known of the current thread."""
+    """Thread-local state."""
 
     is_in_no_pool = False
 
@@ -52,14 +52,14 @@ def wait_for_loop(
     timeout_s: float | None = None,
     is_in_no_pool: bool = False,
 ) -> T:
-    """Has the event loop do some work, and blocks until it is done.
+    """Runs a coroutine on the event loop, and blocks until it is done.
 
     Args:
-        is_in_no_pool: only threads that were started for one purpose come here.
+        is_in_no_pool: the caller guarantees that it runs in a dedicated thread.
 
     Raises:
         RuntimeError: this thread belongs to a pool, which the work may need.
-        TimeoutError: the work took longer, and is cancelled.
+        TimeoutError: the work exceeded `timeout_s`, and is cancelled.
     """
     if not (is_in_no_pool or _thread.is_in_no_pool):
         work.close()
@@ -74,7 +74,7 @@ def wait_for_loop(
 
 
 class Turns:
-    """Room for a number of askers at once, of which one address has half at most; the others wait."""
+    """Limits concurrent requests. One address gets at most half of the slots. Further requests wait."""
 
     def __init__(self, count: int) -> None:
         self._all = asyncio.Semaphore(count)
@@ -83,14 +83,14 @@ class Turns:
 
     @contextlib.asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """One of them, as soon as there is room."""
+        """Waits for a free slot and holds it."""
         own = self._of.setdefault(asker.get(), asyncio.Semaphore(self._share))
         async with own, self._all:
             yield
 
     @property
     def is_full(self) -> bool:
-        """Whether another asker at the address of this one would have to wait."""
+        """Whether another request from the current client's address would have to wait."""
         own = self._of.get(asker.get())
         return self._all.locked() or (own is not None and own.locked())
 
@@ -100,7 +100,7 @@ _turns = Turns(ANSWERING_MAX)
 
 
 async def for_asker(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `asyncio.to_thread`, for what somebody else asked for: disk, hashing, signatures, long loops."""
+    """As `asyncio.to_thread`, for work on incoming requests: disk, hashing, signatures, long loops."""
     async with _turns.turn():
         return await asyncio.get_running_loop().run_in_executor(
             _answering, partial(function, *args, **kwargs)
@@ -108,18 +108,18 @@ async def for_asker(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs)
 
 
 class StopSignal(threading.Event):
-    """Set when the work of a thread that cannot be cancelled is not wanted any more."""
+    """Asks a thread to stop its work, since threads cannot be cancelled."""
 
     def go_on(self, _count: int = 0) -> None:
-        """For what reports its progress in bytes; raises CancelledByUserError once the signal is set."""
+        """Raises CancelledByUserError once the signal is set. Usable as a callback for progress in bytes."""
         if self.is_set():
             raise CancelledByUserError("stopped", exit_code=143)
 
 
 async def in_daemon_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `asyncio.to_thread`; when cancelled, or when the loop ends, the call goes on for nobody.
+    """As `asyncio.to_thread`. After cancellation or the loop's end, the call runs on and its result is lost.
 
-    Only for calls that change nothing here: a question to a peer, not a write to a file.
+    Use it only for calls without local side effects: a request to a peer, not a write to a file.
     """
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[T] = loop.create_future()
@@ -147,10 +147,10 @@ async def in_daemon_thread(function: Callable[P, T], *args: P.args, **kwargs: P.
 
 
 def each_in_daemon_thread(function: Callable[[A], T], arguments: Iterable[A], *, at_once: int) -> list[T]:
-    """The results in the order of the arguments, from a few threads. Blocks.
+    """Calls a function for each argument in a few threads, and returns the results in order. Blocks.
 
     Raises:
-        BaseException: what the first call raised that failed; no other call begins then.
+        BaseException: the error of the first call that failed. No further call starts after it.
     """
     waiting = deque(enumerate(arguments))
     results: dict[int, T] = {}
@@ -165,7 +165,7 @@ def each_in_daemon_thread(function: Callable[[A], T], arguments: Iterable[A], *,
                 return
             try:
                 results[number] = function(argument)
-            except BaseException as error:  # noqa: BLE001 - raised again by who waits
+            except BaseException as error:  # noqa: BLE001 - raised again in the calling thread
                 errors.append(error)
 
     threads = [

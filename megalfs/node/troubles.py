@@ -1,4 +1,4 @@
-"""What is wrong at the moment: said when it begins and when it comes back, not each time somebody looks."""
+"""Logs a problem when it begins or recurs, rather than at every check."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from collections.abc import Callable, Hashable
 
 log = logging.getLogger(__name__)
 
-QUIET_S = 600.0  # what was not seen for so long has ended, though nobody said so
+QUIET_S = 600.0  # a problem that is not seen for this long counts as ended
 
 
 class Troubles:
-    """Of one owner."""
+    """The current problems of one component."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._seen: OrderedDict[Hashable, float] = OrderedDict()  # oldest first
 
     def say(self, text: str, *, topic: Hashable = None) -> None:
-        """Logs a warning, unless it is known.
+        """Logs a warning, unless the problem is already known.
 
         Args:
-            topic: what the trouble is, where its text may change meanwhile.
+            topic: identifies the problem if its text may change.
         """
         if self.begins(text if topic is None else topic):
             log.warning("%s", text)
 
     def begins(self, topic: Hashable) -> bool:
-        """Notes a trouble; whether it is new."""
+        """Records a problem, and returns whether it is new."""
         now = self._now()
         while self._seen and now >= next(iter(self._seen.values())) + QUIET_S:
             self._seen.popitem(last=False)
@@ -37,5 +37,5 @@ class Troubles:
         return is_new
 
     def end(self, topic: Hashable) -> bool:
-        """It is well now: the next time is news again. Returns whether it was not."""
+        """Ends a problem, so that a recurrence is logged again. Returns whether it was active."""
         return self._seen.pop(topic, None) is not None

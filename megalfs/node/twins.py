@@ -1,7 +1,7 @@
-"""Machines that have the key of this one: copies of one disk, or one that was set up from another's backup.
+"""Detects twins: other machines with this node's key, such as disk clones or restored backups.
 
-Trackers would take them for one machine, and either could sign what the other one publishes. So each says where it is
-under an id that is made from its key, as it says which files it has; and asks now and then who else does.
+Trackers would treat twins as one machine, and either could sign what the other publishes. So each node announces an id
+derived from its key, as it announces a file. It periodically asks which other nodes announce that id.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOOK_S = 300.0
-FIRST_S = 5.0  # by then the trackers have heard of us, and the other one sees us too
+FIRST_S = 5.0  # by then the trackers have our announcement, and the twin sees us too
 TROUBLE = "twin"
 
 
 def id_of(key: NodeKey) -> Oid:
-    """What trackers are told of who has a key."""
+    """The id that nodes with this key announce to trackers."""
     return Oid(hashlib.sha256(b"megalfs:key:v1\0" + key.raw).digest())
 
 
@@ -48,7 +48,7 @@ async def find_twin(node: PeerNode) -> HostPort | None:
 
 
 async def watch_twins(node: PeerNode) -> None:
-    """Says so as long as there is one. Both do: whoever looks after either of them hears of it."""
+    """Reports a twin for as long as it exists. Both machines do so, which warns the operators of both."""
     node.announcer.also.add(id_of(node.key.public))
     await asyncio.sleep(FIRST_S)
     while True:

@@ -1,7 +1,8 @@
-"""What a name has meant, and which machines still have each version whole.
+"""Lists the versions of a name, and the machines that still have each version complete.
 
-The records are those that this root has seen: its own, and those of names that it follows. The trackers know who may
-have a version. Each is asked whether it has all of it, since a directory is announced before its files are there.
+The list uses the records that this root has seen: its own, and those of names that it follows. Trackers list the
+machines that may have a version. Each machine is asked whether its copy is complete, since a directory is announced
+before its files arrive.
 """
 
 from __future__ import annotations
@@ -32,18 +33,18 @@ if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
 
 VERSIONS_PATH = "/v1/local/versions"
-SHOWN_MAX = 20  # versions of a name; each costs a question to every machine that may have it
+SHOWN_MAX = 20  # versions per name; each costs a request to every machine that may have it
 
 
 class _CompleteQuery(Struct):
-    """Do you have all of this blob, and of a directory all files?"""
+    """Asks whether a node has a whole blob, including all files if it is a directory."""
 
     oid: Digest32
     kind: Literal["blob", "tree"]
 
 
 class _Has(Struct):
-    """What the machine is called, and whether it has."""
+    """The machine's name, and whether its copy is complete."""
 
     name: Annotated[str, Meta(max_length=255)]
     is_whole: bool
@@ -53,9 +54,9 @@ class NameVersion(Struct, frozen=True, kw_only=True):
     """One version of a name.
 
     Attributes:
-        size: of all its files in bytes; 0 when nobody here knows it.
-        is_newest: the name means it now.
-        machines: that have it whole.
+        size: the total bytes of its files; 0 if this node does not know it.
+        is_newest: the name points to this version now.
+        machines: the machines with a complete copy.
         is_partial_list: more machines may have it: a tracker did not answer, or named only some holders.
     """
 
@@ -70,7 +71,7 @@ class NameVersion(Struct, frozen=True, kw_only=True):
 
 
 class VersionsService:
-    """As `node.node.Service`."""
+    """Serves the list of a name's versions. Implements `node.node.Service`."""
 
     def __init__(self, node: PeerNode) -> None:
         self._node = node
@@ -80,20 +81,20 @@ class VersionsService:
         )
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """For commands of this machine."""
+        """The route for commands on this machine."""
         return [web.post(VERSIONS_PATH, self._versions)]
 
     async def start(self) -> None:
-        """Nothing runs by itself."""
+        """Does nothing: this service has no background tasks."""
 
     async def close(self) -> None:
-        """Nothing is left."""
+        """Does nothing: this service holds no resources."""
 
     async def _answer(self, asker: Asker, wanted: _CompleteQuery) -> _Has:
         return _Has(host_name()[:255], await for_asker(self._has, wanted, asker))
 
     def _has(self, wanted: _CompleteQuery, asker: Asker) -> bool:
-        """Whether all of it is here, for who may know that. Blocks."""
+        """Whether the version is complete here and the caller may read it. Blocks."""
         oid, store = Oid(wanted.oid), self._node.store
         if not self._node.may_read(asker.key, oid) or not store.holds(oid):
             return False
@@ -159,7 +160,7 @@ class VersionsService:
         )
 
     async def _ask(self, place: HostPort, wanted: _CompleteQuery) -> _Has | None:
-        """None where nobody answers, or an older version."""
+        """Returns None if the node does not answer, or is too old to know the request."""
         with suppress(MegalfsError):
             return await self._node.calls.ask(place, "whole", wanted, _Has)
         return None

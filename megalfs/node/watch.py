@@ -1,8 +1,8 @@
-"""Keeps what a node serves true: it looks at the files now and then, and hashes again what was written to.
+"""Checks the served files periodically, and rehashes those that were modified.
 
-There is one way back for every file. Whoever finds one changed marks it suspect in the index, this process or another;
-the next look hashes it, once, and it is served or known to hold other bytes. A file that is gone needs no mark: it is
-served again as soon as it is back.
+All files recover in the same way. Any process that finds a changed file marks it suspect in the index. The next scan
+hashes it once, and the file is then served again or recorded as changed. A missing file needs no mark: it is served
+again as soon as it is back.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from megalfs.store.state import FileState, state_of
 log = logging.getLogger(__name__)
 
 LOOK_S = 5.0
-REST_SHARE = 50  # a look at 100,000 files takes a second; so many times as long is waited for the next one
-# What was moved, unmounted or copied over is back, or known to be other bytes, within seconds.
+REST_SHARE = 50  # pause as a multiple of the scan time; scanning 100,000 files takes a second
+# A file that was moved, unmounted or overwritten is back, or known to differ, within seconds.
 AWAY_S = 10.0
-TOLD_MAX = 8  # files that are named when several came into one state together
+TOLD_MAX = 8  # if more files enter one state together, only their count is logged
 
 _NEWS = {
     FileState.WHOLE: "is whole, and is served again",
@@ -53,12 +53,12 @@ class Rehashing(Struct):
 
 
 class Watch:
-    """Of one node. `run` it beside everything else."""
+    """Watches the files of one node. Start `run` as a background task."""
 
     def __init__(self, store: Store, *, returned: Callable[[Oid], None]) -> None:
         """
         Args:
-            returned: told on the event loop of a blob that is served again.
+            returned: called on the event loop for a blob that is served again.
         """
         self.hashing: Rehashing | None = None
         self._store = store
@@ -71,11 +71,11 @@ class Watch:
         self._is_running = False
 
     def wake(self) -> None:
-        """Somebody found a file changed: look now."""
+        """Triggers a scan now, because a file was found changed."""
         self._wake.set()
 
     def expects(self, blob: Blob) -> bool:
-        """Whether a blob that could not be opened will be served soon, as far as can be known. From any thread."""
+        """Whether a blob that could not be opened will probably be served soon. Thread-safe."""
         if not self._is_running:
             return False
         state = state_of(blob)
@@ -84,23 +84,23 @@ class Watch:
             return True
         seen, now = tuple(_stamp_at(place.path) for place in blob.places), self._loop.time()
         before, since = self._away.get(blob.oid, (None, now))
-        if seen != before:  # somebody writes to it still
+        if seen != before:  # the file is still being written
             since = now
         self._away[blob.oid] = seen, since
         return now - since < AWAY_S
 
     def counts(self) -> dict[str, int]:
-        """How many blobs are in each state, as the last look found; what came since is whole. From any thread."""
+        """The number of blobs in each state at the last scan. Newer blobs count as whole. Thread-safe."""
         found = Counter(self._states.values())
         found[FileState.WHOLE] = max(0, self._store.count() - found.total() + found[FileState.WHOLE])
         return {state.value: found[state] for state in FileState}
 
     def odd(self) -> dict[str, FileState]:
-        """The blobs that are not whole, as the last look found them. From any thread."""
+        """The blobs that were not whole at the last scan. Thread-safe."""
         return {str(oid): state for oid, state in self._states.items() if state is not FileState.WHOLE}
 
     async def run(self) -> None:
-        """Looks until cancelled."""
+        """Scans until cancelled."""
         self._is_running = True
         try:
             with contextlib.suppress(OSError):
@@ -110,7 +110,7 @@ class Watch:
                 took_s = 0.0
                 try:
                     took_s = await self._look()
-                except MegalfsError as error:  # of the root: it may be back next time
+                except MegalfsError as error:  # the root failed, and may recover by the next scan
                     log.warning("cannot look after what is served: %s", error)
                 await wait_at_most(max(LOOK_S, REST_SHARE * took_s), self._wake)
         finally:
@@ -118,7 +118,7 @@ class Watch:
             self._stop.set()
 
     async def _look(self) -> float:
-        """Hashes what is suspect; returns the seconds that it took to find out."""
+        """Rehashes suspect files. Returns the seconds that the scan took, without the hashing."""
         started = self._loop.time()
         states = await asyncio.to_thread(self._store.states)
         took_s = self._loop.time() - started
@@ -152,9 +152,9 @@ class Watch:
             self.hashing.done += size
 
     def _tell(self, news: Mapping[Oid, FileState]) -> None:
-        """Says what became of files, and offers again those that are back.
+        """Logs the files that changed state, and offers recovered files again.
 
-        What a newer version has replaced lies nowhere, and nobody misses it.
+        A blob that a newer version has replaced has no path, and is not reported as missing.
         """
         paths = {oid: blob.places[0].path for oid in news if (blob := self._store.find(oid)) and blob.places}
         for state, text in _NEWS.items():
