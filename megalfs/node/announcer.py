@@ -352,7 +352,8 @@ class Announcer:
         if not has_room:
             with self._lock:
                 self._table_troubles.say(
-                    f"no room for all that {asker.host} announces", topic=("full", asker.host)
+                    f"the tracker has no room for all announcements of {asker.host}",
+                    topic=("full", asker.host),
                 )
         return _Announced(INTERVAL_S, PARTS_MAX, is_full=not has_room)
 

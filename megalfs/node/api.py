@@ -287,8 +287,8 @@ async def _key_after_move(store: Store, settings: Settings, key: SigningKey) -> 
         return key
     new = store.root.renew_key()
     log.warning(
-        "%s has the key of this root, so this machine has a new one, %s: who trusted the old one for what is published"
-        " here needs it in trusted_keys",
+        "%s has the key of this root, so this machine has a new one, %s: machines that trusted the old key for"
+        " files published here need the new key in trusted_keys",
         twin,
         new.public,
     )
@@ -329,7 +329,7 @@ async def _publish_all(
         if (place := node.reached.is_missed_by) is not None:
             log.warning(
                 "%s cannot call this machine, so only this network gets files from here; with relay = true in its"
-                " settings it connects everybody",
+                " settings it relays for other networks",
                 place,
             )
     peers = node.own_addresses()

@@ -165,9 +165,7 @@ class Calls:
         try:
             return session, msgspec.msgpack.decode(answer, type=shape)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise RemoteProtocolError(
-                f"{place} answers with something else than it should: {error}"
-            ) from error
+            raise RemoteProtocolError(f"{place} sent an invalid response: {error}") from error
 
     def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
         """As `threads.wait_for_loop`, on the loop of this node."""

@@ -137,7 +137,7 @@ class FleetService:
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError) as error:
-            log.warning("cannot read %s, which said who is there: %s", self._path, error)
+            log.warning("cannot read the list of machines %s: %s", self._path, error)
         else:
             self._fleet.recall(told, now=self._node.now(), date=time.time())  # noqa: TID251 - outlives this process
         self._tasks.start(self._tell())

@@ -335,7 +335,7 @@ class PeerHub:
                 session.close("made room: it was idle")
                 self._forget(session)
                 return
-        text = f"all {count} places for connections are taken: connections_max in the settings makes more"
+        text = f"all {count} connection slots are taken: raise connections_max in the settings"
         self._troubles.say(text, topic="full")
         hosts = {session: session.control.connection.remote[0] for session in self.sessions.values()}
         if (crowd := crowd_of(hosts.values(), host)) is None:
@@ -561,9 +561,9 @@ class PeerHub:
             ticket = Ticket.parse(octets)
             session = self._by_number.get(ticket.number)
             if session is None or session.is_closed or not ticket.is_genuine(octets, session.root):
-                raise RemoteProtocolError("a lane of no session")
+                raise RemoteProtocolError("the lane belongs to no session")
             if not session.counts.take(ticket.count):
-                raise RemoteProtocolError("a ticket that was used")
+                raise RemoteProtocolError("the ticket was already used")
             if ticket.mode is Mode.PLAIN and not session.is_plain:
                 raise RemoteProtocolError("a plain lane from another machine")
             if len(session.receive_lanes) + len(session.send_lanes) >= 2 * LANES_PER_SESSION_MAX:

@@ -196,7 +196,7 @@ class Keeper:
                     for name in names
                 ]
             case _:
-                raise UsageError("not a wish")
+                raise UsageError("not a subscription")
         self._check(request, is_change=bool(subscriptions))
         if subscriptions:
             # `keep llama` must not take a machine out of the channel that its settings name.
@@ -234,7 +234,7 @@ class Keeper:
                     if subscription.who == who and (not names or subscription.name in names)
                 ]
             case _:
-                raise UsageError("not a wish")
+                raise UsageError("not a subscription")
         self._notes.subscriptions = [
             subscription for subscription in self._notes.subscriptions if subscription not in gone
         ]
@@ -425,7 +425,7 @@ class Keeper:
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in list(self._notes.versions):
                 if version.is_whole and not await asyncio.to_thread(is_whole, self._node.store, version):
-                    log.warning("%s lost files, and is completed", version.path)
+                    log.warning("%s lost files; they are fetched again", version.path)
                     self._note(version, is_whole=False)
                     self._wake.set()
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))

@@ -320,7 +320,7 @@ class PeerNode:
             if await in_daemon_thread(self.found.take_up, oid):
                 self.announcer.wake()
         except MegalfsError as error:
-            log.warning("cannot take up %s: %s", oid, error)
+            log.warning("cannot hash the model file %s: %s", oid, error)
         finally:
             self._hashing.discard(oid)
 

@@ -176,7 +176,7 @@ class Reached:
             raise
         except (MegalfsError, TimeoutError) as error:
             pause_s = RETRY_S
-            log.debug("%s is no relay for us: %s", place, error)
+            log.debug("cannot use %s as a relay: %s", place, error)
         finally:
             self._settled.set()
             if self._relays.pop(place, None) is not None:
@@ -236,4 +236,4 @@ def _seen(frame: bytes) -> ObservedAddress:
     try:
         return msgspec.msgpack.decode(frame, type=ObservedAddress)
     except msgspec.MsgspecError as error:
-        raise RemoteProtocolError("a relay that does not say how it sees us") from error
+        raise RemoteProtocolError("the relay did not report our address") from error

@@ -39,7 +39,7 @@ _NEWS = {
     FileState.WHOLE: "is whole, and is served again",
     FileState.SUSPECT: "was written to, and is served again when it has been hashed",
     FileState.UNREADABLE: "may not be read by this user, and is not served",
-    FileState.CHANGED: "holds other bytes, and is not served; megalfs publish takes them up",
+    FileState.CHANGED: "holds other bytes, and is not served; megalfs publish serves the new content",
     FileState.MISSING: "is gone, and is not served until it is back",
 }
 
@@ -111,7 +111,7 @@ class Watch:
                 try:
                     took_s = await self._look()
                 except MegalfsError as error:  # the root failed, and may recover by the next scan
-                    log.warning("cannot look after what is served: %s", error)
+                    log.warning("cannot check the served files: %s", error)
                 await wait_at_most(max(LOOK_S, REST_SHARE * took_s), self._wake)
         finally:
             self._is_running = False
