@@ -1,1 +1,1 @@
-"""The Hugging Face Hub for this machine's programs: its own clients, unchanged, get their models from the swarm."""
+"""A local proxy for the Hugging Face Hub. The Hub's unmodified clients get their models from the swarm."""

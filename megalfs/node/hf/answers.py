@@ -43,7 +43,7 @@ FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
 AWAY_S = 30.0  # a silent Hub is not asked again for this long
 REMEMBERED_MAX = 512
-KEPT_MAX = 4096  # on the disk, of one repository
+KEPT_MAX = 4096  # answers kept on disk for one repository
 _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
 _OF_BRANCH = re.compile(r"(/api/[^?]+/revision/)(?![0-9a-f]{40}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
@@ -62,7 +62,7 @@ class _Revision(Struct):
 
 
 class _Said(Struct, frozen=True):
-    """An answer or a refusal, and when; on the clock of `time.monotonic`."""
+    """An answer or a refusal, with its `time.monotonic` timestamp."""
 
     answer: Reply | HubRefusalError
     at: float
@@ -105,12 +105,12 @@ class HubAnswers:
         return self._known(hub, path)
 
     def check_here(self, hub: Hub) -> None:
-        """Raises TemporaryError while the Hub is left alone."""
+        """Raises TemporaryError during the backoff after the Hub failed to answer."""
         if time.monotonic() < self._away_until:
             raise TemporaryError(f"{hub.url} did not answer a moment ago")
 
     def _known(self, hub: Hub, path: str) -> Reply:
-        """One question at a time is asked of each kind: the others wait for the answer."""
+        """Identical requests go to the Hub one at a time. The others wait for the answer."""
         key = hashlib.sha256(hub.token.encode()).hexdigest() if hub.token else "", path
         with self._lock:
             asking = self._asking.setdefault(key, _WeakLock())
@@ -188,7 +188,7 @@ class HubAnswers:
 
 
 def revision_of(path: str) -> tuple[HfRepo, str] | None:
-    """The repository and the revision of it that a question is about."""
+    """The repository and revision that a request is about."""
     if (found := _REVISION.match(path)) is not None:
         with suppress(MegalfsError):
             return HfRepo.parse(f"{found[1]}/{found[2]}"), unquote(found[3] or "main")

@@ -102,7 +102,7 @@ class _Download(Struct, eq=False):
     reading: Coming
     size: int
     readers: int = 0
-    refutations: int = 0  # those that were noticed
+    refutations: int = 0  # the refutations noticed so far
 
 
 class HubFiles:

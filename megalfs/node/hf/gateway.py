@@ -84,7 +84,7 @@ class HubGateway:
         node.guard.logins.append(self._is_client)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """Those of the Hub that its clients ask for."""
+        """The Hub's routes that its clients use."""
         if not self._url:
             return []
         return [
@@ -227,7 +227,7 @@ class HubGateway:
         )
         try:
             reply = await in_daemon_thread(hub.quantized, repo, tag)
-        except (HubAbsentError, TemporaryError):  # a mirror may not know the question
+        except (HubAbsentError, TemporaryError):  # a mirror may not support this request
             commit = await in_daemon_thread(hub.commit, repo, "main")
             return web.json_response(chosen_gguf(await in_daemon_thread(hub.files, repo, commit.id), tag))
         return web.Response(body=reply.body, headers=_told(reply), content_type="application/json")
@@ -251,7 +251,8 @@ class HubGateway:
 
         Each file is checked, since a gated repository may show its model card to all.
         """
-        if not wanted.commit.is_restricted or not wanted.commit.is_current:  # `_cached` checks the latter
+        # `_cached` checks access to a commit that is not current.
+        if not wanted.commit.is_restricted or not wanted.commit.is_current:
             return
         who = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
         if who in self._let_in and self._node.now() - self._let_in[who] < LET_IN_S:
@@ -387,6 +388,6 @@ def _without_xet(entry: dict[str, object]) -> dict[str, object]:
 
 
 def _refusal(status_code: int, why: str, headers: Mapping[str, str] | None = None) -> web.Response:
-    """As the Hub refuses: its clients show the message."""
+    """An error response in the Hub's format, so that clients show the message."""
     told = {"X-Error-Message": escape_for_terminal(why), **(headers or {})}
     return web.json_response({"error": why}, status=status_code, headers=told)

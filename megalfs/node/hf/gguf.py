@@ -1,4 +1,4 @@
-"""Which file `llama-server -hf org/model:Q4_K_M` means, while the Hub is away that would say so."""
+"""Finds the file that `llama-server -hf org/model:Q4_K_M` means, while the Hub is unavailable."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ from megalfs.errors import NotFoundError
 if TYPE_CHECKING:
     from megalfs.core.hf import HfFile
 
-PREFERRED = (
-    "Q4_K_M",
-    "Q4_0",
-)  # without a tag; the order of llama.cpp's common/arg.cpp
+# Tried when no tag is given, in the order of llama.cpp's common/arg.cpp.
+PREFERRED = ("Q4_K_M", "Q4_0")
 _LATER_SHARD = re.compile(r"-(?!00001)[0-9]{5}-of-[0-9]{5}\.gguf\Z")
 
 

@@ -1,6 +1,6 @@
-"""Models of the Hub among the names that a machine keeps: `hf/org/model` is the newest commit of its branch `main`.
+"""Subscriptions to Hub models. The name `hf/org/model` means the newest commit of the model's branch `main`.
 
-A commit is written down as a tree, which this node signs for itself. So the machine treats it as any other name: it
+A commit is stored as a tree, which this node signs for itself. So the machine treats it like any other name: it
 switches whole versions, and removes old ones. This module also records the Hub's URLs of the large files.
 """
 

@@ -31,7 +31,7 @@ class WantedFile(Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """Where the Hub has it."""
+        """The file's URL at the Hub."""
         return self.hub.url_of(self.repo, self.commit.id, self.file.path)
 
     def upstream(self, limiter: Limiter) -> Upstream:

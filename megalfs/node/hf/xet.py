@@ -1,9 +1,9 @@
-"""The read side of the Hub's Xet store, for files that clients will not have in another way.
+"""The read side of the Hub's Xet store, for files that clients download only through Xet.
 
-Those are files of more than 50 GB, and all of a commit whose list a client has from the Hub itself. Clients ask how a
-file is put together (its *reconstruction*), then for ranges of what it is put together from. They check lengths and not
-hashes, so any cut will do: here a file is `UNIT_BYTES` after another, each under an id of our own, in chunks of equal
-length that come as they are.
+These are files over 50 GB, and all files of a commit that the client listed at the Hub itself. A client first requests
+a file's layout (its *reconstruction*), then ranges of the parts in it. Clients check lengths but not hashes, so any
+split works. This module splits a file into units of `UNIT_BYTES`, and gives each its own id. A unit consists of
+uncompressed chunks of equal length.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ class XetReads:
         )
 
     async def unit(self, request: web.Request) -> web.StreamResponse:
-        """Some chunks of a unit, each behind its length."""
+        """Sends some chunks of a unit, each prefixed with its length."""
         wanted = await self._wanted(request.match_info["grant"], request.match_info["hash"])
         begin, size = int(request.match_info["unit"]) * UNIT_BYTES, wanted.file.size
         found = _RANGE.match(request.headers.get("Range", ""))
@@ -176,7 +176,7 @@ def xet_name(file: HfFile) -> str:
 
 
 def _units(start: int, stop: int) -> Iterator[tuple[int, int, int]]:
-    """The units of a range of bytes; of each, the first chunk and the one behind the last."""
+    """The units that cover a byte range, each with its first chunk and its exclusive end chunk."""
     for unit in range(start // UNIT_BYTES, -(-stop // UNIT_BYTES)):
         begin = unit * UNIT_BYTES
         first = max(start - begin, 0) // CHUNK_BYTES
@@ -185,7 +185,7 @@ def _units(start: int, stop: int) -> Iterator[tuple[int, int, int]]:
 
 
 def _framed(content: bytes) -> Sequence[bytes]:
-    """Chunks as they travel: a version, the length as it is sent, no compression, the length; then the bytes."""
+    """Encodes chunks for the wire: version, sent length, compression (none), length, then the bytes."""
     framed = []
     for offset in range(0, len(content), CHUNK_BYTES):
         chunk = content[offset : offset + CHUNK_BYTES]

@@ -1,4 +1,4 @@
-"""Which user of this machine asks over HTTP, by the kernel's word: nobody needs a token for his own machine."""
+"""Asks the kernel which local user sent an HTTP request, so that local users need no token."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ from megalfs.formats.hostport import HostPort
 if TYPE_CHECKING:
     from aiohttp import web
 
-GROUP = "megalfs"  # of those who say what a machine keeps for all its users
-# What proxies say of those who they speak for.
+GROUP = "megalfs"  # its members choose what a machine keeps for all its users
+# Headers in which proxies describe their clients.
 _PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Real-IP", "Via")
-# Once for each connection: the kernel lists all sockets of the machine, which took longer than a small object.
+# Cached for each connection. The kernel lists all sockets of the machine, which is slower than serving a small object.
 _asked: WeakKeyDictionary[BaseTransport, int | None] = WeakKeyDictionary()
 
 
 def is_proxied(request: web.Request) -> bool:
-    """Whether somebody asks for somebody else."""
+    """Whether the request came through a proxy."""
     return any(name in request.headers for name in _PROXY_HEADERS)
 
 
 def is_from_here(request: web.Request) -> bool:
-    """Whether a program of this machine asks for itself: no proxy does, and no browser for a page of somebody else's.
+    """Whether a local program sent the request for itself, not as a proxy or as a browser for a foreign page.
 
-    Whoever answers for a name in this network can have a browser here load his page, and then say that the name is
-    127.0.0.1. So the name must be one that only this machine has.
+    An attacker who controls a name in this network can serve a page to a local browser, and then rebind the name to
+    127.0.0.1. So the Host must be a name that only this machine has.
     """
     if is_proxied(request) or not is_loopback(request.remote or ""):
         return False
@@ -53,7 +53,7 @@ def is_from_here(request: web.Request) -> bool:
 
 
 def may_steer(request: web.Request) -> bool:
-    """Whether the user who asks from this machine is this one, root, or in the group `megalfs`."""
+    """Whether the local client runs as the node's user, as root, or as a member of the group `megalfs`."""
     uid = uid_of(request)
     if uid is None:
         return False
@@ -66,7 +66,7 @@ def may_steer(request: web.Request) -> bool:
 
 
 def uid_of(request: web.Request) -> int | None:
-    """The user whose process asks over loopback; None for everybody else, and where the kernel does not say."""
+    """The uid of a client on loopback. None for other clients, or if the kernel does not report it."""
     transport = request.transport
     ours = transport.get_extra_info("sockname") if transport is not None else None
     theirs = transport.get_extra_info("peername") if transport is not None else None
@@ -74,16 +74,16 @@ def uid_of(request: web.Request) -> int | None:
         return None
     if transport not in _asked:
         pair = [_kernel_name(theirs), _kernel_name(ours)]
-        # A socket that its process has closed is root's, says the kernel, and shows no inode. Closed it stays: so whose
-        # it is counts only if it is still open when looked at again.
+        # The kernel reports a closed socket as owned by root, without an inode. A closed socket never reopens, so the
+        # owner counts only if a second lookup still finds the socket open.
         uid = next(_owners(pair), None)
         _asked[transport] = uid if next(_owners(pair), None) is not None else None
     return _asked[transport]
 
 
 def _owners(pair: list[str]) -> Iterator[int]:
-    """Whose the open socket is that has these two ends, its own first."""
-    mapped = [f"0000000000000000FFFF0000{name}" for name in pair]  # a socket of IPv6 that speaks IPv4
+    """Yields the uid that owns the open socket with this local and remote address."""
+    mapped = [f"0000000000000000FFFF0000{name}" for name in pair]  # IPv4-mapped IPv6 addresses
     for path, ends in (("/proc/net/tcp", pair), ("/proc/net/tcp6", pair), ("/proc/net/tcp6", mapped)):
         try:
             with Path(path).open(encoding="ascii") as table:
@@ -94,7 +94,7 @@ def _owners(pair: list[str]) -> Iterator[int]:
 
 
 def _kernel_name(address: tuple[str, int]) -> str:
-    """An address as /proc/net/tcp writes it: words of the machine's own byte order."""
+    """An address as /proc/net/tcp writes it: 32-bit words in native byte order."""
     packed = ipaddress.ip_address(address[0].partition("%")[0]).packed
     words = (int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4))
     return "".join(f"{word:08X}" for word in words) + f":{address[1]:04X}"

@@ -1,9 +1,8 @@
-"""Who may ask what over HTTP: the Host check, the local token, allow-list mode.
+"""Access control for HTTP: the Host check, the local token, and allow-list mode.
 
-A browser on this machine can be made to ask us anything (DNS rebinding), so a request must name us by
-address, by a name without a dot, or by a name we know to be ours: an attacker's domain is none of these. In
-allow-list mode a remote request must come from a node that has proven a listed key; `/healthz` and `/readyz` answer
-all.
+DNS rebinding can make a local browser send any request to this node. So the Host must be an IP address, a name without
+a dot, or a known name of this node. An attacker's domain is none of these. In allow-list mode, a remote request must
+come from a node that has proven a listed key. `/healthz` and `/readyz` answer all clients.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ if TYPE_CHECKING:
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz"})
 LOOK_PATHS = frozenset({"/", "/metrics", "/v1/fleet", "/v1/status"})
-NODE_PATHS = ("/v1/file/", "/v1/files")  # all else nodes ask by calls
+NODE_PATHS = ("/v1/file/", "/v1/files")  # nodes use calls for everything else
 _LOCAL_SUFFIXES = (".local", ".localhost", ".internal", ".lan", ".home.arpa", ".megalfs")
 
 
 class Guard(Struct, frozen=True):
-    """The rules of one node."""
+    """The access rules of one node."""
 
     local_token: str
     advertise_host: str
@@ -47,8 +46,8 @@ class Guard(Struct, frozen=True):
     is_ours: Callable[[NodeKey | None], bool]
     read_token: str = ""
     host_names: tuple[str, ...] = ()
-    logins: list[Callable[[web.Request], bool]] = field(default_factory=list)  # of services: who else may ask
-    # of this machine, as the resolver knows it
+    logins: list[Callable[[web.Request], bool]] = field(default_factory=list)  # services admit more clients
+    # This machine's fully qualified name, from the resolver.
     _full_name: list[asyncio.Task[str]] = field(default_factory=list)
 
     def is_local(self, request: web.Request) -> bool:
@@ -56,7 +55,7 @@ class Guard(Struct, frozen=True):
         return hmac.compare_digest(_bearer(request).encode(), self.local_token.encode())
 
     def refusal(self, request: web.Request) -> tuple[int, str] | None:
-        """The status and the line that refuse a request before any handler runs; None lets it through."""
+        """The status and message that refuse a request before any handler runs. None if the request is allowed."""
         if request.path in OPEN_PATHS:
             return None
         host = request.headers.get("Host", "")
@@ -70,7 +69,7 @@ class Guard(Struct, frozen=True):
             return 403, "cross-origin requests are refused"
         key = self.key_of(request)
         if key is not None and not request.path.startswith(NODE_PATHS):
-            # By way of a relay on this machine a stranger comes from its own address.
+            # A peer that comes through a relay on this machine appears to have a local address.
             return 403, "nodes ask for nothing but files here"
         is_look = request.path in LOOK_PATHS
         if (
@@ -90,9 +89,9 @@ class Guard(Struct, frozen=True):
         return 401, f"this node answers only to {who}"
 
     async def look_up_name(self, host_header: str) -> None:
-        """Asks the resolver once what this machine is called, if that is needed to know whether a Host is ours.
+        """Resolves this machine's full name once, if that is needed to check a Host header.
 
-        It may not answer for many seconds: whoever asked under that name waits, and nobody else.
+        The resolver may take many seconds. Only requests with an unrecognised Host wait for it.
         """
         if not self.is_our_name(host_header):
             if not self._full_name:
@@ -100,7 +99,7 @@ class Guard(Struct, frozen=True):
             await asyncio.shield(self._full_name[0])
 
     def may_look(self, request: web.Request) -> bool:
-        """Whether somebody may see how things stand: with the read token, else from this machine."""
+        """Whether a client may see the node's status. It needs the read token, or else must be local."""
         if self.read_token:
             scheme, _, given = request.headers.get("Authorization", "").partition(" ")
             if scheme.lower() == "basic":
@@ -131,7 +130,7 @@ class Guard(Struct, frozen=True):
         return True
 
     def key_of(self, request: web.Request) -> NodeKey | None:
-        """The key that a node has proven which asks; None for everybody else."""
+        """The proven key of the requesting node. None for other clients."""
         tls = request.transport.get_extra_info("ssl_object") if request.transport is not None else None
         with suppress(MegalfsError):
             return key_of(tls.getpeercert(binary_form=True)) if tls is not None else None
@@ -139,9 +138,9 @@ class Guard(Struct, frozen=True):
 
 
 def _is_for_another_page(request: web.Request) -> bool:
-    """Whether a browser asks since a page of somebody else's says so, such as for a picture: it names no Origin then.
+    """Whether a browser sent the request for a foreign page. Such a request, as for an image, has no Origin.
 
-    A link that leads here is followed, where that only shows something.
+    Following a link to this node is allowed if the route only displays something.
     """
     is_shown = request.path in LOOK_PATHS or request.path.startswith(NODE_PATHS)
     if is_shown and request.headers.get("Sec-Fetch-Mode") == "navigate":
@@ -155,7 +154,7 @@ def _bearer(request: web.Request) -> str:
 
 
 def read_token_file(path: str) -> str:
-    """The word in a file that the settings name; raises ConfigError."""
+    """Reads the token from the file that the settings name. Raises ConfigError."""
     if not path:
         return ""
     try:

@@ -1,7 +1,7 @@
-"""What holds for every request of every route: who may ask, in whose name it is worked on, what its body may be.
+"""Rules for all routes: access control, accounting of work to each client, and limits on request bodies.
 
-Handlers do nothing long on the event loop: what touches the disk, hashes, checks signatures or loops over much goes
-through `for_asker`, and long answers are made block by block as the other side takes them.
+Handlers do no slow work on the event loop. Disk access, hashing, signature checks and long loops go through
+`for_asker`. Long responses are built block by block, as the client reads them.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ log = logging.getLogger(__name__)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-# A megabyte of `[],[],` is a second of work for any parser, and the event loop waits for it in whatever thread it runs.
+# Any parser needs a second for a megabyte of `[],[],`. That blocks the event loop, whichever thread parses it.
 JSON_VALUES_MAX = 20_000
-RETRY_AFTER_S = "2"  # in which a gigabyte or two is hashed
+RETRY_AFTER_S = "2"  # enough to hash a gigabyte or two
 _STATUS = {
     UsageError: 400,
     NotFoundError: 404,
@@ -57,12 +57,12 @@ _STATUS = {
 
 
 def status_of(error: MegalfsError) -> int:
-    """How an answer says what is wrong."""
+    """The HTTP status for an error."""
     return next((code for kind, code in _STATUS.items() if isinstance(error, kind)), 500)
 
 
 def checked(guard: Guard) -> Middleware:
-    """Lets in whom the guard lets in, and answers every error of ours with one line and the right status."""
+    """Middleware that applies the guard, and answers each MegalfsError with one line and the right status."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -80,7 +80,7 @@ def checked(guard: Guard) -> Middleware:
             return web.Response(status=status_code, text=f"megalfs: {error.line}\n", headers=headers)
         except (web.HTTPException, ConnectionError):
             raise
-        except Exception as error:  # ours: a 500 alone would tell nobody
+        except Exception as error:  # a bug in megalfs, which a bare 500 would hide
             log.error("%s: %r", escape_for_terminal(request.path), error)  # noqa: TRY400 - a line, as any other
             raise
         if not response.prepared:
@@ -91,18 +91,18 @@ def checked(guard: Guard) -> Middleware:
 
 
 def _refusal(request: web.Request, status_code: int, why: str) -> web.Response:
-    """One line; as JSON for who asked for that, such as git-lfs, which shows its `message`."""
+    """A one-line refusal. It is JSON if the client asks for that, like git-lfs, which shows the `message`."""
     kind = request.headers.get("Accept", "").partition(",")[0].partition(";")[0].strip()
     is_json = kind.startswith("application/") and kind.endswith("json")
     text = json.dumps({"message": f"megalfs: {why}"}) if is_json else f"megalfs: {why}\n"
     headers = {"Server": "megalfs", "Content-Type": kind if is_json else "text/plain; charset=utf-8"}
-    if status_code == 401 and request.path in LOOK_PATHS:  # browsers ask for it then
+    if status_code == 401 and request.path in LOOK_PATHS:  # makes browsers prompt for the token
         headers["WWW-Authenticate"] = 'Basic realm="megalfs"'
     return web.Response(status=status_code, body=text.encode(), headers=headers)
 
 
 async def read_json(request: web.Request) -> object:
-    """The body, where it is JSON of at most `JSON_VALUES_MAX` values; raises HTTPBadRequest."""
+    """Parses a JSON body of at most `JSON_VALUES_MAX` values. Raises HTTPBadRequest."""
     body = await request.read()
     if sum(body.count(mark) for mark in (b",", b"[", b"{")) > JSON_VALUES_MAX:
         raise web.HTTPBadRequest(text=f"megalfs: JSON of more than {JSON_VALUES_MAX} values\n")
@@ -119,10 +119,10 @@ async def send_blocks(
     *,
     pause_s: Callable[[int], float] = lambda _: 0.0,
 ) -> web.StreamResponse:
-    """Answers with blocks, each made in a thread when the other side has taken the one before.
+    """Streams a response. Each block is built in a thread once the client has read the previous one.
 
     Args:
-        pause_s: how long to wait before so many bytes are sent.
+        pause_s: returns the delay before a given number of bytes is sent.
     """
     response = web.StreamResponse(headers={**headers, "Server": f"megalfs/{__version__}"})
     await response.prepare(request)

@@ -1,8 +1,8 @@
-"""The HTTP routes that DESIGN.md promises: read-only, and only of what was published or pulled.
+"""The HTTP routes that DESIGN.md promises. They are read-only, and serve only published or pulled files.
 
 Ids are parsed here and nowhere later.
 
-`POST /v1/files`: many small blobs in one answer, of those that the store holds whole. See core/bulk.py.
+`POST /v1/files` returns many small blobs in one response, if the store holds them whole. See core/bulk.py.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ SEND_BYTES = 256 << 10
 
 
 def read_blobs(store: Store, oids: Sequence[Oid], may_read: Callable[[Oid], bool]) -> Iterator[bytes]:
-    """The answer to these oids, as far as `ANSWER_BYTES_MAX` lets it, in blocks of some `SEND_BYTES`."""
+    """Yields the bulk response for these oids, up to `ANSWER_BYTES_MAX`, in blocks of about `SEND_BYTES`."""
     block, size = bytearray(), 0
     for oid in oids:
         content = None
-        with suppress(MegalfsError):  # it is not here, or changed, or is none for this route
+        with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
             content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX) if may_read(oid) else None
         block += encode_size(None if content is None else len(content))
         block += content or b""
@@ -66,11 +66,11 @@ def read_blobs(store: Store, oids: Sequence[Oid], may_read: Callable[[Oid], bool
 
 MANIFEST_TYPE = "application/vnd.megalfs.manifest"
 ANNOUNCE_BYTES_MAX = 4 << 20
-_SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")  # so many that nobody finds a file by guessing
+_SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")  # enough digits that a file cannot be guessed
 
 
 def for_readers(node: PeerNode) -> Middleware:
-    """Answers for a blob that only some may read as for one that is not here."""
+    """Middleware that reports a restricted blob as missing to clients that may not read it."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -84,7 +84,7 @@ def for_readers(node: PeerNode) -> Middleware:
 
 
 def _asker(node: PeerNode, request: web.Request) -> NodeKey | None:
-    """The key that whoever asks has proven; the user of this node is this node."""
+    """The client's proven key. A client with the local token gets this node's key."""
     return node.key.public if node.guard.is_local(request) else node.guard.key_of(request)
 
 
@@ -93,7 +93,7 @@ def _may_read(node: PeerNode, request: web.Request, oid: Oid) -> bool:
 
 
 async def readers_header(node: PeerNode, request: web.Request, *oids: Oid) -> dict[str, str]:
-    """What goes with blobs that not everybody gets: whoever does gives them to nobody else."""
+    """The headers for restricted blobs. They carry the access list, which the receiver must apply too."""
 
     def find() -> frozenset[NodeKey] | None:
         if node.readers_of(*oids) is None:
@@ -182,7 +182,7 @@ class Routes:
         )
 
     async def status(self, request: web.Request) -> web.Response:
-        """JSON state; which files, only to who holds the local token."""
+        """The node's state as JSON. Files are listed only for a client with the local token."""
         node, is_local = self._node, self._node.guard.is_local(request)
         state = node_status.state(node, await for_asker(node.watch.counts), with_files=is_local)
         if not is_local:
@@ -219,7 +219,7 @@ class Routes:
         return response
 
     async def files(self, request: web.Request) -> web.StreamResponse:
-        """Many small blobs in one answer, no faster than the node may."""
+        """Sends many small blobs in one response, within the node's rate limit."""
 
         def pause_s(count: int) -> float:
             self._node.swarms.totals.bytes_served_http += count
@@ -298,7 +298,7 @@ class Routes:
         return web.json_response({"oid": str(oid), "manifests": to_builtins(entries)})
 
     async def have(self, request: web.Request) -> web.Response:
-        """The chunks held, one bit each, the first in the highest bit; under the manifest that a header names."""
+        """A bitfield of the chunks held, with the first in the highest bit. A header names their manifest."""
         oid = Oid.parse(request.match_info["oid"])
         async with holding_of(self._node, oid) as holding:
             manifest = holding.manifest
@@ -322,7 +322,7 @@ class Routes:
         return web.Response(body=record.encode(), content_type="application/json")
 
     async def names(self, request: web.Request) -> web.Response:
-        """What this node says of a name; with `key=KEY` or `key=any` also what a tracker heard of others."""
+        """This node's records of a name. With `key=KEY` or `key=any`, a tracker adds those announced to it."""
         asked = request.query.getall("key", [])
         keys = {NodeKey.parse(key) for key in asked[:NAMES_PER_ANSWER_MAX] if key != "any"}
         found = await for_asker(
@@ -338,17 +338,17 @@ class Routes:
     # --- tracker and peers -------------------------------------------------------------------------------
 
     async def peers(self, request: web.Request) -> web.Response:
-        """Who announced a blob, and this node itself when it has it."""
+        """The peers that announced a blob, and this node if it has the blob."""
         oid = Oid.parse(request.match_info["oid"])
         known = await for_asker(self._node.announcer.peers_of, oid, _asker(self._node, request))
         others = [peer.to_json(is_complete=is_complete) for peer, is_complete in known]
-        # Where whoever asks has just reached us; by https that may be a proxy, through which no node is called.
+        # Use the port that the client has just reached. With https that may be a proxy, which carries no peer calls.
         port = self._node.port if request.scheme == "https" else request.url.port or self._node.port
         own = await for_asker(self._own_entry, oid, HostPort(request.url.host or "", port))
         return web.json_response({"oid": str(oid), "peers": own + others})
 
     def _own_entry(self, oid: Oid, reached: HostPort) -> list[dict[str, object]]:
-        """This node as others are listed; nothing when it has nothing of the blob."""
+        """This node's entry in a peer list. Empty if it has no part of the blob."""
         node = self._node
         offers = node.swarms.offers(oid)
         if not offers:

@@ -1,4 +1,4 @@
-"""Sending a file over HTTP: what is held of a blob, which range is wanted, and its bytes by `sendfile`."""
+"""Sends a file over HTTP: opens the blob, parses the range, and sends the bytes with `sendfile`."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 SEND_BLOCK_BYTES = 4 << 20
 TLS_BLOCK_BYTES = 1 << 20
-READ_AHEAD_BYTES = 128 << 10  # what Linux reads of a file at once
+READ_AHEAD_BYTES = 128 << 10  # the read-ahead size of Linux
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})\Z")  # 2**63 has 19 digits
 
 
 class ServedFile(Struct, frozen=True):
-    """An open file, and which chunks of it are verified; of a whole blob both are None."""
+    """An open file and its verified chunks. For a complete blob, `manifest` and `have` are None."""
 
     source: OpenBlob
     size: int
@@ -50,11 +50,11 @@ class ServedFile(Struct, frozen=True):
 
 @contextlib.asynccontextmanager
 async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
-    """Opens what is held of a blob, the whole one first.
+    """Opens the complete blob, or else its partial.
 
     Raises:
-        NotFoundError: nothing of it is here.
-        TemporaryError: something will be.
+        NotFoundError: no part of the blob is here.
+        TemporaryError: the blob is not available yet.
     """
     opened = await for_asker(open_whole, node.store, oid)
     if opened is not None:
@@ -72,7 +72,7 @@ async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
 
 
 def open_whole(store: Store, oid: Oid) -> OpenBlob | None:
-    """A blob that lies here whole; None when none does. Blocks."""
+    """Opens a complete local blob, or returns None. Blocks."""
     with suppress(NotFoundError, ChangedError):
         return store.open(oid)
     return None
@@ -88,7 +88,7 @@ async def send_range(
     status_code: int,
     headers: dict[str, str],
 ) -> web.StreamResponse:
-    """Answers with bytes of an open file; one that turns out to be changed ends the connection, not the body."""
+    """Sends a range of an open file. If the file has changed, aborts the connection before the body is complete."""
     source.check()
     response = web.StreamResponse(status=status_code, headers={**headers, "Server": f"megalfs/{__version__}"})
     response.content_length = stop - start
@@ -128,7 +128,7 @@ async def _send_file(
             size = min(TLS_BLOCK_BYTES if is_tls else SEND_BLOCK_BYTES, stop - offset)
             await asyncio.sleep(node.limits.all_up.debt_s(size))
             if is_tls:
-                # asyncio's own TLS fallback of sendfile reads 16 KiB a hop and crawls at 0.1 GB/s.
+                # Under TLS, asyncio's fallback for sendfile reads 16 KiB at a time and reaches only 0.1 GB/s.
                 block = await for_asker(os.pread, file.fileno(), size, offset)
                 source.check()
                 await response.write(block)
@@ -137,7 +137,7 @@ async def _send_file(
                 if not is_in_memory(file.fileno(), offset, size):
                     await for_asker(os.pread, file.fileno(), size, offset)
                 if offset + size == stop:
-                    source.check()  # while the last block is still ours to hold back
+                    source.check()  # while the last block can still be withheld
                 sent = await loop.sendfile(transport, file, offset, size)
             if sent == 0:
                 raise StoreError("the file ended before its pieces did")
@@ -147,20 +147,20 @@ async def _send_file(
 
 
 def is_in_memory(fd: int, offset: int, size: int) -> bool:
-    """Whether the kernel can send these bytes without waiting for a disk; samples tell, at 5 us each."""
+    """Whether these bytes are in the page cache. It tests samples, which take 5 us each."""
     octet = bytearray(1)
     try:
         return all(
             os.preadv(fd, [octet], at, os.RWF_NOWAIT) for at in range(offset, offset + size, READ_AHEAD_BYTES)
         )
-    except (OSError, AttributeError):  # it would wait; or this file system, or this system, does not say
+    except (OSError, AttributeError):  # the read would block, or the file system or OS cannot tell
         return False
 
 
 def range_of(request: web.Request, size: int, *, etag: str) -> tuple[int, int] | None:
-    """Start and stop of the single Range that is wanted, or None for all: RFC 9110 section 14.2.
+    """The start and stop of a single requested Range, or None for the whole file (RFC 9110 section 14.2).
 
-    What cannot be read, several ranges, and one of another version (If-Range) are answered with the whole.
+    The whole file is sent for a malformed range, for several ranges, and if If-Range names another version.
     """
     if request.headers.get("If-Range", etag) != etag:
         return None

@@ -1,7 +1,7 @@
-"""The HTTP side of a node: aiohttp, given connections by the front door.
+"""A node's HTTP server. It uses aiohttp, and gets its connections from the node's listener (the front door).
 
-Nothing else of the node imports aiohttp, which costs 0.15 s of a process: a pull that only peers call ends
-without it (`PeerNode.start`).
+No other part of the node imports aiohttp, since the import takes 0.15 s. A pull that only peers connect to never loads
+it (`PeerNode.start`).
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ class AioHttpServer:
             access_log=None,
             handle_signals=False,
             shutdown_timeout=SHUTDOWN_S,
-            auto_decompress=False,  # a MB may unpack to a GB, on the event loop; only git packs what it asks
+            auto_decompress=False,  # a MB may inflate to a GB on the event loop; only git compresses requests
         )
 
     async def start(self) -> HttpProtocol:
-        """Begins to answer; returns what makes the protocol of one connection."""
+        """Starts serving, and returns the protocol factory for connections."""
         await self._runner.setup()
         assert self._runner.server is not None
         return self._runner.server
 
     async def close(self) -> None:
-        """Ends what is being answered, after `SHUTDOWN_S` at most."""
+        """Ends running requests, after `SHUTDOWN_S` at most."""
         await self._runner.cleanup()

@@ -1,6 +1,6 @@
-"""What this node says about itself: `/v1/status` as JSON, `/metrics` as Prometheus text. Questions only.
+"""Reports the node's state: `/v1/status` as JSON, `/metrics` as Prometheus text. It changes nothing.
 
-Prometheus text format (version 0.0.4), written by hand: a dozen numbers need no library.
+This module writes the Prometheus text format (version 0.0.4) itself, since a dozen numbers need no library.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ def state(node: PeerNode, states: Mapping[str, int], *, with_files: bool) -> dic
     """The state of a node.
 
     Args:
-        states: how many blobs are in each.
-        with_files: name the blobs, which only the local token may ask for.
+        states: the number of blobs in each state.
+        with_files: include the blobs' ids. Only a client with the local token may see them.
     """
     now, hashing = node.now(), node.watch.hashing
     return {
@@ -61,7 +61,7 @@ def state(node: PeerNode, states: Mapping[str, int], *, with_files: bool) -> dic
 
 
 def with_files(node: PeerNode, state: dict[str, object]) -> bytes:
-    """The state as JSON, with every file that this node knows. Blocks: with 50,000 files for half a second."""
+    """The state as JSON, with every file that this node knows. Blocks for half a second with 50,000 files."""
     odd = node.watch.odd()
     files = [
         {"oid": oid, "size": size, "state": odd.get(oid, FileState.WHOLE).value, "paths": paths}
@@ -109,7 +109,7 @@ def _swarm(driver: SwarmDriver, now: float, *, with_files: bool) -> dict[str, ob
 
 
 def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
-    """Few labels on purpose: no series per peer or per blob."""
+    """The Prometheus metrics. They have few labels on purpose: no series per peer or per blob."""
     drivers, totals = node.swarms.drivers(), node.swarms.totals
     leeching = [driver for driver in drivers if not driver.swarm.is_complete]
     origin = totals.bytes_origin + sum(driver.totals.bytes_origin for driver in drivers)
@@ -147,7 +147,7 @@ def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
 
 
 def _keeping(node: PeerNode) -> Iterator[Metric]:
-    """What is kept, and the disk for it; a series for each name that is wished, and for no other."""
+    """Metrics for subscriptions and their disk. Only subscribed names get a series."""
     found, now = node.keeping(), time.time()  # noqa: TID251 - compared with the publisher's date
     up_s = node.now() - node.started_at
     if found.disk is not None:
@@ -172,7 +172,7 @@ def _keeping(node: PeerNode) -> Iterator[Metric]:
 
 
 def _stale_s(kept: Kept, now: float, up_s: float) -> float:
-    """Since when it may not be the newest that is here; of a name that nobody knows, since when we ask."""
+    """How long the local version may have been out of date. For an unknown name, how long the node has asked."""
     if kept.state == "ready" and not kept.since:
         return 0
     return round(max(0.0, now - kept.since if kept.since else up_s))

@@ -1,8 +1,8 @@
-"""One manifest of a blob, tried: its swarm, the partial it fills, what this disk already has, and the proof.
+"""Tries one manifest of a blob: joins its swarm, fills the partial, reuses local chunks, and runs the proof.
 
-An attempt ends in one of four ways: the file is whole and proven, the manifest is refuted, nobody offers what
-is missing, or this machine fails. Only the first touches the target. The partial outlives an attempt, so the
-next manifest keeps every piece that both name.
+An attempt ends in one of four ways: the file is complete and proven, the manifest is refuted, no source offers the
+missing pieces, or this machine fails. Only the first touches the target. The partial outlives an attempt, so the next
+attempt keeps every piece that both manifests list.
 """
 
 from __future__ import annotations
@@ -44,25 +44,25 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# A kill loses what came since the last flush: at most 2 % of what a steady pull has, and 0.2 s of it.
+# A kill loses the bytes received since the last flush: at most 2 % of a steady pull's bytes, and at most 0.2 s.
 FLUSH_INTERVAL_S_MIN = 0.02
 FLUSH_INTERVAL_S_MAX = 0.2
 FLUSH_SHARE = 0.02
-# A pull that takes longer notes its manifest: should only a plain server be left when it goes on, the chunks that are
-# here are known all the same.
+# A pull that takes longer than this stores its manifest. A resumed pull can then recognise its chunks even if only a
+# plain HTTP server is left.
 NOTE_MANIFEST_S = 0.5
-# How long peers have to say what they hold before an origin is asked.
+# How long peers have to announce their pieces before an origin is asked.
 ORIGIN_PATIENCE_S = 1.0
-# Where one node is to read it for all, they first have to find each other: for as long as it matters what is read twice
-# meanwhile, at some hundred MB/s.
+# Nodes must find each other before one of them can read the origin for all. The wait grows with the file's size, as
+# does the cost of reading it twice at a few hundred MB/s.
 FIND_BYTES_PER_S = 64 << 20
 FIND_READ_S = 0.25  # the limit while a client waits for the bytes
 SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
 EXCHANGED_MAX = 200
-READABLE_CHUNKS_MAX = 64  # looked at for one answer
+READABLE_CHUNKS_MAX = 64  # chunks examined in one call of `readable`
 RECONNECT_S_MIN = 0.5
 RECONNECT_S_MAX = 8.0
-# Who offers the blob and was dialled so often in a row for nothing does not give it.
+# A peer that offers the blob counts as unusable after this many dials in a row without progress.
 DIAL_FAILURES_MAX = 3
 
 
@@ -75,20 +75,20 @@ class Outcome(Enum):
 
 
 class _Dial(Struct):
-    """Our efforts to keep one peer in the swarm."""
+    """The reconnection state of one peer."""
 
     task: asyncio.Task[None] | None = None
     pause_s: float = RECONNECT_S_MIN
     not_before: float = 0.0
-    failures: int = 0  # how often in a row nothing came of it
-    deferred_at: float | None = None  # the other side is the one to dial
+    failures: int = 0  # dials in a row without progress
+    deferred_at: float | None = None  # set if the peer is expected to dial first
 
 
 class PartialSink:
-    """What lanes see of the partial; a write error ends the attempt, not the lane's peer.
+    """Writes the lanes' bytes to the partial. A write error ends the attempt, and is not blamed on the peer.
 
-    One lane writes at a time: the kernel lets no two write one file either, and has the second spin meanwhile.
-    After `close` nothing is written any more: the descriptor may belong to another file by then.
+    One lane writes at a time, since the kernel serialises writes to one file and a second writer would spin. Nothing is
+    written after `close`, since the descriptor may belong to another file by then.
     """
 
     def __init__(self, manifest: Manifest, partial: Partial, failed: Callable[[MegalfsError], None]) -> None:
@@ -120,14 +120,14 @@ class PartialSink:
         return self._is_closed
 
     def close(self) -> None:
-        """Waits for a write that has begun, which is at most a granule."""
+        """Stops writing. Waits for a write in progress, which covers at most one granule."""
         self._is_closed = True
         with self._writing:
             pass
 
 
 class Attempt:
-    """Runs on the event loop; `changed` is called whenever `outcome` may have another answer."""
+    """Runs on the event loop, and calls `changed` whenever the result of `outcome` may have changed."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class Attempt:
         self._local: threading.Thread | None = None
         self._sink = PartialSink(manifest, partial, self._failed)
         self.source = OpenBlob(os.dup(partial.fd), manifest.oid, partial.target)
-        self.exchanged: list[HostPort] = []  # peers of this swarm that others told us of
+        self.exchanged: list[HostPort] = []  # peers of this swarm, from peer exchange
         self._dials: dict[HostPort, _Dial] = {}
         self._origins: set[str] = set()
         self._flusher: asyncio.Task[None] | None = None
@@ -198,7 +198,7 @@ class Attempt:
         self._loop.call_later(self._find_s, self._changed)
 
     async def start(self, extra_paths: Sequence[Path]) -> None:
-        """Looks what this disk has, reserves it, and takes part in the swarm."""
+        """Reserves the pieces that this disk already has, and joins the swarm."""
         if self.prover is not None:
             self.prover.start()
         kept, claimed, begun = self.partial.have.runs(), self.partial.candidates.runs(), self.partial.begun()
@@ -235,7 +235,7 @@ class Attempt:
             self._changed()
 
     def _bring_local(self, begun: list[Run], reuse: ReusePlan) -> None:
-        """In a thread: first what an earlier run left in the partial, then chunks of other files."""
+        """Rechecks the bytes that an earlier run left, then copies chunks from other files. Runs in a thread."""
         of_chunks = self.manifest.parts.of_chunks
 
         def tell(is_good: bool, run: Run) -> None:
@@ -260,7 +260,7 @@ class Attempt:
     # --- what others report ------------------------------------------------------------------------------
 
     def stored(self, first: int, count: int) -> None:
-        """Pieces are verified and in the partial; the prover hears of the chunks that they made whole."""
+        """Records verified pieces in the partial, and reports newly complete chunks to the prover."""
         parts, have = self.manifest.parts, self.driver.swarm.have
         for stretch in parts.stretches(first, count):
             if stretch.chunks:
@@ -273,10 +273,10 @@ class Attempt:
         self._came()
 
     def readable(self, offset: int, keys: Set[NodeKey]) -> int:
-        """How many bytes from `offset` on may be shown to somebody who checks nothing.
+        """How many bytes from `offset` on may be sent to a client that verifies nothing.
 
         Args:
-            keys: whose word is taken, beside our own.
+            keys: the trusted keys, in addition to our own.
         """
         manifest, have = self.manifest, self.driver.have_chunks()
         if offset >= manifest.size:
@@ -341,11 +341,11 @@ class Attempt:
     def recruit(
         self, peers: Sequence[HostPort], *, origins: Mapping[str, Mapping[str, str]], is_alone: bool = False
     ) -> None:
-        """Brings every peer that offers this manifest into the swarm, and back when it was lost; adds origins.
+        """Connects to every peer that offers this manifest, reconnects to lost peers, and adds origins.
 
         Args:
-            origins: the headers that go with each URL.
-            is_alone: nobody is known, and nobody can be heard of.
+            origins: the request headers for each URL.
+            is_alone: no peer is known, and none can be discovered.
         """
         for session in list(self._node.hub.sessions.values()):
             if session.hello.instance in self._callers:
@@ -375,9 +375,9 @@ class Attempt:
                 )
 
     def told(self, peers: Sequence[PeerAddress]) -> None:
-        """Peer exchange named others of this swarm: of each two, the one with the lower instance id dials.
+        """Adds peers from peer exchange. In each pair of nodes, the one with the lower instance id dials.
 
-        The other one dials too when that has brought no session after a while: the first may not have heard.
+        The other node dials too if there is no session after a while, since the first may not know its address.
         """
         now = self._loop.time()
         for peer in peers:
@@ -389,25 +389,25 @@ class Attempt:
         self._changed()
 
     def _has_heard_peers(self, now: float) -> bool:
-        """Whether origins may come in: they are asked for what no peer has, so peers speak first."""
+        """Whether origins may be added. They supply only pieces that no peer has, so peers must answer first."""
         if now - self._started_at > ORIGIN_PATIENCE_S:
             return True
         return all(dial.task is None for dial in self._dials.values())
 
     def _has_met_peers(self, now: float) -> bool:
-        """Whether those who pull the same growing blob had the time to find each other, or cannot come any more."""
+        """Whether the nodes that pull this growing blob have connected, or the time for that has passed."""
         dialling = sum(dial.task is not None for dial in self._dials.values())
         is_met = bool(self.driver.session_count) and dialling <= self.driver.session_count
         return is_met or now - self._started_at >= self._find_s
 
     async def _join(self, address: HostPort, dial: _Dial) -> None:
-        """Keeps one peer: dials, joins, and waits until it takes part no longer before it tries again."""
+        """Dials a peer, joins its session, and waits until the peer leaves. Then sets the delay for the next dial."""
         progress_at = self._progress_at
         try:
             session = await self._node.hub.connect(address.host, address.port)
             joined_at = self._loop.time()
             await self.driver.join(session).wait()
-            if self._loop.time() - joined_at > dial.pause_s:  # else it was no better than nobody
+            if self._loop.time() - joined_at > dial.pause_s:  # a shorter session keeps the backoff
                 dial.pause_s = RECONNECT_S_MIN
         except MegalfsError as error:
             log.info("peer %s: %s", address, error)
@@ -442,7 +442,7 @@ class Attempt:
 
     @property
     def idle_s(self) -> float:
-        """How long no piece has come from anywhere."""
+        """Seconds since the last piece arrived from any source."""
         return self._loop.time() - self._progress_at
 
     # --- the end -----------------------------------------------------------------------------------------------

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-# A blob of at most one minimal chunk: the manifest would say no more than the oid does.
+# A blob up to this size is one minimal chunk, so its manifest would add nothing to its oid.
 SMALL_BYTES = 64 * 1024
 TICK_S = 1.0
 
@@ -75,12 +75,12 @@ class Pull:
         self.bytes_kept = 0  # left beside the target by a failed pull
 
     def tally(self) -> Tally:
-        """What has come by now, over all attempts."""
+        """The byte counts so far, over all attempts."""
         attempt = self._attempt
         return Tally.sum([self._tally] if attempt is None else [self._tally, attempt.driver.totals])
 
     def snapshot(self) -> Snapshot:
-        """How far the pull is."""
+        """The pull's progress."""
         tally, attempt, latest = self.tally(), self._attempt, self._latest
         total, verified, phase = latest.bytes_total, latest.bytes_verified, latest.phase
         if attempt is not None:
@@ -102,14 +102,14 @@ class Pull:
         )
 
     def offer(self, manifest: Manifest, signatures: Iterable[ManifestSignature], *, caller: bytes) -> None:
-        """A node handed this manifest over; `caller` is its instance id: it serves over the session it dialled."""
+        """Accepts a manifest from the node with instance id `caller`, which serves over the session it dialled."""
         self._sources.manifests.setdefault(manifest.id, manifest)
         self._manifests.handed.update(signatures)
         self._sources.callers.add(caller)
         self._wake.set()
 
     def readable(self, offset: int) -> int:
-        """How many bytes from `offset` on somebody who checks nothing may have now."""
+        """How many bytes from `offset` on may be sent now to a client that verifies nothing."""
         return 0 if self._attempt is None else self._attempt.readable(offset, self.request.sources.keys)
 
     @property

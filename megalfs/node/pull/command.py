@@ -1,4 +1,4 @@
-"""All files of one command: targets resolved, trees unfolded, a few pulled at a time, the figures added up."""
+"""Runs one pull command: resolves targets, expands trees, pulls a few files at a time, and sums the figures."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Enough to hide the round trips of small files; one large file fills the machine alone.
+# Enough to hide the round trips of small files. One large file saturates the machine by itself.
 PULLS_AT_ONCE = 4
 NAMES_RETRY_S = 1.0
 
@@ -62,7 +62,7 @@ class PullSet:
         self._uses_lan = uses_lan
         self._jobs = Jobs()
         self._turns: dict[Oid, asyncio.Lock] = {}
-        self._unknown: list[tuple[str, MegalfsError]] = []  # targets that nobody could tell the files of
+        self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
         self._trees: list[TreeDirectory] = []
         self._hub_pulls: list[HfPull] = []
         self._helpers: list[Pull] = []
@@ -79,7 +79,7 @@ class PullSet:
         """Pulls every target.
 
         Raises:
-            MegalfsError: of the only file that failed; PartialError when some of several did.
+            MegalfsError: the error of a single file, or PartialError if some of several files failed.
         """
         self._targets = targets
         try:
@@ -104,7 +104,7 @@ class PullSet:
                 paths = [entry.path for entry in each.tree.entries]
                 self._notes += await asyncio.to_thread(shard_notes, each.path, paths)
         finally:
-            self._stop.set()  # threads that copy or hash are not cancelled with us
+            self._stop.set()  # cancelling this task does not stop threads that copy or hash
             for each in self._trees:
                 each.close()
         self._raise_failures()
@@ -136,7 +136,7 @@ class PullSet:
         return f"every argument is a TARGET; to name the destination, type -o {shlex.quote(target)}"
 
     async def _read(self, target: str, names: Names, patient_until: float) -> tuple[Wanted, ...]:
-        """What one TARGET means; who is asked for a name may still be starting."""
+        """Resolves one TARGET. Retries temporary errors, since the node that knows a name may still be starting."""
         while True:
             is_last = asyncio.get_running_loop().time() >= patient_until
             try:
@@ -176,7 +176,7 @@ class PullSet:
         raise partial
 
     async def _plan(self, wanted: Sequence[Wanted]) -> None:
-        """Makes the jobs; a tree is pulled first and unfolded."""
+        """Creates the jobs. A tree is pulled first, and expanded into its files."""
         dest = self._options.dest
         is_directory = dest is not None and (self._options.is_dest_directory or (self._cwd / dest).is_dir())
         if dest is not None and not is_directory and len(wanted) > 1:
@@ -187,7 +187,7 @@ class PullSet:
             if each.note is not None:
                 self._notes.append(each.note)
             if each.kind == "tree" or (each.target is None and self._is_known_tree(each.oid)):
-                # DEST is the directory of the tree, there or not: a dead run cannot change what it means.
+                # DEST is the tree's directory whether or not it exists, so a killed run cannot change its meaning.
                 directory = self._target(each, dest, is_directory=len(wanted) > 1)
                 try:
                     await self._unfold(each, directory)
@@ -212,7 +212,7 @@ class PullSet:
         where = self._cwd if dest is None else one_spelling(self._cwd / dest)
         if dest is not None and not is_directory:
             return where
-        if wanted.name.startswith("."):  # a home directory is full of files that programs obey
+        if wanted.name.startswith("."):  # programs read their configuration from dot files
             shown = escape_for_terminal(wanted.name)
             raise PolicyError(f"'{shown}' is no name that others may choose", hint=f"-o {shown} takes it")
         return where / wanted.name
@@ -270,7 +270,7 @@ class PullSet:
         return blob is not None and bool(blob.directories)
 
     async def _unfold_late(self, job: Job) -> None:
-        """Somebody typed the oid alone, which does not say that it is a directory's. Only its bytes do."""
+        """Replaces a pulled tree blob with its directory. A bare oid does not show that it names a tree."""
         store, oid = self._node.store, job.wanted.oid
 
         def take_away() -> None:
@@ -295,7 +295,7 @@ class PullSet:
         if options.share and directory is None:  # never the cache, whose files are whole
             directory = self._cwd / target.repo.name.rpartition("/")[2]
         pull = HfPull(self._node, options, target, directory)
-        # Who may have the files is known before the Hub is asked for them.
+        # Discover LAN peers before any file is downloaded from the Hub.
         finding = asyncio.ensure_future(self._node.neighbours.wait()) if self._uses_lan else None
         try:
             if directory is not None:
@@ -313,24 +313,24 @@ class PullSet:
                 finding.cancel()
 
     def _restrict(self, oid: Oid, tree: Tree) -> None:
-        """The files of a tree are for whom the tree is for, but for what is here already. Blocks."""
+        """Applies the tree's access list to its files, except for those that are already here. Blocks."""
         if self._node.readers_of(oid) is not None:
             coming = [each.oid for each in tree.entries if not self._node.store.holds(each.oid)]
             self._node.repos.access.restrict(oid, coming)
 
     async def _run_small(self, jobs: Sequence[Job], slots: asyncio.Semaphore) -> None:
-        """Together, as far as somebody has them; the rest as any other file."""
+        """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
         self._small = SmallJobs(self._node, self._settle, self._request_of, self._may_replace)
         try:
             left = await self._small.run(jobs)
-        except MegalfsError as error:  # of this machine: its index, its disk
+        except MegalfsError as error:  # a local failure of the index or the disk
             for job in jobs:
                 job.error = job.error if job.is_settled else error
             return
         await asyncio.gather(*(self._run(job, slots) for job in left))
 
     def _settle(self, job: Job, group: LocalGroup | None = None) -> bool:
-        """Whether a job is done without the network, or cannot be done. Blocks."""
+        """Tries to finish a job without the network. Returns True if it is done or has failed. Blocks."""
         try:
             if not self._is_here(job, group):
                 return False
@@ -341,7 +341,7 @@ class PullSet:
         return True
 
     async def _run(self, job: Job, slots: asyncio.Semaphore) -> None:
-        # Two targets of one blob: the second finds it on this disk.
+        # Jobs for the same blob run in turn, so the second finds it on this disk.
         async with self._turns.setdefault(job.wanted.oid, asyncio.Lock()), slots:
             try:
                 if job.pull is None:
@@ -376,7 +376,7 @@ class PullSet:
             manifest=wanted.manifest,
             sources=self._sources_of(wanted),
             located=wanted.located or options.located.get(wanted.oid, Located()),
-            # The address in a link is one of several that its maker may have: the LAN may know a better one.
+            # A link gives only one of the publisher's addresses. LAN discovery may find a better one.
             uses_lan=self._uses_lan and not wanted.sources.trackers,
             may_replace=lambda: is_pointer or options.force or self._node.store.may_replace(target),
             is_executable=is_executable,
@@ -387,17 +387,17 @@ class PullSet:
         return self._latest
 
     def _sources_of(self, wanted: Wanted) -> Sources:
-        """Those that the TARGET names first; put together once for the files of a tree."""
+        """All sources for a file, starting with the TARGET's own. Cached, since a tree's files share them."""
         if wanted.sources not in self._whom:
             self._whom[wanted.sources] = wanted.sources | self._options.sources | self._node.settings.sources
         return self._whom[wanted.sources]
 
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
-        """Whether the target needs no network: it is right already, or the blob lies elsewhere on this disk."""
+        """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
         if job.found is not None and self._lies_there(job, job.found):
             return self._found_here(job, job.found.stat().st_size)
-        # Of ours, when it leads to the blob.
+        # A symlink that leads to the blob counts as one that megalfs made.
         is_link = self._node.settings.link == "sym" and target.is_symlink()
         if is_link and store.oid_at(target.resolve()) == oid:
             return self._found_here(job, target.stat().st_size)
@@ -430,10 +430,10 @@ class PullSet:
             with store.open(oid) as opened:
                 source, size = opened.path, opened.size
         except (NotFoundError, ChangedError):
-            return False  # it was here when somebody last looked
+            return False  # it has vanished or changed since the last check
         if store.oid_at(target) == oid:  # another pull has just finished it
             return self._found_here(job, size)
-        # Outside the root somebody may write into the file: it must not be one inode with what is published.
+        # A file outside the root may be edited, so it must not share an inode with a published file.
         is_ours = target.is_relative_to(store.root.path)
         is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
         unedited = self._options.unedited
@@ -467,7 +467,7 @@ class PullSet:
         return self._found_here(job, size)
 
     def _lies_there(self, job: Job, found: Path) -> bool:
-        """Whether a file of the Hub's clients is the wanted one, at the place where it is wanted; it stays theirs."""
+        """Whether a file in a Hub client's cache is the wanted blob at the wanted path. The client still owns it."""
         is_right = take_up_found(
             self._node.store, found, job.wanted.oid, progress=self._stop.go_on, is_shared=True
         )
@@ -478,7 +478,7 @@ class PullSet:
         return False
 
     def _fit_mode(self, job: Job) -> None:
-        """Gives a file that was on this disk already the x bits that its tree names."""
+        """Sets the executable bits of an existing file as its tree specifies."""
         target = job.target
         if job.is_executable is None:
             return
@@ -492,12 +492,12 @@ class PullSet:
             found = place.lstat()
             is_wrong = job.is_executable != bool(found.st_mode & stat.S_IXUSR)
             if not is_wrong or found.st_nlink > 1 or not stat.S_ISREG(found.st_mode):
-                return  # an inode that others share keeps its mode
+                return  # an inode with other hard links keeps its mode
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
-        self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime is another one now
+        self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
 
     def _holds(self, target: Path, oid: Oid) -> bool:
-        """Hashes a file that nobody vouches for; when it is right after all, it is taken up."""
+        """Hashes an unknown file, and adds it to the store if it has this oid."""
         return take_up(self._node.store, target, oid, progress=self._stop.go_on)
 
     @staticmethod
@@ -508,24 +508,24 @@ class PullSet:
     # --- figures ---------------------------------------------------------------------------------------------
 
     def tally(self) -> Tally:
-        """What came from where, over all files."""
+        """The byte counts by source, over all files."""
         parts = [job.tally() for job in self._jobs] + [helper.tally() for helper in self._helpers]
         return Tally.sum(parts if self._small is None else [*parts, self._small.tally()])
 
     @property
     def bytes_kept(self) -> int:
-        """What is on the disk when it ended early: whole files, and parts of others."""
+        """Bytes left on disk after an early end, in complete and partial files."""
         return sum(job.bytes_kept for job in self._jobs)
 
     def snapshot(self) -> Snapshot:
-        """How far all files are together."""
+        """The combined progress of all files."""
         now = self._jobs.snapshot()
         latest = "" if self._latest is None else self._latest.name
         directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
         return replace(now, name=now.name or latest, asked=self._asked(), directory=directory)
 
     def _asked(self) -> tuple[str, ...]:
-        """Whom the latest file is asked of; while names are looked up, whom the user named."""
+        """The sources of the latest file. During name lookup, the sources that the user named."""
         latest = self._latest
         sources = (
             latest.sources if latest is not None else self._options.sources | self._node.settings.sources
@@ -537,7 +537,7 @@ class PullSet:
         )
 
     def summary(self, seconds: float) -> PullSummary:
-        """What was done, once everything is."""
+        """The summary of the finished command."""
         pulls = [*(job.pull for job in self._jobs if job.pull is not None), *self._helpers]
         return PullSummary(
             files=[PulledFile(job.wanted.oid, job.path, job.size) for job in self._jobs],
@@ -552,7 +552,7 @@ class PullSet:
 
 
 def _is_tree(job: Job) -> bool:
-    """Whether what came for a bare oid lists the files of a directory. Blocks."""
+    """Whether the blob pulled for a bare oid is a tree. Blocks."""
     is_bare = job.wanted.name == str(job.wanted.oid) and job.tree is None and not job.is_pointer
     if job.final is None or not is_bare or job.size > TREE_BYTES_MAX:
         return False
@@ -562,5 +562,5 @@ def _is_tree(job: Job) -> bool:
 
 
 def _is_template(origin: str) -> bool:
-    """Whether an origin has a URL for each file, not for one."""
+    """Whether an origin is a URL template for many files, rather than the URL of one file."""
     return "{" in origin or origin.endswith("/")

@@ -1,8 +1,9 @@
 """Finds the false ones among several manifests, before anything large is fetched.
 
-Two manifests of one oid that differ agree on what comes after the last segment where they differ (at the very
-end on the oid itself). So the bytes of that segment, from anybody, decide: only the true ones lead from a true
-state to the one that both name (anything else is a second preimage). Both may fit, with other profiles.
+Two manifests of one oid agree on the SHA-256 state after the last segment in which they differ. At the end of the file,
+that state is the oid. So the bytes of that segment decide, whichever peer sends them. Only the true bytes lead from a
+true state to the shared one; anything else would be a second preimage. Both manifests may fit if they use different
+chunking profiles.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def fits(manifest: Manifest, segment: Segment, body: bytes, base: int) -> bool:
     part = view[start : start + segment.length]
     if segment.k == len(manifest.states):
         if segment.offset + segment.length + (len(body) - start - segment.length) > manifest.size:
-            return False  # there are bytes beyond the end that this manifest claims
+            return False  # the blob is longer than this manifest claims
         if megalfs_ext.finish_segment(states[-32:], part, manifest.size) != manifest.oid.raw:
             return False
     elif megalfs_ext.verify_segments(part, states):

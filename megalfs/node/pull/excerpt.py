@@ -1,7 +1,7 @@
-"""Makes a safetensors file of some tensors of another one, of which only these are fetched.
+"""Builds a safetensors file from some tensors of another one, and fetches only those tensors.
 
-The new file names in its header the one that it was made from. So the same command knows what is here already, and goes
-on with what it had begun: the file is written from its beginning on.
+The new file's header names the original, so a repeated command recognises a finished file. The file is written in
+order, so an interrupted command can resume.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ExcerptPull:
-    """Makes one of the new files. As `Pull` for those who look at it."""
+    """Builds one excerpt. Reports its progress in the same way as `Pull`."""
 
     def __init__(
         self,
@@ -40,9 +40,9 @@ class ExcerptPull:
     ) -> None:
         """
         Args:
-            is_forced: what stands at the target may go, whatever it is.
-            is_private: the file is for this user's own nodes.
-            named: told the oid of the new file.
+            is_forced: any file at the target may be replaced.
+            is_private: only this user's own nodes may read the file.
+            named: called with the oid of the new file.
         """
         self.notes: list[str] = []
         self.bytes_kept = 0
@@ -57,11 +57,11 @@ class ExcerptPull:
         self._stop = StopSignal()
 
     def tally(self) -> Tally:
-        """What has come by now."""
+        """The byte counts so far."""
         return self._ranges.tally
 
     def snapshot(self) -> Snapshot:
-        """How far it is."""
+        """The current progress."""
         tally = self._ranges.tally
         return Snapshot(
             name=self._target.name,
@@ -114,7 +114,7 @@ class ExcerptPull:
             partial.close()
 
     def _is_here(self) -> bool:
-        """Whether an earlier run made the very file, and nobody has touched it since."""
+        """Whether an earlier run built the same file, and it is unchanged."""
         found = self._node.store.at(self._target)
         if found is None or found.size != self._excerpt.size:
             return False
@@ -126,7 +126,7 @@ class ExcerptPull:
         return True
 
     def _blocks(self, skipped: int) -> Iterator[bytes]:
-        """The new file behind its first `skipped` bytes."""
+        """Yields the new file, without its first `skipped` bytes."""
         header = self._excerpt.header
         if skipped < len(header):
             yield header[skipped:]

@@ -1,8 +1,8 @@
-"""Files of the Hugging Face Hub, for a pull.
+"""Pulls files from the Hugging Face Hub.
 
-Without a directory to put them in they go into the cache that the Hub's clients look into. A large file is a blob: the
-Hub lists its oid, and acts as an origin. Small files have only a git id, so this module reads them itself.
-Files that are in the cache already stay untouched, also behind symlinks.
+Without a destination directory, files go into the cache of the Hub's clients. A large file is a blob: the Hub lists its
+oid, and acts as an origin. Small files have only a git id, so this module reads them itself. Files that are in the
+cache already stay untouched, also behind symlinks.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class HfPull:
     ) -> None:
         """
         Args:
-            directory: for the files; None: the cache.
+            directory: the destination, or None for the cache.
         """
         assert options.hf is not None
         self._node = node
@@ -131,7 +131,7 @@ class HfPull:
             cache.set_files(repo, commit.id, self._listing.all_files)
 
     def _is_own_node(self) -> bool:
-        """Whether `HF_ENDPOINT` names the node of this root, which speaks for `hub_upstream`."""
+        """Whether `HF_ENDPOINT` names this root's node, which is a proxy for `hub_upstream`."""
         url, running = urlsplit(self._access.hub.url), self._node.store.root.read_node()
         is_here = url.hostname == "localhost" or is_loopback(url.hostname or "")
         return is_here and running is not None and url.port == running.http_port
@@ -147,9 +147,8 @@ class HfPull:
 
     def _set_readers(self, commit: Commit, oid: Oid) -> None:
         """Sets a file's readers as the Hub says. While the Hub is away, a public file stays public."""
-        if not commit.is_restricted and self._found.is_unshared(
-            oid
-        ):  # another endpoint cannot make it public
+        if not commit.is_restricted and self._found.is_unshared(oid):
+            # Another endpoint cannot make it public.
             if self._node.store.find(oid) is None:
                 self._node.restrict(oid)
         elif not commit.is_restricted:
@@ -158,7 +157,7 @@ class HfPull:
             self._node.restrict(oid)
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
-        """Leaves out the files that git would obey, if the directory is in a work tree."""
+        """Leaves out files that would configure git, if the directory is in a work tree."""
         directory = self._directory
         is_work_tree = directory is not None and any(
             (parent / ".git").exists() for parent in (directory.absolute(), *directory.absolute().parents)

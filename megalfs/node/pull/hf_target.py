@@ -51,7 +51,7 @@ class HfTarget(Struct, frozen=True):
         return cls(repo, unquote(revision), pattern)
 
     def names(self, path: str) -> bool:
-        """Whether it means this file of the repository."""
+        """Whether the target matches this path in the repository."""
         return not self.pattern or path.startswith(f"{self.pattern}/") or fnmatch(path, self.pattern)
 
     def shorter(self) -> Self | None:
@@ -150,7 +150,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         return HfListing(target, commit, found, all_files)
 
     def chosen(self, files: list[HfFile]) -> list[HfFile]:
-        """Those that the patterns name."""
+        """The files that the include and exclude patterns select."""
         return [
             file
             for file in files

@@ -1,4 +1,4 @@
-"""The weights of a model at the Hub, open to be read in parts: their headers first, and then any tensor."""
+"""Opens the weights of a Hub model for partial reads: first the headers, then any tensor."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HEADERS_AT_ONCE = 8
 PREFIX_BYTES = 64 << 10  # the header of a shard of 5 GB has some 30 KB
 WEIGHTS = ".safetensors"
 INDEX = ".safetensors.index.json"
-# The same weights as other programs read them, and their indexes.
+# Other formats of the same weights, and their indexes.
 OTHER_WEIGHTS = (
     ".bin",
     ".bin.index.json",
@@ -91,7 +91,7 @@ class HfWeights(Struct, frozen=True):
         index = next(
             (file for file in files if file.path.endswith(INDEX) and folder_of(file) == folder), None
         )
-        if index is not None:  # beside the shards that it names there may be the same weights once more
+        if index is not None:  # files that the index does not list may duplicate the weights
             content = Others(node, found).read_small(WantedFile(hub, repo, commit, index))
             named = json.loads(content).get("weight_map", {}).values()
             here = [file for file in here if Path(file.path).name in named]

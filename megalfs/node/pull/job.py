@@ -1,4 +1,4 @@
-"""The files of a pull command: what is wanted, where it goes, and how far it is."""
+"""The jobs of a pull command. Each has a wanted blob, a target and its progress."""
 
 from __future__ import annotations
 
@@ -26,33 +26,33 @@ SMALL_BYTES_MAX = 64 << 20
 
 
 class FileFetcher(Protocol):
-    """What brings a file."""
+    """Fetches one file."""
 
     notes: list[str]
     bytes_kept: int
-    """On the disk, once it has ended without the file."""
+    """Bytes left on disk after a failed fetch."""
 
     async def run(self) -> Path:
         """Returns the target once the file is there; raises MegalfsError."""
 
     def tally(self) -> Tally:
-        """What has come by now."""
+        """The byte counts so far."""
 
     def snapshot(self) -> Snapshot:
-        """How far it is."""
+        """The current progress."""
 
 
 class Job(Struct, eq=False):
-    """One file: what is wanted and where it goes; then the running pull, then what came from where."""
+    """One file to pull: its blob and target, its running pull, and finally its byte counts by source."""
 
     wanted: Wanted
     target: Path
     is_pointer: bool
-    is_executable: bool | None = None  # None: nobody says
-    tree: Oid | None = None  # whose file it is
-    below: Directory | None = None  # that tree's
-    shown: Path | None = None  # where people find it, if that is not the target
-    found: Path | None = None  # a file of this disk that seems to be it
+    is_executable: bool | None = None  # None: not specified
+    tree: Oid | None = None  # the tree that lists this file
+    below: Directory | None = None  # that tree's directory
+    shown: Path | None = None  # the path shown to the user, if it is not the target
+    found: Path | None = None  # a local file that may be this blob
     pull: FileFetcher | None = None
     final: Tally | None = None
     error: MegalfsError | None = None
@@ -61,28 +61,28 @@ class Job(Struct, eq=False):
 
     @property
     def path(self) -> Path:
-        """Where people find it."""
+        """The path shown to the user."""
         return self.shown or self.target
 
     @property
     def is_settled(self) -> bool:
-        """Whether it is here, or cannot be."""
+        """Whether the job is done or has failed."""
         return self.final is not None or self.error is not None
 
     def done(self, size: int, tally: Tally) -> None:
-        """The file is at its place."""
+        """Records that the file is at its target."""
         self.size, self.final = size, tally
         if self.jobs is not None:
             self.jobs.watch(self)
 
     def tally(self) -> Tally:
-        """What has come by now."""
+        """The byte counts so far."""
         if self.final is not None:
             return self.final
         return self.pull.tally() if self.pull is not None else Tally()
 
     def snapshot(self) -> Snapshot:
-        """How far it is."""
+        """The current progress."""
         if self.final is None:
             return (
                 self.pull.snapshot() if self.pull is not None else Snapshot(bytes_total=self.wanted.size or 0)
@@ -99,13 +99,13 @@ class Job(Struct, eq=False):
 
     @property
     def bytes_kept(self) -> int:
-        """Of it on the disk, once nothing works on it any more."""
+        """Bytes of this file that are on disk after the job has ended."""
         if self.final is not None:
             return self.size
         return self.pull.bytes_kept if self.pull is not None else 0
 
     def facts(self) -> dict[str, object]:
-        """What a script is told of a file that is done."""
+        """Describes a finished file for scripts."""
         return {"oid": str(self.wanted.oid), "path": str(self.path), "size": self.size}
 
 
@@ -148,7 +148,7 @@ class Jobs:
                 self._watched[job] = None
 
     def snapshot(self) -> Snapshot:
-        """How far all jobs are together, under the name of the first one that runs."""
+        """The combined progress of all jobs, under the name of the first running one."""
         with self._lock:
             ended = [job for job in self._watched if job.is_settled]
             for job in ended:
@@ -190,13 +190,13 @@ def small_job(
     may_replace: Callable[[], bool],
     source: str,
 ) -> Job:
-    """A small file that is brought at once, unless the very same stands there. Blocks.
+    """Writes a small file immediately, unless the target already has the right content. Blocks.
 
     Args:
-        source: whom `read` asks; "" when it makes the content.
+        source: the server that `read` asks, or "" if `read` generates the content.
 
     Raises:
-        PolicyError: something else stands there, and is not to be replaced.
+        PolicyError: the target has other content, and may not be replaced.
     """
     content, tally = b"", Tally()
     stands = check_target(target)

@@ -1,7 +1,7 @@
-"""Published names: signed records, asked of the peers and of the root's own store.
+"""Resolves published names. Their signed records come from peers and from the root's own store.
 
-Whose word is followed: a key in the link, in `--key` or in the configuration; any key when a peer that the user named
-gave the record. Nothing large is fetched here.
+A record is accepted if its key is in the link, in `--key` or in the configuration. Any key is accepted if the record
+comes from a peer that the user named. This module fetches nothing large.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ SHOWN_MAX = 4  # publishers in one line
 
 
 class WithdrawnError(PolicyError):
-    """Whoever published a name took it back: nothing newer comes, and nothing is wrong."""
+    """The publisher has withdrawn a name. No newer version will come, and nothing has failed."""
 
 
 class Names(Struct, frozen=True):
-    """Whom to ask for a name, and whose word counts.
+    """The sources to ask for a name, and the keys to trust.
 
     Attributes:
-        questions: those of the node.
-        whom: their keys are believed wherever the record comes from.
-        chosen: by the user for this very command: no other key is followed.
-        neighbours: the nodes of the LAN, as they are heard of; whom nobody named must show an accepted key.
-        doubts: told of records that are not followed: of a strange key, or older than what is known here.
-        asked: told of each node or bucket that was asked, and why it did not answer, if it did not.
+        questions: sends the node's requests for records.
+        sources: their keys are trusted wherever a record comes from.
+        chosen: keys that the user chose for this command. If there are any, no other key is followed.
+        neighbours: yields LAN nodes as they are discovered. Records from an unnamed node need an accepted key.
+        doubts: called for ignored records, which have an untrusted key or are older than the local record.
+        asked: called for each node or bucket that was asked, with the error if it did not answer.
     """
 
     calls: Calls
@@ -75,15 +75,15 @@ class Names(Struct, frozen=True):
 
 
 async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[Wanted, ...]:
-    """What one TARGET asks for; nothing for a directory that is right already.
+    """Resolves one TARGET to blobs. The result is empty for a directory that is already up to date.
 
-    A name means the published blob, also where a file or a directory of that name stands: it is to be renewed. Only
-    what no name ever brought here may be what an earlier pull made of pointer files.
+    A name means the published blob even if a file or directory of that name exists, since the user wants to update it.
+    Only a path that is not a known name can count as the result of an earlier pull of pointer files.
 
     Raises:
-        UsageError: it is none of the five forms.
-        NotFoundError, TemporaryError: no such file; nobody knows the name; nobody could be asked.
-        PolicyError: a name that no accepted key signed, or that expired.
+        UsageError: the text has none of the five forms of a TARGET.
+        NotFoundError, TemporaryError: there is no such file, no source knows the name, or no source answered.
+        PolicyError: no accepted key signed the name, or it has expired.
     """
     target = await asyncio.to_thread(read_target, text, cwd=cwd)
     if target.kind == "file":
@@ -105,7 +105,7 @@ async def resolve(text: str, *, cwd: Path, store: Store, names: Names) -> tuple[
 
 
 def _pulled_to(path: Path, store: Store) -> tuple[Wanted, ...] | None:
-    """What stands at a path that is no name after all; None where nothing does that a pull made."""
+    """Resolves a path that turned out not to be a name. Returns None if no pull created anything there."""
     if not path.exists():
         return None
     if not path.is_dir():
@@ -117,7 +117,7 @@ def _pulled_to(path: Path, store: Store) -> tuple[Wanted, ...] | None:
 
 
 async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
-    """What the first digits of an oid mean at the peers that the user named; nobody else is believed in that."""
+    """Resolves an oid prefix at the peers that the user named. No other peer is trusted to do that."""
     if _SHORT.match(text) is None:
         return None
     for peer in names.sources.peers:
@@ -146,14 +146,14 @@ async def _from_name(text: str, store: Store, names: Names) -> Wanted:
 
 
 async def newest(name: str, store: Store, names: Names, *, asks_all: bool = False) -> SignedName:
-    """The newest record of a name that may be followed; kept in the store.
+    """Finds the newest acceptable record of a name, and saves it in the store.
 
     Args:
-        asks_all: the LAN too when a record is known: to learn of newer ones.
+        asks_all: ask the LAN for newer records even if one is already known.
 
     Raises:
-        NotFoundError, TemporaryError: nobody knows the name; nobody could be asked.
-        PolicyError: no accepted key signed it, several did and disagree, or it expired.
+        NotFoundError, TemporaryError: no source knows the name, or no source answered.
+        PolicyError: no accepted key signed it, several did and disagree, or it has expired.
     """
     signed = _choose(name, await _heard(name, store, names, asks_all=asks_all))
     await asyncio.to_thread(_follow, signed, store)
@@ -165,7 +165,7 @@ def _follow(signed: SignedName, store: Store) -> None:
     record, shown = signed.record, escape_for_terminal(signed.record.name)
     now = time.time()  # noqa: TID251 - compared with the publisher's date
     if record.is_withdrawn:
-        store.put_name(signed)  # so that others hear of it here
+        store.put_name(signed)  # so that peers learn of the withdrawal from this node
         at = time.strftime("%Y-%m-%d", time.gmtime(record.seq))
         raise WithdrawnError(f"the name '{shown}' was withdrawn by its publisher on {at}")
     if record.is_expired(now):
@@ -185,7 +185,7 @@ def _follow(signed: SignedName, store: Store) -> None:
 
 
 async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> list[SignedName]:
-    """The records that may be followed, known here or told by others; raises what `newest` does when there are none."""
+    """The acceptable records from the store and from other sources. Raises like `newest` if there are none."""
     own = store.root.public_key()
     found = [
         record
@@ -219,7 +219,7 @@ async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> li
 
 
 class _Asked:
-    """The answers of everybody who was asked for one name."""
+    """The answers of all sources that were asked for one name."""
 
     def __init__(self, name: str, names: Names, root: Root, known: Sequence[SignedName]) -> None:
         self._root = root
@@ -228,24 +228,24 @@ class _Asked:
         self._names = names
         self._count = 0
         self._errors: dict[HostPort | str, MegalfsError] = {}
-        # who signed the name as well, and where that was heard
+        # Untrusted keys that also signed the name, each with the source of its record.
         self.unaccepted: dict[NodeKey, HostPort | str] = {}
 
     async def ask(
         self, place: HostPort, *, is_believed: bool = False, is_tracker: bool = False
     ) -> list[SignedName]:
-        """The records at one node that may be followed.
+        """The acceptable records at one node.
 
         Args:
-            is_believed: the user named this node, so what it says itself counts whoever signed it.
-            is_tracker: it is asked for what others told it, too.
+            is_believed: the user named this node, so its own records are accepted under any key.
+            is_tracker: also ask for the records that other nodes announced to it.
         """
         keys = self._names.followed if is_tracker else frozenset[NodeKey]()
         asking = self._names.questions.ask(place, self._name, keys=keys, is_any=is_tracker, known=self._known)
         return await self._followed(place, asking, is_believed=is_believed)
 
     async def look(self, url: str) -> list[SignedName]:
-        """The records in a bucket that may be followed."""
+        """The acceptable records in a bucket."""
 
         def look() -> list[bytes]:
             return Bucket(url).records(self._name, self._names.followed)
@@ -296,7 +296,7 @@ class _Asked:
 
 
 def _hint(text: str, otherwise: str) -> str:
-    """What to do about a name that nobody knows, and that may have been meant as something else."""
+    """A hint for an unknown name, which may have been meant as an oid or a Hub model."""
     if _SHORT.match(text):
         return f"an oid has 64 digits, this has {len(text)}; --peer asks whoever has it for the others"
     if _MODEL.match(text):
@@ -305,7 +305,7 @@ def _hint(text: str, otherwise: str) -> str:
 
 
 def _choose(name: str, found: Sequence[SignedName]) -> SignedName:
-    """The newest record; two keys that disagree are for the user to judge."""
+    """The newest record. Raises PolicyError if two keys disagree, since the user must choose."""
     newest: dict[NodeKey, SignedName] = {}
     for each in found:
         known = newest.get(each.key)

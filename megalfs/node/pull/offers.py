@@ -1,7 +1,7 @@
-"""Who may have a blob: peers named, told by trackers, or exchanged; and what each offers when asked.
+"""Asks peers for their offers of a blob. Peers come from the user, from trackers or from peer exchange.
 
-The answers are counted by kind, because "nobody can be reached" (try again) and "everybody says no" (it does not exist)
-end in different exit codes.
+Answers are counted by kind, because "no peer is reachable" (try again) and "no peer has it" (it does not exist) have
+different exit codes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Peers asked at the same time, and in all for one blob: a tracker answers with 50, exchange brings more.
+# Limits on the peers asked at once, and in total for one blob. A tracker returns 50, and peer exchange adds more.
 ASKED_AT_ONCE_MAX = 16
 PEERS_MAX = 200
 OFFERS_PER_PEER_MAX = 8
@@ -49,7 +49,7 @@ NOT_YET_S_MAX = 5.0
 
 
 class NotYetError(TemporaryError):
-    """A peer still hashes what it has, and says when to ask again."""
+    """A peer is still hashing its files. `retry_s` says when to ask again."""
 
     def __init__(self, message: str, *, retry_s: float) -> None:
         super().__init__(message)
@@ -66,7 +66,7 @@ class _AskedPeer(Struct):
 
 
 def not_listed(root: Root, who: str) -> NotAuthorisedError:
-    """A node answers only keys that its owner listed, and ours is none of them."""
+    """The error for a node whose access list lacks our key."""
     key = root.load_key()
     own = f"yours, {key.public}" if key is not None else "yours: megalfs auth init makes one"
     return NotAuthorisedError(f"{who} answers only keys that its owner lists", hint=f"send the owner {own}")
@@ -90,7 +90,7 @@ class Offers:
     ) -> None:
         """
         Args:
-            restricted: told of a peer that gives the blob to these keys only, before anything comes from there.
+            restricted: called with a peer and its access list for the blob, before that peer sends any bytes.
         """
         self.oid = oid
         self._restricted = restricted
@@ -109,7 +109,7 @@ class Offers:
                 self._start(self._peers[address], delay_s=0.0)
 
     def offers(self) -> list[Offer]:
-        """Everything offered by now."""
+        """All offers so far."""
         return [offer for peer in self._peers.values() for offer in peer.offers]
 
     def answers(self) -> dict[HostPort, PeerAnswer]:
@@ -131,7 +131,7 @@ class Offers:
         return errors[-1] if errors else None
 
     def ask_again(self) -> None:
-        """Asks those who offered something whether they still do: they may be gone, or have lost it."""
+        """Asks peers to confirm their offers, since they may have left or lost the blob."""
         for peer in self._peers.values():
             if peer.answer is PeerAnswer.OFFERS and not peer.is_asked and not self._is_closed:
                 self._start(peer, delay_s=peer.retry_s)
@@ -166,11 +166,11 @@ class Offers:
         peer.retry_s = min(2 * peer.retry_s, RETRY_S_MAX)
 
     async def fetch_manifest(self, manifest_id: ManifestId, *, size_max: int | None) -> Manifest:
-        """Fetches one manifest from whoever offers it, and checks that it is the one.
+        """Fetches a manifest from any peer that offers it, and verifies its id.
 
         Raises:
-            IntegrityError: what came under its id was something else, from everybody.
-            TemporaryError: nobody answered.
+            IntegrityError: every peer sent a manifest that does not match the id.
+            TemporaryError: no peer answered.
         """
         last: MegalfsError = TemporaryError(f"nobody offers manifest {manifest_id}")
         peers = [offer.peer for offer in self.offers() if offer.manifest_id == manifest_id]
@@ -180,7 +180,7 @@ class Offers:
                 if peers:
                     work = fetch_manifest(self._calls, peers.pop(0), self.oid, manifest_id, size_max=size_max)
                     asked.add(asyncio.create_task(work))
-                # The next peer is asked as well when this one takes its time.
+                # If this peer is slow, the next one is asked in parallel.
                 done, asked = await asyncio.wait(
                     asked, timeout=HEDGE_S if peers else None, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -204,7 +204,7 @@ class Offers:
 def fetch_origin_manifest(http: HttpClient, url: str, oid: Oid) -> Manifest | None:
     """The manifest of a blob at an origin that is a node (its URL ends in `/v1/file/<oid>`). Blocks.
 
-    So a node behind TLS is a full source: its manifest from here, its pieces as from any web seed.
+    This makes a node behind TLS a full source. Its pieces are then fetched as from any web seed.
     """
     if not url.endswith(f"/v1/file/{oid}"):
         return None

@@ -1,8 +1,8 @@
 """Proves a file's SHA-256 while it arrives, in a thread beside the lanes.
 
-With chaining states any segment can be checked as soon as its bytes are there, many at once on one core, last
-ones first (`core/proof.py` keeps the books). Without states the file is hashed in order, as far as it is
-there. What is read back comes from the page cache: a moment ago a lane wrote it.
+With chaining states, each segment can be checked as soon as its bytes arrive. One core checks many segments at once,
+the last ones first; `core/proof.py` tracks them. Without states, the file is hashed in order up to its first gap. Reads
+hit the page cache, since a lane has just written the bytes.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from megalfs.errors import StoreError
 from megalfs.formats.manifest_fields import SEGMENT_BYTES
 from megalfs.store.buffers import read_buffer
 
-# Segments checked in one call: sixteen lanes of AVX-512 want sixteen, two lanes of SHA-NI fewer wake-ups.
+# Segments checked in one call. AVX-512 needs sixteen to fill its lanes. SHA-NI has two, and gains from fewer wake-ups.
 BATCH_SEGMENTS = 16
-# How long pieces may wait for a batch to fill: at 100 MB/s that is what one takes, and on a slow link the thread
-# wakes five times a second instead of once a piece, which was an eighth of the CPU of a node at 50 Mbit/s.
+# How long pieces may wait for a batch to fill. A batch takes this long at 100 MB/s. On a slow link the thread wakes
+# five times a second. Waking for each piece took an eighth of a node's CPU time at 50 Mbit/s.
 GATHER_S = 0.2
 
 
 class Prover:
-    """One proof and its thread. `settled` is called from the thread: proven, or condemned, or it failed."""
+    """Runs one proof in a thread, which calls `settled` when the file is proven or condemned, or on an error."""
 
     def __init__(self, manifest: Manifest, fileno: Callable[[], int], settled: Callable[[], None]) -> None:
         self.proof: Proof | SerialProof = open_proof(manifest)
@@ -42,7 +42,7 @@ class Prover:
         self._news_pieces = 0
         mean_bytes = manifest.size / max(1, manifest.chunk_count)
         self._batch_pieces = BATCH_SEGMENTS * SEGMENT_BYTES / max(1.0, mean_bytes)
-        self._is_urgent = False  # a batch has come, or the last piece
+        self._is_urgent = False  # a full batch or the last piece has arrived
         self._wake = threading.Condition()
         self._is_stopped = False
         self._thread = threading.Thread(target=self._run, name="megalfs-prover", daemon=True)
@@ -52,10 +52,10 @@ class Prover:
         self._thread.start()
 
     def on_disk(self, first: int, count: int, *, is_last: bool) -> None:
-        """Pieces are verified and can be read back. From any thread.
+        """Reports pieces that are verified and can be read back. Thread-safe.
 
         Args:
-            is_last: nothing is missing now.
+            is_last: no piece is missing now.
         """
         with self._wake:
             self._news.append((first, count))
@@ -85,14 +85,14 @@ class Prover:
         self._settled()
 
     def _gather(self) -> bool:
-        """Until there is a batch, or something to check after GATHER_S; False when the pull has ended."""
+        """Waits for a full batch, or for any segment after GATHER_S. Returns False if the pull has ended."""
         while self._hear():
             if self.proof.ready_count or self.proof.is_all_on_disk:
                 return True
         return False
 
     def _hear(self) -> bool:
-        """Takes up the news, and waits for them where there is no batch without; False when the pull has ended."""
+        """Passes new pieces to the proof, waiting first if no batch is ready. False if the pull has ended."""
         ready_count = self.proof.ready_count
         with self._wake:
             if ready_count < BATCH_SEGMENTS and not self.proof.is_all_on_disk:
@@ -108,7 +108,7 @@ class Prover:
         return True
 
     def _hash_all(self, proof: SerialProof) -> bool:
-        """One SHA-256 in order; False when the pull has ended before."""
+        """Hashes the file in order. Returns False if the pull ends first."""
         hasher = hashlib.sha256()
         buffer = read_buffer(min(SEGMENT_BYTES, self._manifest.size))
         while not proof.is_all_taken:
@@ -123,7 +123,7 @@ class Prover:
         return True
 
     def _check_all(self, proof: Proof) -> bool:
-        """Every link, in whatever order its bytes come; False when the pull has ended before."""
+        """Checks every segment, in any order of arrival. Returns False if the pull ends first."""
         while not (proof.is_proven or proof.is_condemned):
             if not self._gather():
                 return False
@@ -131,13 +131,13 @@ class Prover:
         return True
 
     def _check_batch(self, proof: Proof) -> None:
-        """Checks what is ready, up to a batch, wherever in the file it lies, in one call."""
+        """Checks up to one batch of ready segments in one call. They need not be adjacent."""
         batch: list[Segment] = []
         before, after = bytearray(), bytearray()
         while group := proof.take(BATCH_SEGMENTS - len(batch)):
             states = proof.states_of(group)
             if group[0].k == len(self._manifest.states):
-                states += self._manifest.oid.raw  # behind the last segment
+                states += self._manifest.oid.raw  # the state after the last segment
             batch += reversed(group)
             before += states[:-32]
             after += states[32:]

@@ -1,8 +1,8 @@
-"""Parts of a blob that is not wanted whole: from this disk, from nodes that have it, or from its origin.
+"""Reads ranges of a blob from this disk, from peers or from its origin, without pulling all of it.
 
-What proves a whole file, its SHA-256, says nothing of a part. So nodes are asked only under a manifest by the word of
-somebody who is believed: a trusted key that signed it or offers it, a machine of our cluster, or a peer that the user
-named. Then every chunk is verified, whoever sends it. Where there is none, the origin is read, and believed.
+A file's SHA-256 cannot verify a range, so peers are used only with a trusted manifest. A manifest is trusted if a
+trusted key signed or offers it, or if it comes from a cluster member or a peer that the user named. Every chunk is then
+verified, whichever source sends it. Without a trusted manifest, the origin is read and its bytes are trusted.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ RETRY_S = 0.5
 
 
 class Ranges:
-    """One blob and where parts of it are to be had. Methods block; for one thread."""
+    """One blob and the sources of its ranges. Methods block, and are not thread-safe."""
 
     def __init__(
         self,
@@ -58,8 +58,8 @@ class Ranges:
     ) -> None:
         """
         Args:
-            manifest: of somebody who is believed; without one only origins are sources.
-            held: the file, where this disk has it.
+            manifest: a trusted manifest. Without one, only origins are sources.
+            held: the local file, if this disk has the blob.
         """
         self.size = size
         self.tally = Tally()
@@ -73,14 +73,14 @@ class Ranges:
         self._stop = threading.Event()
 
     def read(self, offset: int, size: int) -> bytes:
-        """So many bytes; raises as `blocks`."""
+        """Reads `size` bytes at `offset`. Raises like `blocks`."""
         return b"".join(self.blocks(offset, size))
 
     def blocks(self, offset: int, size: int) -> Iterator[bytes]:
-        """The bytes of a part, in order, from one source after the other.
+        """Yields the bytes of a range in order, trying one source after another.
 
         Raises:
-            MegalfsError: none of them has it; the one that says most to the user.
+            MegalfsError: no source has the range. The most informative of their errors is raised.
         """
         end, fruitless, errors = offset + size, 0, dict[str, MegalfsError]()
         while offset < end:
@@ -96,7 +96,7 @@ class Ranges:
                 if self._stop.is_set():
                     raise
                 fruitless = 0 if offset > before else fruitless + 1
-                if self._held is not None:  # the file changed: others have it still
+                if self._held is not None:  # the local file has changed, so use the other sources
                     self._held.close()
                     self._held = None
                     continue
@@ -108,13 +108,13 @@ class Ranges:
                     self._stop.wait(RETRY_S * fruitless)
 
     def cut(self) -> None:
-        """Ends what is read, under the thread that waits for it."""
+        """Interrupts a read that blocks another thread."""
         self._stop.set()
         for origin in list(self._origins.values()):
             origin.cut()
 
     def close(self) -> None:
-        """Closes the file or the connections; nobody reads any more."""
+        """Closes the file or the connections. No read may be in progress."""
         for origin in self._origins.values():
             origin.close()
         if self._held is not None:
@@ -186,12 +186,12 @@ async def find_ranges(
     sources: Sources,
     peers: Sequence[HostPort],
 ) -> Ranges:
-    """Finds out who has a blob.
+    """Finds the sources of a blob.
 
     Args:
-        origins: URLs, with the headers that go to each.
-        whom: whose word counts, and whom to ask.
-        peers: to be asked as well, and not believed for that.
+        origins: the request headers for each URL.
+        sources: the keys to trust, and the peers and trackers to ask.
+        peers: more peers to ask. Being listed here does not make them trusted.
     """
     proxies, limiter = node.proxies, node.limits.down(Tier.ORIGIN)
     plain = [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
@@ -218,7 +218,7 @@ def _open(node: PeerNode, oid: Oid) -> OpenBlob | None:
 async def _believed(
     node: PeerNode, oid: Oid, size: int, sources: Sources, others: Sequence[HostPort]
 ) -> tuple[Manifest, list[HostPort]] | None:
-    """A manifest by the word of somebody who is believed, and who has the whole blob under it."""
+    """A trusted manifest, and the peers that have the whole blob under it."""
     asked = {*sources.peers, *others}
     for tracker in sources.trackers:
         try:

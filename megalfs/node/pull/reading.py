@@ -74,7 +74,7 @@ class Reading:
         return not self._pull.has_peers
 
     async def ended(self) -> None:
-        """Returns when the pull has, well or not."""
+        """Waits until the pull has succeeded or failed."""
         await asyncio.wait({self._task})
 
     async def close(self) -> None:

@@ -1,6 +1,6 @@
-"""What a pull is asked to do, and what it did: plain values.
+"""The inputs and results of a pull, as plain values.
 
-`PullOptions` and `PullSummary` are of a whole command, `PullRequest` is of one blob.
+`PullOptions` and `PullSummary` describe a whole command. `PullRequest` describes one blob.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ if TYPE_CHECKING:
     from megalfs.node.pull.hf_target import HfAccess
 
 WAIT_PEERS_S = 10.0
-"""For a first source."""
+"""How long to wait for a first source."""
 WAIT_LOST_S = 90.0
-"""For one that was lost after it gave something: machines, containers and switches are back by then."""
+"""How long to wait for a lost source that had sent data. Machines, containers and switches restart in this time."""
 
 
 class Located(Struct, frozen=True):
-    """Where one blob is known to be: URLs with the headers that go to each and to nobody else, and manifests of it."""
+    """The known URLs and manifests of one blob. Each URL has headers that are sent only to that URL."""
 
     origins: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     manifests: tuple[Manifest, ...] = ()
 
 
 class PullOptions(Struct, frozen=True, kw_only=True):
-    """What the user asked for beside the targets.
+    """The options of a pull command, apart from its targets.
 
     Attributes:
-        unedited: below it nobody writes to files, so those that are the same may be one inode.
+        unedited: a directory whose files are never edited, so identical files in it may share an inode.
         hf: the Hub that `hf://` means, and the cache of its clients.
-        share: what is needed of the models that `hf://` names.
-        admit: told of the blobs of a tree, with their sizes, before the first of them is fetched; may raise SpaceError.
+        share: the parts to pull of the models that `hf://` names.
+        admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
     """
 
     dest: Path | None = None
-    is_dest_directory: bool = False  # the user said so with a slash at the end
+    is_dest_directory: bool = False  # DEST was typed with a trailing slash
     sources: Sources = field(default_factory=Sources)
     located: Mapping[Oid, Located] = field(default_factory=dict)
     force: bool = False
@@ -79,7 +79,7 @@ class PullSummary(Struct, frozen=True):
 
 
 class PullRequest(Struct, frozen=True, kw_only=True):
-    """What to pull and where to; `may_replace` is asked at the end whether a file at the target may go."""
+    """One blob and its target. `may_replace` is called at the end, and decides about an existing file there."""
 
     oid: Oid
     target: Path
@@ -88,7 +88,7 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     manifest: ManifestId | None = None
     sources: Sources = field(default_factory=Sources)
     located: Located = field(default_factory=Located)
-    below: Directory | None = None  # of the tree that the target is in
+    below: Directory | None = None  # the directory of the target's tree
     may_replace: Callable[[], bool] = lambda: False
     is_executable: bool = False
     wait_peers_s: float = WAIT_PEERS_S
@@ -96,4 +96,4 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     is_shared: bool = True
     uses_lan: bool = False
     wait_answered_s: float = float("inf")  # replaces `wait_peers_s` once all known sources have answered
-    syncs: bool = True  # before the target has its name, where the settings say `durable`
+    syncs: bool = True  # sync before the rename, if the `durable` setting is on

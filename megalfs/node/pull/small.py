@@ -1,10 +1,10 @@
-"""Many small files of one command at once: peers are asked for hundreds of blobs in a request, files written in groups.
+"""Pulls many small files at once. One request asks a peer for hundreds of blobs, and files are written in groups.
 
-A thread for each connection asks, checks every SHA-256 and hands the bytes over; one thread writes what has
-come meanwhile as one group (store/write_group.py), and records files while nothing waits to be written. What
-nobody had is left to the ordinary way, file by file, which knows how to wait, to go on and to explain.
+Files that are already on this disk are found first, in one pass. The others are pulled together.
 
-The small files of one command: those that are here already found in one go, the others pulled together.
+Each connection has a thread that requests blobs, checks every SHA-256 and queues the bytes. One writer thread writes
+the queued files as a group (store/write_group.py), and adds files to the index while it is idle. Blobs that no peer had
+are left to the ordinary pull of single files, which can wait, resume and explain failures.
 """
 
 from __future__ import annotations
@@ -44,28 +44,30 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Two connections hide the time in which a peer reads what was asked; more peers share the work.
+# Two connections hide the time that a peer needs to read the blobs. More peers share the work.
 CONNECTIONS_MIN = 2
 CONNECTIONS_MAX = 8
-# Of blobs that wait to be written. The group being written is as large at most.
+# The limit for blobs queued for writing. The group being written has the same limit.
 READY_BYTES_MAX = 16 << 20
-# A group is written when it is worth a wait for the disk, or when nothing came for so long.
+# A group is written once it is large enough to justify a disk sync, or after GATHER_S without new blobs.
 GROUP_FILES_MIN = 512
 GROUP_BYTES_MIN = 8 << 20
 GATHER_S = 0.3
-RECORDED_LATE_MAX = 8192  # files that are there and in no index: a killed pull hashes them again
-RECORDING_SHARE = 0.1  # of the time: a transaction costs more in a large index, so it gets more files
-# How long a peer rests that had nothing of what it was asked for, or did not answer.
+RECORDED_LATE_MAX = 8192  # files written but not indexed; after a kill they are hashed again
+# share of time for indexing; a large index has slower transactions, so each gets more files
+RECORDING_SHARE = 0.1
+# The backoff for a peer that had none of the requested blobs, or did not answer.
 REST_S_MIN = 0.25
 REST_S_MAX = 2.0
-CUT_S_MAX = 0.5  # who is still connecting to somebody cannot be cut, and ends by itself
-# The slowest answer that a connection accepts takes as long; where nothing at all came meanwhile, nothing will.
+CUT_S_MAX = 0.5  # a thread that is still connecting cannot be interrupted, and ends by itself
+# The duration of the slowest answer that a connection accepts. After this much silence, no answer will come.
 SILENCE_S_MAX = TIMEOUT_S + (ANSWER_BYTES_MAX + BULK_BYTES_MAX) / BYTES_PER_S_MIN
 
 
 class BulkTarget(Struct, frozen=True):
-    """One place where a blob goes; `done` is told the peer it came from, "" where another place has it already,
-    or why it is not there.
+    """One destination of a blob.
+
+    `done` is called with the sending peer, with "" if another destination already has the blob, or with an error.
     """
 
     path: Path
@@ -76,7 +78,7 @@ class BulkTarget(Struct, frozen=True):
 
 
 class BulkPull:
-    """Pulls `wanted` (each blob with its places) from `peers`."""
+    """Pulls blobs from `peers`. `wanted` maps each blob to its destinations."""
 
     def __init__(
         self,
@@ -91,10 +93,10 @@ class BulkPull:
     ) -> None:
         """
         Args:
-            sizes: in bytes, of each blob.
-            wait_s: for a peer that does not answer.
-            files_min: that are written together, while others come.
-            names_first: somebody waits for the files and keeps copies of his own; disk and records come after that.
+            sizes: the size of each blob in bytes.
+            wait_s: how long to retry a peer that does not answer.
+            files_min: the smallest group that is written while more files arrive.
+            names_first: the caller waits for the files and keeps its own copies, so syncing and indexing come later.
         """
         self._names_first = names_first
         self._files_min = files_min
@@ -117,14 +119,14 @@ class BulkPull:
 
     @property
     def desertion(self) -> TemporaryError | None:
-        """Why no peer answers any more, when none does."""
+        """The error to report if all peers have stopped answering, else None."""
         if len(self._lost) < min(len(self.peers), CONNECTIONS_MAX):
             return None
         error = next(iter(self._lost.values()))
         return TemporaryError(f"no peer for {len(self._plan.leftover)} small files: {error}")
 
     async def run(self) -> list[Oid]:
-        """Returns the blobs that nobody had. When cancelled, ends its threads first."""
+        """Returns the blobs that no peer had. If cancelled, it ends its threads first."""
         work = asyncio.ensure_future(in_daemon_thread(self._run))
         try:
             await asyncio.shield(work)
@@ -142,7 +144,7 @@ class BulkPull:
             self._changed.notify_all()
 
     def _run(self) -> None:
-        """Writes groups until all who ask have ended, in one thread."""
+        """The writer thread. Writes groups until all request threads have ended."""
         each = max(1, CONNECTIONS_MIN // max(1, len(self._plan.peers)))
         askers = []
         for peer in list(self._plan.peers) * each:
@@ -184,7 +186,7 @@ class BulkPull:
         try:
             while self._is_wanted(peer):
                 try:
-                    connection.open()  # who cannot be reached must not keep others from what he would be asked for
+                    connection.open()  # connect first, so that an unreachable peer reserves no blobs
                     count = self._ask(peer, connection, oids) if (oids := self._take(peer)) else 0
                 except TemporaryError as error:
                     log.info("%s: %s", peer, error)
@@ -212,7 +214,7 @@ class BulkPull:
                     self._leave(peer)
 
     def _leave(self, peer: HostPort) -> None:
-        """Asks a peer for nothing more, on no connection."""
+        """Stops sending requests to a peer, on all its connections."""
         with self._changed:
             self._plan.gone(peer)
             self._changed.notify_all()
@@ -228,7 +230,7 @@ class BulkPull:
             return not self._stop.is_set() and not self._plan.is_done and peer in self._plan.peers
 
     def _take(self, peer: HostPort) -> list[Oid]:
-        """What to ask next; nothing when all is done, or this peer is not needed any more."""
+        """The blobs to request next. Empty if the pull is done or no longer needs this peer."""
         with self._changed:
             while self._is_wanted(peer):
                 if oids := self._plan.take(peer):
@@ -254,7 +256,7 @@ class BulkPull:
 
     def _take_in(self, peer: HostPort, oid: Oid, content: bytes | None) -> None:
         with self._changed:
-            # A blob of another size than we were told is the ordinary way's to explain.
+            # A blob of an unexpected size is left to the ordinary pull, which explains the error.
             if content is None or len(content) != self.sizes[oid]:
                 self._plan.refused(peer, oid)
                 return
@@ -275,7 +277,7 @@ class BulkPull:
         return len(self._ready) >= self._files_min or self._ready_bytes >= GROUP_BYTES_MIN
 
     def _next_group(self, askers: Sequence[threading.Thread]) -> list[tuple[Oid, bytes, HostPort]]:
-        """What came; waits until it is worth a write, and returns nothing when no more will come."""
+        """Waits until enough blobs are queued, and returns them. Empty if no more will arrive."""
         with self._changed:
             while not self._is_worth_writing() and not self._stop.is_set():
                 is_over = self._plan.is_done or not any(asker.is_alive() for asker in askers)
@@ -310,7 +312,7 @@ class BulkPull:
         return named
 
     def _record(self, named: list[HashedFile]) -> None:
-        """Has the store know the files, which are there in any case; takes them off the list."""
+        """Adds written files to the index, and clears the list. The files stay even if that fails."""
         try:
             syncs = self.node.settings.durable and self._names_first
             record_group(self.node.store, named, syncs=syncs)
@@ -319,7 +321,7 @@ class BulkPull:
         named.clear()
 
     def _fail_rest(self, error: SpaceError) -> None:
-        """The disk is full: nobody else need be asked."""
+        """Fails all remaining files because the disk is full. No other source needs to be asked."""
         for targets in self.wanted.values():
             for target in targets:
                 target.done(error)
@@ -328,17 +330,17 @@ class BulkPull:
 
 SETTLED_AT_ONCE = 256
 RUNS_MIN = 64
-# Whoever has some files of a directory, or the list of them, likely has them all: trackers are asked for these.
+# Trackers are asked about this many blobs. A peer with a directory's tree or some of its files likely has them all.
 ORACLES = 4
 
 
 def is_small(job: Job) -> bool:
-    """Whether a file may come with many others in one answer."""
+    """Whether a file is small enough for a bulk request."""
     return job.wanted.size is not None and job.wanted.size <= BULK_BYTES_MAX
 
 
 class SmallJobs:
-    """Pulls jobs together. `settle` says whether a job needs no network, `request_of` what is asked of whom."""
+    """Pulls jobs in bulk. `settle` says whether a job needs no network, and `request_of` builds its request."""
 
     def __init__(
         self,
@@ -354,11 +356,11 @@ class SmallJobs:
         self._pulls: list[BulkPull] = []
 
     def tally(self) -> Tally:
-        """Blobs that came with wrong bytes; the others are in the jobs' own."""
+        """Counts the blobs that arrived with wrong bytes. Each job counts its own correct bytes."""
         return Tally.sum(pull.tally for pull in self._pulls)
 
     async def run(self, jobs: Sequence[Job]) -> list[Job]:
-        """Returns the jobs that are left: nobody had them, or nobody is known to ask."""
+        """Returns the jobs that are left because no peer had their blobs, or no peer is known."""
         await asyncio.to_thread(remove_left_behind, self._node.store.root)
         wanted: list[Job] = []
         for start in range(0, len(jobs), SETTLED_AT_ONCE):
@@ -394,14 +396,14 @@ class SmallJobs:
         self._pulls.append(pull)
         await pull.run()
         if pull.desertion is not None and not request.sources.origins and not request.located.origins:
-            for job in jobs:  # each of 10,000 would wait anew for those who do not come
+            for job in jobs:  # or each of 10,000 files would wait for the lost peers again
                 _done(job, pull.desertion)
 
 
 async def find_peers(
     node: PeerNode, sources: Sources, asked: Iterable[Oid], *, uses_lan: bool
 ) -> list[HostPort]:
-    """Who may have small blobs: those who are named, this LAN, and whom the trackers know for some of the blobs."""
+    """The peers that may have small blobs: named peers, LAN neighbours, and trackers' peers for a sample."""
     peers = dict.fromkeys(sources.peers)
     if uses_lan:
         peers |= dict.fromkeys(await node.neighbours.wait())
@@ -416,7 +418,7 @@ async def find_peers(
 
 
 def _done(job: Job, result: str | MegalfsError) -> None:
-    """A file is at its place, from this peer or from beside it, or cannot be."""
+    """Finishes a job. `result` is the sending peer, "" for a duplicate of another file, or an error."""
     if job.is_settled:
         return
     if isinstance(result, MegalfsError):

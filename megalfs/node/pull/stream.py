@@ -1,8 +1,8 @@
-"""The blob from one HTTP source after another, in order: where no swarm brings it.
+"""Streams a blob in order over HTTP, trying one source after another, when no swarm supplies it.
 
-For small blobs (one chunk, no manifest worth asking for), for an origin that nobody has chunked yet, and as the last
-resort. Under a manifest it fills what is missing, and every chunk is verified before it counts. Without one the SHA-256
-of the whole is the only proof: wrong bytes cost the source, and the next one starts afresh.
+It is used for small blobs (one chunk, not worth a manifest), for an origin whose file has no manifest yet, and as the
+last resort. With a manifest, the stream fills the missing chunks and verifies each one. Without one, the file's SHA-256
+is the only proof. A source that sends wrong bytes is then dropped, and the next one starts from the beginning.
 """
 
 from __future__ import annotations
@@ -41,35 +41,35 @@ from megalfs.store.partial import Partial
 
 log = logging.getLogger(__name__)
 
-ROUNDS_MAX = 5  # that bring nothing
-GARBLED_ROUNDS_MAX = 3  # in a row that bring nothing, with changed bytes on every new connection
+ROUNDS_MAX = 5  # rounds without progress
+GARBLED_ROUNDS_MAX = 3  # rounds in a row without progress, in which every new connection corrupts bytes
 RETRY_S = 0.5
-# A source that sends less than this in such a time is left for the next one; a byte a second never times out.
+# The next source is tried if one sends less than PACE_BYTES_MIN in PACE_S. A byte a second would never time out.
 PACE_S = 5.0
 PACE_BYTES_MIN = 4 << 10
-# What is here already is read past when it is less; a new request takes about as long.
+# Up to this many unneeded bytes are read and discarded, since a new request would take about as long.
 SKIP_BYTES_MAX = 4 << 20
 _ZEROS = memoryview(bytes(READ_BYTES))
-SAVE_S = 0.2  # between two notes of how far it is
+SAVE_S = 0.2  # the interval for saving progress
 
 
-# Nothing that asking again would change.
+# Errors that a retry cannot fix.
 _REFUSALS = (
     NotFoundError,
     OriginRefusedError,
     NotAuthorisedError,
     RemoteProtocolError,
-    PolicyError,  # an address that only others named
-    UsageError,  # a proxy that is none
+    PolicyError,  # a forbidden address that the user did not name
+    UsageError,  # an invalid proxy
 )
 
 
 class SizeError(IntegrityError):
-    """The blob has another size than who asks for it says."""
+    """The blob's size differs from the requested size."""
 
 
 class TooSlowError(TemporaryError):
-    """It sends, but would take forever."""
+    """The source sends too slowly to ever finish."""
 
 
 class PlainSource(Struct, frozen=True):
@@ -79,15 +79,15 @@ class PlainSource(Struct, frozen=True):
     url: str
     is_origin: bool
     headers: Mapping[str, str] = field(default_factory=dict)
-    private: SigningKey | None = None  # what a node is shown
+    private: SigningKey | None = None  # authenticates this node to a peer
 
 
 class PlainPull(Struct):
-    """Tries sources in order into one partial. Counters may be read while it runs.
+    """Fills one partial, trying sources in order. Counters may be read while it runs.
 
     Attributes:
-        patient_until: on the clock of `time.monotonic`; until then a source that is not well is asked again.
-        readers: the keys to which the last source gives the blob; empty where everybody gets it.
+        patient_until: an unavailable source is retried until this `time.monotonic` value.
+        readers: the last source's access list for the blob. Empty if the blob is public.
     """
 
     oid: Oid
@@ -103,10 +103,10 @@ class PlainPull(Struct):
     _origin: Origin | None = None
 
     async def run(self, sources: Sequence[PlainSource]) -> None:
-        """Returns when the partial holds every byte; without a manifest the blob is proven then.
+        """Returns when the partial holds every byte. Without a manifest, the blob is also proven by then.
 
         Raises:
-            MegalfsError: no source had it; the one that says most to the user.
+            MegalfsError: no source had the blob. The most informative of their errors is raised.
         """
         errors: dict[str, MegalfsError] = {}
         hopeful = list(sources)
@@ -130,7 +130,7 @@ class PlainPull(Struct):
                     log.info("%s", error)
                     errors[source.url] = _refusal(error, source)
                     hopeful.remove(source)
-                except TemporaryError as error:  # the others first, then once more
+                except TemporaryError as error:  # retried after the other sources
                     log.info("%s", error)
                     errors[source.url] = error
                 else:
@@ -159,7 +159,7 @@ class PlainPull(Struct):
                 await asyncio.gather(work, return_exceptions=True)
 
     def _blocks(self, source: PlainSource, offset: int) -> Iterator[tuple[int, bytes]]:
-        """The stream of a source from an offset on, or from 0 where it ignores Range; not faster than we may."""
+        """Streams a source from an offset, or from 0 if it ignores Range. Obeys the rate limit."""
         origin = self._origin = Origin(
             source.url,
             proxies=self.proxies if source.is_origin else {},
@@ -189,7 +189,7 @@ class PlainPull(Struct):
     # --- under a manifest --------------------------------------------------------------------------------
 
     def _fill_gaps(self, source: PlainSource) -> None:
-        """Takes the chunks that are missing, in a thread; what is here stays as it is."""
+        """Fetches the missing chunks, and leaves the others untouched. Runs in a thread."""
         partial, manifest = self.partial, self.partial.manifest
         assert manifest is not None
         parts, reader = manifest.parts, _Reader(lambda offset: self._blocks(source, offset))
@@ -224,7 +224,7 @@ class PlainPull(Struct):
     # --- without one -------------------------------------------------------------------------------------
 
     def _append(self, source: PlainSource) -> None:
-        """Appends what is not here yet, in a thread; the SHA-256 of the whole says whether all of it is right."""
+        """Appends the missing bytes, then checks the whole file's SHA-256. Runs in a thread."""
         is_fresh = False
         while True:
             hasher, offset = self._kept()
@@ -237,7 +237,7 @@ class PlainPull(Struct):
                     self._start_over()
                     raise IntegrityError(f"{source.name} sends more than {self.size} bytes for {self.oid}")
                 if fresh == _ZEROS[: len(fresh)]:
-                    os.ftruncate(self.partial.fd, offset + len(fresh))  # a hole stays one
+                    os.ftruncate(self.partial.fd, offset + len(fresh))  # keeps a sparse file sparse
                 else:
                     self.partial.write(offset, fresh)
                 hasher.update(fresh)
@@ -250,16 +250,16 @@ class PlainPull(Struct):
             self._start_over()
             if is_fresh:
                 raise IntegrityError(f"{source.name} has other bytes than {self.oid}")
-            # The bytes kept from before may be the wrong ones: this source once more, without them.
+            # The bytes kept from before may be the wrong ones, so retry this source without them.
             is_fresh = True
 
     def _check_size(self, size: int) -> None:
-        """Nobody who sends the blob is to blame for a pointer that contradicts itself."""
+        """Raises SizeError if a pointer's size contradicts its oid. The source is not blamed for that."""
         if self.size not in {None, size}:
             raise SizeError(f"{self.oid} has {size} bytes, not the {self.size} that are asked for")
 
     def _kept(self) -> tuple[hashlib._Hash, int]:
-        """The hash and length of what an earlier source or run left; nothing when that cannot be a beginning."""
+        """The hash and length of the bytes left by an earlier source or run. Drops them if they cannot be a prefix."""
         hasher, offset = self.partial.rehash_prefix(self._go_on)
         if self.size is not None and offset >= self.size and hasher.digest() != self.oid.raw:
             self._start_over()
@@ -273,10 +273,10 @@ class PlainPull(Struct):
 
 
 class _Reader:
-    """Reads a source at rising offsets: on from where it is, or by a new request where that is far."""
+    """Reads a source at increasing offsets. It reads across a short gap, and sends a new request for a long one."""
 
     def __init__(self, ask: Callable[[int], Iterator[tuple[int, bytes]]]) -> None:
-        """`ask` returns the blocks from an offset on, each with its own; they may begin earlier."""
+        """`ask` yields (offset, block) pairs from a given offset on. They may start before that offset."""
         self._ask = ask
         self._blocks: Iterator[tuple[int, bytes]] | None = None
         self._block = memoryview(b"")  # the last one, which begins at `_at`
@@ -311,13 +311,13 @@ class _Reader:
 
 
 def _refusal(error: MegalfsError, source: PlainSource) -> MegalfsError:
-    """An origin that answers with what cannot be used refuses in effect: asking again changes nothing."""
+    """Treats an origin's unusable answer as a refusal, since a retry would change nothing."""
     is_unusable = source.is_origin and isinstance(error, RemoteProtocolError)
     return OriginRefusedError(str(error)) if is_unusable else error
 
 
 def worst(errors: Sequence[MegalfsError]) -> MegalfsError:
-    """Of several sources' errors the one that tells the user most: wrong bytes, refusal, trouble, absence."""
+    """The most informative error, in this order: wrong bytes, refusal, other failure, not found."""
     for kind in (IntegrityError, NotAuthorisedError, OriginRefusedError, TemporaryError, RemoteProtocolError):
         for error in errors:
             if isinstance(error, kind):

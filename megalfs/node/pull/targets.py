@@ -1,7 +1,7 @@
-"""What a TARGET means, as far as this machine knows: a link, pointer files, an oid, a file, or a published name.
+"""Interprets a TARGET locally: as a link, pointer files, an oid, a file, or a published name.
 
-`pull`, `pull -n` and the commands that look at one blob read it here, and nowhere else. Nothing is asked of anybody:
-a name is left to `names.py`.
+`pull`, `pull -n` and the commands that inspect one blob all parse their TARGET here. This module does not use the
+network. `name_lookup.py` resolves names.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ _OID = re.compile(r"(?:sha256:)?[0-9a-fA-F]{64}\Z")
 _SHORT = re.compile(r"[0-9a-fA-F]{6,63}\Z")
 _ADDRESS = re.compile(r"[^/:\s]+:[0-9]{1,5}\Z")
 _HUB_PAGE = re.compile(r"https?://huggingface\.co/((?:datasets/|spaces/)?[^/?#]+/[^/?#]+)/?\Z")
-_PATH = re.compile(r"~?\.{0,2}/|\.{1,2}\Z")  # no name begins so: `/x`, `./x`, `../x`, `~/x`; nor is one `.`
+_PATH = re.compile(r"~?\.{0,2}/|\.{1,2}\Z")  # never a name: `/x`, `./x`, `../x`, `~/x`, `.`
 
 
 class Wanted(Struct, frozen=True, kw_only=True):
-    """One blob to pull; `target` is set where the TARGET itself says so (a pointer file)."""
+    """One blob to pull. `target` is set if the TARGET implies a destination, as a pointer file does."""
 
     oid: Oid
     name: str
@@ -59,13 +59,13 @@ class Wanted(Struct, frozen=True, kw_only=True):
 
 
 class Target(Struct, frozen=True):
-    """One TARGET, read.
+    """A parsed TARGET.
 
     Attributes:
-        kind: `directory` is one of pointer files; `file` is none; `name` is a published name, whatever stands at
-            `path`; `hub` is what a Hub has, which only it can tell.
-        path: where the text leads as a path, if anything is there.
-        wanted: the blobs that the text itself says; none for a name or a file.
+        kind: `directory` is a directory of pointer files. `file` is a file that is not a pointer. `name` is a
+            published name, even if `path` exists. `hub` is a target that only the Hub can resolve.
+        path: the text as a path, which may not exist.
+        wanted: the blobs that the text itself identifies. Empty for a name or a file.
     """
 
     text: str
@@ -75,11 +75,11 @@ class Target(Struct, frozen=True):
 
 
 def read_target(text: str, *, cwd: Path) -> Target:
-    """Reads one TARGET.
+    """Parses one TARGET.
 
     Raises:
-        UsageError: an empty text, or a link that is malformed.
-        NotFoundError: a path to nothing.
+        UsageError: the text is empty, or is a malformed link.
+        NotFoundError: the text is a path that does not exist.
     """
     if not text:
         raise UsageError("an empty TARGET")
@@ -89,7 +89,7 @@ def read_target(text: str, *, cwd: Path) -> Target:
     path = one_spelling(cwd / text)
     if text.lower().startswith(LINK_SCHEME) or _URL.match(text):
         return _read_link(text, path)
-    # such a name has the directory that was pulled by its oid alone
+    # A directory that was pulled by a bare oid is named after it. That text still means the oid.
     if path.is_dir() and not _OID.match(text):
         pointers = tuple(_pointers_below(path))
         kind: Literal["directory", "name"] = "directory" if pointers or _PATH.match(text) else "name"
@@ -120,7 +120,7 @@ def _read_link(text: str, path: Path) -> Target:
 
 
 def file_there(path: Path, store: Store) -> Wanted:
-    """A file that is no pointer: it is what it should be when the store knows it; raises UsageError."""
+    """The blob of a file that is not a pointer. Raises UsageError unless the store knows the file."""
     blob = store.at(path)
     if blob is None:
         raise UsageError(
@@ -131,7 +131,7 @@ def file_there(path: Path, store: Store) -> Wanted:
 
 
 def _from_url(url: str) -> Wanted:
-    """A URL that ends with an oid says which bytes are right, and where they are; raises UsageError for any other."""
+    """The blob and origin of a URL that ends with an oid. Raises UsageError for any other URL."""
     oid = urlsplit(parse_http_url(url)).path.rpartition("/")[2]
     if not _OID.match(oid):
         on_hub = _HUB_PAGE.match(url)
@@ -197,20 +197,20 @@ def files_below(directory: Path) -> Iterator[Path]:
         yield from (Path(folder) / name for name in sorted(files))
 
 
-# What this root knows of a TARGET.
+# Looking up a TARGET in this root.
 
 
 def find_blob(store: Store, text: str) -> Blob:
     """The blob of this root that a TARGET means.
 
     Raises:
-        NotFoundError: nothing that this root knows.
+        NotFoundError: this root has no such blob.
     """
     path = one_spelling(Path(text))
     tree = store.index.directory_at(path)
     blob = (store.at(path) or store.at(Path(os.path.realpath(path)))) if tree is None else store.find(tree)
     if blob is None:
-        with suppress(OSError):  # a name that no file can have
+        with suppress(OSError):  # the text is not a valid file name
             blob = _blob_of(store, read_target(text, cwd=Path()))
     if blob is None:
         _check_digits(store, text)
@@ -230,7 +230,7 @@ def _check_digits(store: Store, text: str) -> None:
 
 
 def _near(store: Store, text: str) -> str:
-    """A hint: names of this root that are almost this one."""
+    """A hint with the most similar name in this root."""
     from difflib import get_close_matches
 
     names = [signed.record.name for signed in store.names()]
@@ -244,10 +244,10 @@ def _near(store: Store, text: str) -> str:
 
 
 def find_short(store: Store, text: str) -> Wanted | None:
-    """The file that the first digits of an oid mean, as `ls` and `status` print them; half-done pulls count too.
+    """Resolves an oid prefix, as `ls` and `status` print it. Unfinished pulls count too.
 
     Raises:
-        UsageError: several begin so.
+        UsageError: several oids have this prefix.
     """
     if _SHORT.match(text) is None:
         return None
@@ -269,7 +269,7 @@ def find_short(store: Store, text: str) -> Wanted | None:
 
 
 def to_remove(store: Store, text: str) -> Oid | Path:
-    """What `megalfs rm` is to remove: a path where something lies or lay, else what an oid, link or name means."""
+    """The target of `megalfs rm`: a path that exists or is indexed, else the blob of an oid, link or name."""
     path = one_spelling(Path(text))
     if os.path.lexists(path) or store.index.place_at(path) is not None:
         return path
@@ -301,7 +301,7 @@ def _named(store: Store, name: str) -> Blob | None:
 
 
 def describe(store: Store, text: str) -> dict[str, object]:
-    """What a TARGET is: its kind, its oid when it says so, its size, whether it is here; raises as a pull would."""
+    """Describes a TARGET: its kind, its oid if known, its size, and whether it is here. Raises like a pull."""
     target = read_target(text, cwd=Path.cwd())
     if target.kind == "hub":
         named = HfTarget.parse(text)
@@ -322,7 +322,7 @@ def describe(store: Store, text: str) -> dict[str, object]:
 
 
 def link_of(store: Store, blob: Blob) -> Link:
-    """The link that `publish` printed, less the addresses."""
+    """The link that `publish` printed, without the addresses."""
     names = (each for each in store.names() if not each.record.is_withdrawn)
     signed = next((each for each in names if each.record.oid == blob.oid), None)
     file_name = next((path.name for path in (*blob.directories, *(place.path for place in blob.places))), "")
