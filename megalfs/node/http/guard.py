@@ -82,7 +82,7 @@ class Guard(Struct, frozen=True):
         ):
             return None
         who = (
-            "this machine, and who has the word in the file that read_token names"
+            "this machine, and to clients with the token from the file that read_token names"
             if is_look
             else "listed keys"
         )

@@ -135,7 +135,7 @@ def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
             Metric("peers_dropped_total", "counter", "Peers banned since start.", (({}, node.hub.ban_count),)),
             Metric("tracker_requests_total", "counter", "Requests answered as a tracker.",
                    (({}, node.announcer.request_count),)),
-            Metric("pull_failures_total", "counter", "Pulls that failed, by the words of the exit codes.",
+            Metric("pull_failures_total", "counter", "Pulls that failed, by the name of their exit code.",
                    tuple(({"reason": word}, totals.pull_failures[code]) for code, word in REASONS.items())),
             Metric("silent_seconds", "gauge", "How long a tracker, publisher or bucket has not answered; 0: it does.",
                    tuple(({"place": place}, silent_s) for place, silent_s in node.last_answers.silence().items())),
@@ -154,11 +154,11 @@ def _keeping(node: PeerNode) -> Iterator[Metric]:
         disk = found.disk
         yield Metric("disk_size_bytes", "gauge", "Size of the disk of the models.", (({}, disk.total),))
         yield Metric("disk_free_bytes", "gauge", "Free on the disk of the models.", (({}, disk.free),))
-        yield Metric("models_bytes", "gauge", "What kept models take there.", (({}, disk.ours),))
+        yield Metric("models_bytes", "gauge", "Disk space used by kept models.", (({}, disk.ours),))
     yield Metric(
         "keep_stale_seconds",
         "gauge",
-        "How long the newest version is not here, or not looked for; 0: it is here.",
+        "How long the newest version has been missing or unchecked; 0: it is here.",
         tuple(({"name": each.name}, _stale_s(each, now, up_s)) for each in found.kept),
     )
     failed = sum(each.hook == "failed" for each in found.kept)

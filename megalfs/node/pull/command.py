@@ -214,7 +214,10 @@ class PullSet:
             return where
         if wanted.name.startswith("."):  # programs read their configuration from dot files
             shown = escape_for_terminal(wanted.name)
-            raise PolicyError(f"'{shown}' is no name that others may choose", hint=f"-o {shown} takes it")
+            raise PolicyError(
+                f"'{shown}' starts with a dot, so only you may choose this name",
+                hint=f"accept it with -o {shown}",
+            )
         return where / wanted.name
 
     async def _unfold(self, wanted: Wanted, directory: Path) -> None:

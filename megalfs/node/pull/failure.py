@@ -33,7 +33,7 @@ def no_source(node: PeerNode, request: PullRequest, sources: BlobSources, *, saw
     if set(answers.values()) == {PeerAnswer.NOT_FOUND}:
         return NotFoundError(
             f"{shown} is at none of the peers asked ({len(answers)})",
-            hint="where it was changed since, ask for a new link",
+            hint="if the file has changed, ask for a new link",
         )
     if PeerAnswer.NOT_YET in answers.values():
         return TemporaryError(f"{shown}: {last}", hint="try again, or with a longer --wait-peers")

@@ -47,7 +47,7 @@ class HfTarget(Struct, frozen=True):
         found = _REF.match(tail)
         revision, pattern = (found[1], found[2] or "") if found else tail.partition("/")[::2]
         if not revision:
-            raise UsageError(f"no revision behind the @ of {text[:200]!r}")
+            raise UsageError(f"no revision after the @ of {text[:200]!r}")
         return cls(repo, unquote(revision), pattern)
 
     def names(self, path: str) -> bool:

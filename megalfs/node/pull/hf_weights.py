@@ -117,7 +117,7 @@ def _folder_of_model(files: Sequence[HfFile]) -> str:
         if file.path.endswith(WEIGHTS) and file.oid is not None:
             sizes[folder_of(file)] = sizes.get(folder_of(file), 0) + file.size
     if not sizes:
-        raise UsageError("there are no safetensors files, and no others can be had in parts")
+        raise UsageError("there are no safetensors files, and other formats cannot be pulled in parts")
     return max(sizes, key=lambda each: sizes[each])
 
 
@@ -133,7 +133,7 @@ def _read_header(ranges: Ranges, name: str) -> tuple[bytes, Layout]:
         try:
             reading = safetensors.read(prefix, ranges.size)
         except Refused as error:
-            raise UsageError(f"{name} is no safetensors file: {error}") from error
+            raise UsageError(f"{name} is not a safetensors file: {error}") from error
         if isinstance(reading, Layout):
             return prefix, reading
         assert isinstance(reading, NeedMore)

@@ -178,7 +178,7 @@ def _follow(signed: SignedName, store: Store) -> None:
     if known is not None and known.record.seq > record.seq:
         raise PolicyError(
             f"the name '{shown}' went back from seq {known.record.seq} to {record.seq}",
-            hint="somebody serves an old record; ask another peer",
+            hint="a source serves an old record; ask another peer",
         )
     if known != signed:
         store.put_name(signed)
@@ -212,9 +212,9 @@ async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> li
     shown = escape_for_terminal(name)
     for key, place in asked.unaccepted.items():
         if key != own:
-            names.doubts(f"{place} tells '{shown}' of {key}, which is not trusted here")
+            names.doubts(f"{place} has '{shown}' signed by {key}, which is not trusted here")
     if any(each.record.seq < known_here.get(each.key, 0) for each in found):
-        names.doubts(f"somebody tells an older '{shown}' than is known here")
+        names.doubts(f"a source offers an older '{shown}' than is known here")
     return found
 
 
@@ -283,22 +283,26 @@ class _Asked:
         if not self._count:
             return NotFoundError(
                 f"no file, link, oid or known name: '{shown}'",
-                hint=_hint(self._name, "name who knows it with --peer or --tracker"),
+                hint=_hint(self._name, "name a node that knows it with --peer or --tracker"),
             )
         errors = list(self._errors.values())
         if errors and all(isinstance(error, NotAuthorisedError) for error in errors):
             refusing = [error for place, error in self._errors.items() if isinstance(place, str)]
-            return (refusing or [not_listed(self._root, "whoever could be asked for the name")])[0]
+            return (refusing or [not_listed(self._root, "every node that was asked for the name")])[0]
         if len(errors) == self._count and all(error.is_retryable for error in errors):
-            return TemporaryError(f"nobody could be asked for the name '{shown}': {errors[-1]}")
-        given = f"whoever has it gives it that name with megalfs publish PATH --name {shlex.quote(shown)}"
-        return NotFoundError(f"nobody asked knows the name '{shown}'", hint=_hint(self._name, given))
+            return TemporaryError(f"no source could be asked for the name '{shown}': {errors[-1]}")
+        given = f"on the machine that has the file, run megalfs publish PATH --name {shlex.quote(shown)}"
+        return NotFoundError(
+            f"none of the sources asked knows the name '{shown}'", hint=_hint(self._name, given)
+        )
 
 
 def _hint(text: str, otherwise: str) -> str:
     """A hint for an unknown name, which may have been meant as an oid or a Hub model."""
     if _SHORT.match(text):
-        return f"an oid has 64 digits, this has {len(text)}; --peer asks whoever has it for the others"
+        return (
+            f"an oid has 64 digits, this has {len(text)}; use --peer to get the rest from a node that has it"
+        )
     if _MODEL.match(text):
         return f"a model of the Hugging Face Hub is {HF_SCHEME}{text}"
     return otherwise

@@ -101,7 +101,7 @@ def read_target(text: str, *, cwd: Path) -> Target:
         return Target(text, "oid", path, (Wanted(oid=oid, name=str(oid)),))
     if _ADDRESS.match(text) and not path.exists():
         raise UsageError(
-            f"'{escape_for_terminal(text)}' is whom to ask, not what for",
+            f"'{escape_for_terminal(text)}' is a peer address, not a file",
             hint=f"megalfs pull TARGET --peer {text}",
         )
     if _PATH.match(text):
@@ -124,7 +124,7 @@ def file_there(path: Path, store: Store) -> Wanted:
     blob = store.at(path)
     if blob is None:
         raise UsageError(
-            f"{str(path)!r} is no pointer file",
+            f"{str(path)!r} is not a pointer file",
             hint="TARGET is a pointer file, a directory of them, a link, an oid or a published name",
         )
     return Wanted(oid=blob.oid, size=blob.size, name=path.name, target=path)
@@ -239,7 +239,7 @@ def _near(store: Store, text: str) -> str:
     ]
     near = get_close_matches(text, [*names, *(path.name for path in paths)], n=1)
     if not near:
-        return "megalfs ls shows what is"
+        return "megalfs ls shows what is here"
     return f"did you mean {next((str(path) for path in paths if path.name == near[0]), near[0])!r}?"
 
 
