@@ -76,7 +76,7 @@ def parse_rate(text: str) -> int:
     """
     rate = parse_bytes(text)
     if rate == 0:
-        raise ConfigError(f"a rate of nothing: {text[:80]!r}", hint="leave the key out for no limit")
+        raise ConfigError(f"a rate must be above 0: {text[:80]!r}", hint="leave the key out for no limit")
     return rate
 
 
@@ -299,7 +299,7 @@ def parse_peer(text: str) -> HostPort:
 
     found = HostPort.parse(text.removeprefix("http://").removesuffix("/"), default_port=7427)
     if not found.port:
-        raise UsageError(f"not a port that anybody listens on: {text!r}")
+        raise UsageError(f"not a port that a peer can listen on: {text!r}")
     return found
 
 

@@ -388,7 +388,7 @@ def _readers(reader: Texts) -> list[NodeKey] | None:
     if "all" not in texts:
         return list(_read("allow_keys", texts)) or None
     if len(texts) > 1:
-        raise UsageError("reader='all' is everybody; leave the keys out")
+        raise UsageError("reader='all' makes it public; leave the keys out")
     return []
 
 

@@ -249,7 +249,7 @@ def add_sharing(parser: argparse.ArgumentParser, *, listen_help: str) -> None:
         "--limit-up", type=rate, metavar="RATE", help="bytes per second sent, such as 200M (any)"
     )
     parser.add_argument("--limit-down", type=rate, metavar="RATE", help="bytes per second received (any)")
-    add_many(parser, "--tracker", http_url, "URL", "where peers meet")
+    add_many(parser, "--tracker", http_url, "URL", "a tracker for finding peers")
     parser.add_argument(
         "--no-discover", action="store_true", help="only the peers, trackers and origins that are named"
     )
@@ -314,7 +314,7 @@ def readers(given: Sequence[NodeKey | None]) -> list[NodeKey] | None:
     """The keys of `--reader`: None without the flag, empty for `all`. Raises UsageError for `all` with keys."""
     keys = [key for key in given if key is not None]
     if keys and None in given:
-        raise UsageError("--reader all is everybody; leave the keys out")
+        raise UsageError("--reader all makes it public; leave the keys out")
     return keys if given else None
 
 

@@ -31,7 +31,7 @@ def add_commands(commands: Commands) -> None:
         actions,
         "new-cluster",
         _new_cluster,
-        "write the secret by which machines of one cluster know each other",
+        "write the secret that authenticates the machines of a cluster",
     )
     cluster.add_argument("file", type=Path, metavar="FILE", help="must not exist")
     export = add_command(actions, "export", _export, "the key in a form that other programs can sign with")
@@ -46,7 +46,7 @@ def add_commands(commands: Commands) -> None:
         actions,
         "import-nostr",
         _import_nostr,
-        "write issues and patches as who you are on Nostr; asks for nsec1...",
+        "sign issues and patches with your Nostr key; asks for nsec1...",
     )
 
 
@@ -62,7 +62,7 @@ def _renew(context: Context) -> int:
     if (running := root.read_node()) is not None:
         raise BusyError(f"a node runs with the old key (pid {running.owner.pid})", hint="megalfs node stop")
     _print(context, root.renew_key().public)
-    context.ui.note("who trusts what is published here needs this key: trusted_keys in the settings")
+    context.ui.note("machines that trust this node need the new key in their setting trusted_keys")
     return 0
 
 
@@ -122,7 +122,7 @@ def _import_nostr(context: Context) -> int:
     public = bech32.encode("npub", bytes.fromhex(author.pubkey))
     context.ui.answer({"npub": public, "path": str(path)}, public)
     context.ui.note(
-        f"what you write from now on is signed with it; without {path} it is the node's own key again"
+        f"this key now signs your issues and patches; delete {path} to use the node's own key again"
     )
     return 0
 

@@ -115,7 +115,7 @@ class Desk:
         from megalfs.node.local_node import wake_node
 
         if not wake_node(self._context.root(create=True), timeout_s=WAKE_S_MAX):
-            self.ui.note("nothing comes or goes until a node runs here: megalfs node start")
+            self.ui.note("issues and patches are not synced until a node runs here: megalfs node start")
         elif self._is_new:
             self.ui.note(f"what others said about {self.repo.name} is on its way: look again in a moment")
 
@@ -124,7 +124,8 @@ class Desk:
         own = self._context.root(create=True).public_key()
         if own not in self.notes.maintainers and (author is None or author.node != own):
             raise NotAuthorisedError(
-                f"this is for who may push to {self.repo.name}" + (", and for its author" if author else ""),
+                f"this is only for users who may push to {self.repo.name}"
+                + (", and for its author" if author else ""),
                 hint=f"its owner can let you: megalfs repo allow {self.repo.name} {own}",
             )
 
@@ -147,7 +148,7 @@ def add_family(
     commands: Commands, name: str, text: str, run: Callable[[Context], int], nouns: str
 ) -> Commands:
     """Adds `megalfs issue` or `megalfs patch`. Without an action, or with `list`, it lists the open items."""
-    actions = add_group(commands, name, f"{text}; alone: the open ones", run=run)
+    actions = add_group(commands, name, f"{text}; lists the open ones by default", run=run)
     alone: argparse.ArgumentParser = commands.choices[name]
     # Defaults on the action would override flags given before it.
     alone.set_defaults(all=False, repo=None)
@@ -156,7 +157,7 @@ def add_family(
             "--all",
             action="store_true",
             default=argparse.SUPPRESS,
-            help="those that are closed or hidden, too",
+            help="include closed and hidden items",
         )
         add_repo(parser)
     return actions
@@ -174,9 +175,7 @@ def add_repo(parser: argparse.ArgumentParser) -> None:
 
 def add_item(parser: argparse.ArgumentParser) -> None:
     """The ID of an issue or patch, and `--repo`."""
-    parser.add_argument(
-        "id", metavar="ID", help="the digits that the list shows, or as many as one alone has"
-    )
+    parser.add_argument("id", metavar="ID", help="the id that the list shows, or a unique prefix")
     add_repo(parser)
 
 
@@ -228,11 +227,11 @@ def list_items(context: Context, *, is_patch: bool) -> int:
             context.ui.note(f"no open {nouns} of {desk.repo.name}{more}")
         if board.missing:
             context.ui.note(
-                f"{count_text(len(board.missing), 'note')} that others answer to or go on from did not come yet"
+                f"{count_text(len(board.missing), 'note')} that other notes refer to did not arrive yet"
             )
         for author in board.forked:
             context.ui.warn(
-                f"{desk.who(author)} uses one key on two machines, or tells different people different things"
+                f"{desk.who(author)} uses one key on two machines, or sent conflicting notes to different peers"
             )
     return 0
 
@@ -316,18 +315,18 @@ def _time(seconds: int) -> str:
 def add_verbs(actions: Commands) -> None:
     """The verbs that both families have."""
     add_item(add_command(actions, "show", show_item, "the text and all comments"))
-    comment = add_command(actions, "comment", _comment, "say something about it")
+    comment = add_command(actions, "comment", _comment, "add a comment")
     add_item(comment)
     add_message(comment)
-    add_item(add_command(actions, "close", _close, "say that it is settled: its author, and who may push"))
-    add_item(add_command(actions, "reopen", _reopen, "say that it is not settled after all"))
-    hide = add_command(actions, "hide", _hide, "show it, or a comment, to nobody: who may push")
+    add_item(add_command(actions, "close", _close, "close it (for its author, or with push access)"))
+    add_item(add_command(actions, "reopen", _reopen, "open it again"))
+    hide = add_command(actions, "hide", _hide, "hide it, or a comment (needs push access)")
     add_item(hide)
     hide.add_argument("--undo", action="store_true", help="show it again")
-    label = add_command(actions, "label", _label, "give it labels: who may push")
+    label = add_command(actions, "label", _label, "add labels (needs push access)")
     add_item(label)
     label.add_argument("words", nargs="+", metavar="WORD", help="such as bug")
-    label.add_argument("--undo", action="store_true", help="take them away")
+    label.add_argument("--undo", action="store_true", help="remove the labels")
 
 
 def _say(context: Context, make: Callable[[Item], Draft], *, author_may: bool = True) -> int:

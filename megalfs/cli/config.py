@@ -51,5 +51,5 @@ def _show(context: Context) -> int:
             and name not in OTHERS
             and name.removeprefix("MEGALFS_").lower() not in KEYS
         ):
-            context.ui.warn(f"{name} is no setting, and changes nothing")
+            context.ui.warn(f"{name} is not a setting, and has no effect")
     return 0

@@ -88,7 +88,7 @@ def _kernels() -> Iterator[Finding]:
             fix = "build the C extension: pip install from source with a C compiler"
             yield Finding(f"kernel-{stage}", "bad", f"{seen}: Python, a thousand times slower", fix)
         elif found.wrong:
-            fix = "look at this machine's memory and CPU; megalfs does not use what is wrong"
+            fix = "check this machine's memory and CPU; megalfs does not use the faulty kernels"
             yield Finding(
                 f"kernel-{stage}", "bad", f"{seen}; wrong results from {' '.join(found.wrong)}", fix
             )
@@ -99,7 +99,7 @@ def _kernels() -> Iterator[Finding]:
 def _scheduler() -> Finding:
     found = find_spec("megalfs.core.swarm.swarm")
     if found is not None and found.origin is not None and found.origin.endswith(".py"):
-        fix = "install megalfs again where there are a C compiler and mypy"
+        fix = "reinstall megalfs with a C compiler and mypy available"
         return Finding("scheduler", "note", "Python: a node of many peers takes more CPU", fix)
     return Finding("scheduler", "ok", "compiled")
 
@@ -212,6 +212,9 @@ def _tool(name: str, *argv: str) -> Finding:
     if name == "git" and parse_git_version(said.encode()) < GIT_MIN:
         least = ".".join(map(str, GIT_MIN))
         return Finding(
-            name, "note", seen, f"repositories between nodes need git {least}; git-lfs does with this"
+            name,
+            "note",
+            seen,
+            f"repositories between nodes need git {least}; git-lfs works with this version",
         )
     return Finding(name, "ok", seen)

@@ -29,14 +29,14 @@ LOOK_S = 2.0
 def add_commands(commands: Commands) -> None:
     """Adds `fleet`."""
     parser = add_command(
-        commands, "fleet", _fleet, "which machines have what they keep; exit 9 when some lack it"
+        commands, "fleet", _fleet, "which machines have their kept names; exit 9 if any are missing"
     )
     parser.add_argument("names", nargs="*", type=kept_name, metavar="NAME", help="only these names (all)")
     parser.add_argument(
-        "--wait", type=seconds, metavar="TIME", help="return when all have it, at most so long"
+        "--wait", type=seconds, metavar="TIME", help="wait up to this long until all machines are ready"
     )
-    parser.add_argument("--forget", metavar="NODE", help="a machine that is gone for good is shown no more")
-    add_many(parser, "--tracker", http_url, "URL", "whom to ask")
+    parser.add_argument("--forget", metavar="NODE", help="remove a retired machine from the list")
+    add_many(parser, "--tracker", http_url, "URL", "the tracker to ask")
 
 
 def _forget(context: Context) -> int:

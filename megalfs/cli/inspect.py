@@ -30,7 +30,7 @@ TARGET_HELP = "a file or directory, a published name, a link, or the first digit
 def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
     add_command(commands, "ls", _ls, "list what was published and pulled here", aliases=["list"])
-    info = add_command(commands, "info", _info, "say what is known of one file or directory")
+    info = add_command(commands, "info", _info, "show details of one file or directory")
     info.add_argument("target", metavar="TARGET", help=TARGET_HELP)
     verify = add_command(commands, "verify", _verify, "hash files again and compare; exit 4 when one differs")
     verify.add_argument(
@@ -53,10 +53,10 @@ def add_commands(commands: Commands) -> None:
         commands, "rm", _rm, "delete a published or pulled file or directory, or a half-done pull"
     )
     rm.add_argument("targets", nargs="+", metavar="TARGET", help=TARGET_HELP)
-    rm.add_argument("-f", "--force", action="store_true", help="also what changed since, and every copy")
+    rm.add_argument("-f", "--force", action="store_true", help="also delete changed files, and every copy")
     text = "on a terminal: also a file that was published here and never pulled"
     rm.add_argument("--original", action="store_true", help=text)
-    rm.add_argument("-n", "--dry-run", action="store_true", help="only say what would go")
+    rm.add_argument("-n", "--dry-run", action="store_true", help="only say what would be deleted")
     for name, run, text in (
         ("pin", _pin, "remember a file even when gc finds it gone"),
         ("unpin", _unpin, "undo pin"),

@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 
 def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
-    actions = add_family(commands, "issue", "what people report about repositories", _list, "issues")
-    new = add_command(actions, "new", _new, "report something; prints its id")
+    actions = add_family(commands, "issue", "the issues of a repository", _list, "issues")
+    new = add_command(actions, "new", _new, "open an issue; prints its id")
     add_message(new)
     add_many(new, "--label", str, "WORD", "such as bug")
     add_repo(new)
     add_verbs(actions)
     export = add_command(actions, "export", _export, "all issues, patches and comments, each as a file")
     export.add_argument(
-        "directory", type=Path, metavar="DIR", help="made when there is none; git merges two of them"
+        "directory", type=Path, metavar="DIR", help="created if missing; git can merge two exports"
     )
     add_repo(export)
-    import_ = add_command(actions, "import", _import, "take up what `export` wrote, here or elsewhere")
+    import_ = add_command(actions, "import", _import, "read the files that `export` wrote, on any machine")
     import_.add_argument(
-        "directory", type=Path, metavar="DIR", help="files that are there already are passed over"
+        "directory", type=Path, metavar="DIR", help="notes that are already known are skipped"
     )
     add_repo(import_)
 

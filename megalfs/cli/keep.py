@@ -30,7 +30,7 @@ _ERRORS: dict[int, type[MegalfsError]] = {
 def add_commands(commands: Commands) -> None:
     """Adds `keep` and `drop`."""
     keep = add_command(
-        commands, "keep", _keep, "have published names here, and follow them to newer versions"
+        commands, "keep", _keep, "subscribe to published names, and keep their newest versions here"
     )
     keep.add_argument(
         "names", nargs="*", type=kept_name, metavar="NAME", help="a published name (none: list what is kept)"
@@ -41,19 +41,21 @@ def add_commands(commands: Commands) -> None:
         type=word,
         default="",
         metavar="WHO",
-        help="a wish of its own, such as a job's: it stays on the version whose path is printed"
+        help="a separate subscription, such as a job's: it stays on the version whose path is printed"
         " (without NAME: list WHO's versions, or with --wait wait for them)",
     )
     keep.add_argument(
         "--until", type=seconds, metavar="TIME", help="how long, such as 8d (until it is dropped)"
     )
     keep.add_argument(
-        "--wait", type=seconds, metavar="TIME", help="give up then, such as 30m; 0 only notes the wish"
+        "--wait", type=seconds, metavar="TIME", help="give up after this time, such as 30m; 0 only subscribes"
     )
     keep.add_argument(
         "--dir", type=Path, metavar="DIR", help="keep it there, such as /dev/shm/models (keep_dir)"
     )
-    drop = add_command(commands, "drop", _drop, "no longer keep names; files go when nobody else wishes them")
+    drop = add_command(
+        commands, "drop", _drop, "unsubscribe from names; files go with their last subscription"
+    )
     drop.add_argument(
         "names",
         nargs="*",
@@ -61,7 +63,9 @@ def add_commands(commands: Commands) -> None:
         metavar="NAME",
         help="a kept name (with --as: none for all of them)",
     )
-    drop.add_argument("--as", dest="who", type=word, default="", metavar="WHO", help="whose wish it was")
+    drop.add_argument(
+        "--as", dest="who", type=word, default="", metavar="WHO", help="the subscription's owner"
+    )
 
 
 def _keep(context: Context) -> int:
@@ -159,7 +163,7 @@ def _line(kept: dict[str, object]) -> str:
     if state == "ready":
         how = f"{size_text(size)}  {kept['path']}"
     elif state == "failed":
-        how = f"{kept['why']}{'; the version before is here' if kept['have'] else ''}"
+        how = f"{kept['why']}{'; the previous version is here' if kept['have'] else ''}"
     else:
         how = f"{share_text(done, size)} of {size_text(size)}, {rate_text(cast('int', kept['rate']), 1)}"
     why = f"; {kept['why']}" if kept["why"] and state != "failed" else ""
@@ -171,7 +175,7 @@ def _drop(context: Context) -> int:
 
     args = context.args
     if not args.names and not args.who:
-        raise UsageError("say which NAME, or whose wishes with --as")
+        raise UsageError("give a NAME, or a subscriber with --as")
     body = {"names": args.names, "who": args.who}
     answer = find_node(context)("/v1/local/drop", body=body)
     dropped, still = cast("list[str]", answer["dropped"]), cast("list[str]", answer["still"])
@@ -181,9 +185,11 @@ def _drop(context: Context) -> int:
     missing = [name for name in args.names if name not in dropped]
     if missing:
         hint = (
-            "the configuration or others wish it: megalfs keep"
+            "the configuration or another subscriber keeps it: megalfs keep"
             if set(missing) & set(still)
             else "megalfs keep"
         )
-        raise NotFoundError(f"nobody wished this here by that command: {', '.join(missing)}", hint=hint)
+        raise NotFoundError(
+            f"no matching subscription was made with megalfs keep: {', '.join(missing)}", hint=hint
+        )
     return 0

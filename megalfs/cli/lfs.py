@@ -35,7 +35,7 @@ def add_commands(commands: Commands) -> None:
         scope.add_argument("--local", action="store_true", help="for this repository only")
     _add_init_repo(actions)
     _add_prune(actions)
-    token = add_command(actions, "token", _token, "who may push to this node's LFS server")
+    token = add_command(actions, "token", _token, "manage push tokens for this node's LFS server")
     token.add_argument(
         "name", nargs="?", metavar="NAME", help="makes a token for NAME; without, lists the names"
     )
@@ -49,14 +49,14 @@ def add_commands(commands: Commands) -> None:
         type=float,
         default=IDLE_S_MAX,
         metavar="S",
-        help="ends when nobody asked it for anything in so many seconds (a week)",
+        help="exit after this many seconds without a request (a week)",
     )
 
 
 def _add_init_repo(actions: Commands) -> None:
     parser = add_command(actions, "init-repo", _init_repo, "commit what lets a plain git clone use the swarm")
-    parser.add_argument("--name", default="", metavar="SWARM/REPO", help="what the objects are known under")
-    add_many(parser, "--tracker", http_url, "URL", "where peers meet")
+    parser.add_argument("--name", default="", metavar="SWARM/REPO", help="the name for the objects")
+    add_many(parser, "--tracker", http_url, "URL", "a tracker for finding peers")
     add_many(parser, "--peer", peer, "HOST:PORT", "a node to ask")
     text = "an LFS server to fall back on, https://HOST/REPO.git/info/lfs, or s3://BUCKET/PREFIX"
     add_many(parser, "--server", str, "URL", text)
@@ -68,7 +68,7 @@ def _add_init_repo(actions: Commands) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="make what is named here the LFS server of everybody, instead of the one that the repository has",
+        help="replace the repository's LFS server with the one named here, for all users",
     )
 
 
@@ -146,7 +146,7 @@ def _init_repo(context: Context) -> int:
     for note in notes:
         context.ui.note(note)
     if not said.peers and not said.trackers:
-        asked = " and ".join(said.servers) or "whom their user's settings name"
+        asked = " and ".join(said.servers) or "the sources in their user's settings"
         context.ui.note(f"no tracker or peer is named: clones ask only {asked}")
     return 0
 

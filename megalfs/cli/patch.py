@@ -142,7 +142,9 @@ def _checkout(context: Context) -> int:
         if desk.is_at_home:  # a new branch here would be shared with all peers
             git_as_user("checkout", "--quiet", "--detach", tip)
             context.ui.answer({"branch": None, "tip": tip}, tip)
-            context.ui.note("on no branch, since those of this repository are shared; back: git switch -")
+            context.ui.note(
+                "HEAD is detached, since this repository's branches are shared; to go back: git switch -"
+            )
             return 0
         branch = f"patch-{item.short}"
         git_as_user("checkout", "--quiet", "-B", branch, tip)
@@ -194,7 +196,7 @@ def _fetch(desk: Desk, item: Item) -> str:
         git_as_user("fetch", "--quiet", "origin", ref)
     tip = git_as_user("rev-parse", "FETCH_HEAD").decode().strip()
     if not version.mails and tip != version.tip:
-        raise IntegrityError(f"there are other commits for {item.short} than its author signed")
+        raise IntegrityError(f"the commits of {item.short} differ from those that its author signed")
     return tip
 
 
@@ -212,7 +214,7 @@ def _fetch_elsewhere(desk: Desk, version: PatchVersion) -> None:
     for url in (each.partition("?")[0] for each in version.urls):
         try:
             check_unresolved(url)
-            desk.ui.note(f"asks {url}, where its author says that the commits are")
+            desk.ui.note(f"fetching the commits from {url}, which the patch's author named")
             git_as_user(*settings, "fetch", "--quiet", "--no-tags", "--", url, version.tip)
             return
         except MegalfsError as error:

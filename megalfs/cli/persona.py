@@ -19,7 +19,7 @@ def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
     actions = add_group(commands, "persona", "separate identities, each with its own key and settings")
     new = add_command(actions, "new", _new, "make a persona; prints its key")
-    new.add_argument("name", metavar="NAME", help="stands in its commits and issues")
+    new.add_argument("name", metavar="NAME", help="the author name in its commits and issues")
     new.add_argument("--socks", metavar="HOST:PORT", help="its SOCKS5 server (the setting socks)")
     add_command(actions, "list", _list, "the personas of this root")
 

@@ -25,7 +25,7 @@ def add_commands(commands: Commands) -> None:
     name.add_argument(
         "key", metavar="KEY[@HOST:PORT]", help="did:key:... or 12D3KooW..., and where it was last seen"
     )
-    name.add_argument("--yes", action="store_true", help="also when the name stands for another key now")
+    name.add_argument("--yes", action="store_true", help="replace the name's current key")
     add_command(actions, "list", _list, "the names and their keys")
     remove = add_command(actions, "remove", _remove, "forget a name")
     remove.add_argument("name", metavar="NAME")

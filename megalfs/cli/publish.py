@@ -31,29 +31,29 @@ if TYPE_CHECKING:
 def add_commands(commands: Commands) -> None:
     """Adds `publish`."""
     parser = add_command(
-        commands, "publish", _publish, "offer files where they lie; prints the link that pull takes"
+        commands, "publish", _publish, "offer files in place; prints the link that pull takes"
     )
     add_paths(parser, nargs="*")
     parser.add_argument(
         "--version",
         type=word,
         metavar="ID",
-        help="instead of PATH: have NAME mean an earlier version again, as megalfs versions shows it",
+        help="instead of PATH: point NAME back to an earlier version, as megalfs versions shows it",
     )
     parser.add_argument(
         "--chunk-size",
         type=chunk_size,
         metavar="SIZE",
-        help="average chunk, 64K to 4M: smaller ones spread sooner among many, in a longer manifest (256K)",
+        help="average chunk, 64K to 4M: smaller chunks spread sooner among many peers, but enlarge the manifest (256K)",
     )
     parser.add_argument(
         "--to",
         type=bucket,
         metavar="URL",
-        help="send it to s3://BUCKET/PREFIX too, where others get it without us",
+        help="also upload to s3://BUCKET/PREFIX, so that peers can pull without this node",
     )
     add_many(
-        parser, "--reader", reader, "KEY", "only this key gets it, from now on (all: everybody does again)"
+        parser, "--reader", reader, "KEY", "only this key may read it from now on (all: make it public again)"
     )
     parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be published")
 

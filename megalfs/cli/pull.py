@@ -80,7 +80,7 @@ def add_commands(commands: Commands) -> None:
             f"--{name}",
             type=numbers,
             metavar="A-B",
-            help=f"of a model at hf:// only these {name}, such as {text}",
+            help=f"fetch only these {name} of a model at hf://, such as {text}",
         )
     parser.add_argument("-n", "--dry-run", action="store_true", help="only say what each TARGET is")
     add_sharing(parser, listen_help="where to share meanwhile (ports 7427-7447, then any)")

@@ -28,10 +28,10 @@ def add_commands(commands: Commands) -> None:
     add.add_argument(
         "url", metavar="URL", help="wss://HOST, matrix://HOST/#ROOM:DOMAIN, mastodon://HOST, or dht"
     )
-    add.add_argument("--kind-111", action="store_true", help="tell of new commits in events of kind 111 too")
+    add.add_argument("--kind-111", action="store_true", help="also announce commits in events of kind 111")
     add_repo(add)
     add_repo(add_command(actions, "list", _list, "the relays of a repository"))
-    remove = add_command(actions, "remove", _remove, "publish there no longer; what is there stays")
+    remove = add_command(actions, "remove", _remove, "stop publishing to a relay; published data stays")
     remove.add_argument("url", metavar="URL")
     add_repo(remove)
 
@@ -58,7 +58,7 @@ def _add(context: Context) -> int:
             urls = [relay.url for relay in desk.repos.relays() if relay.repo == desk.repo.id]
             desk.write(Draft(ANNOUNCEMENT, "", announcement_tags(desk.repo, urls)))
             if object_format(desk.repo.root) != "sha1":
-                context.ui.warn("programs for Nostr know commits of SHA-1 only: branches are not published")
+                context.ui.warn("Nostr clients support only SHA-1 commits: branches are not published")
     context.ui.answer({"repo": str(desk.repo.id), "url": url}, f"{desk.repo.name} {url}")
     return 0
 
@@ -170,7 +170,7 @@ def _remove(context: Context) -> int:
             desk.wake()
         elif not desk.repos.remove_relay(desk.repo.id, context.args.url):
             raise NotFoundError(
-                f"{context.args.url!r} is no relay of {desk.repo.name}", hint="megalfs repo relay list"
+                f"{context.args.url!r} is not a relay of {desk.repo.name}", hint="megalfs repo relay list"
             )
         elif context.args.url.startswith(BRIDGE_SCHEMES):
             _bridge(context, desk, context.args.url).forget()

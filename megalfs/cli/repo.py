@@ -152,7 +152,7 @@ def add_commands(commands: Commands) -> None:
     repo_find.add_commands(actions)
     pack_list.add_commands(actions)
     invite = add_command(
-        actions, "invite", _invite, "let whoever you send this URL clone a private repository"
+        actions, "invite", _invite, "print a URL that lets one person clone a private repository"
     )
     _add_repo(invite, default="this one, which is then shared as private")
     invite.add_argument(
@@ -161,11 +161,11 @@ def add_commands(commands: Commands) -> None:
         dest="for_s",
         default=INVITED_S,
         metavar="TIME",
-        help="it can be used so long (7d)",
+        help="how long the URL is valid (7d)",
     )
     for word, run, text in (
         ("allow", _allow, "let keys push to a repository"),
-        ("forbid", _forbid, "let keys no longer push, nor read what is private"),
+        ("forbid", _forbid, "revoke keys' access: pushing, and reading a private repository"),
     ):
         listing = add_command(actions, word, run, text)
         listing.add_argument("repo", metavar="REPO", help="a name or id")
@@ -177,7 +177,7 @@ def add_commands(commands: Commands) -> None:
     add_command(actions, "list", _list, "the repositories of this node, and those it heard of")
     pushes = add_command(actions, "log", _log, "who pushed what to a repository of this node")
     _add_repo(pushes, default="this one")
-    clone = add_command(actions, "clone", _clone, "clone a repository from whoever has it")
+    clone = add_command(actions, "clone", _clone, "clone a repository from any peer that has it")
     _add_repo(clone)
     clone.add_argument(
         "directory", nargs="?", type=Path, metavar="DIR", help="must not exist (the repository's name)"
@@ -195,10 +195,10 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add_sharing(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--description", default="", metavar="TEXT", help="one line, for the lists of others")
-    parser.add_argument("--name", metavar="NAME", help="as it stands in URLs (the directory's name)")
+    parser.add_argument("--description", default="", metavar="TEXT", help="one line, shown in peers' lists")
+    parser.add_argument("--name", metavar="NAME", help="its name in URLs (the directory's name)")
     add_many(parser, "--allow", node_key, "KEY", "may push")
-    text = "only this key may read the repository, beside those that may push (all: everybody again)"
+    text = "only this key may read the repository, besides keys that may push (all: make it public again)"
     add_many(parser, "--reader", reader, "KEY", text)
 
 
@@ -206,7 +206,7 @@ def _add_repo(parser: argparse.ArgumentParser, *, default: str = "") -> None:
     """Adds the REPO argument. `--repo-id` is its equivalent for older scripts."""
     more = f" ({default})" if default else ""
     parser.add_argument(
-        "repo", nargs="?", metavar="REPO", help=f"a name that only one has, did:repo:z... or p2p://...{more}"
+        "repo", nargs="?", metavar="REPO", help=f"a unique name, did:repo:z... or p2p://...{more}"
     )
     parser.add_argument("--repo-id", help=argparse.SUPPRESS)
 
@@ -215,7 +215,7 @@ def _add_lfs(parser: object) -> None:
     parser.add_argument(  # type: ignore[attr-defined]  # as above
         "--lfs",
         action="store_true",
-        help="keep the large files of this copy too, whatever they weigh, from now on",
+        help="from now on also keep this copy's large files, whatever their size",
     )
 
 
@@ -311,7 +311,9 @@ def _check_persona(context: Context, path: Path) -> None:
 
 def _note_private(context: Context, repo: Repo) -> None:
     if not repo.is_external and not context.settings().allow_keys:
-        context.ui.note(f"{repo.name} stays private; megalfs repo add . --reader all, typed in it, opens it")
+        context.ui.note(
+            f"{repo.name} stays private; megalfs repo add . --reader all, run in it, makes it public"
+        )
 
 
 def _invite(context: Context) -> int:
@@ -324,7 +326,7 @@ def _invite(context: Context) -> int:
     if context.settings().allow_keys:
         raise PolicyError(
             "this node answers only the keys in the setting allow_keys, and a guest's is not known yet",
-            hint="add his key there (he types megalfs auth show), then: megalfs repo add --reader KEY",
+            hint="add the guest's key there (megalfs auth show prints it), then: megalfs repo add --reader KEY",
         )
     place = _place(context)
     if place is None:  # the URL must contain the node's address
@@ -483,7 +485,7 @@ def _log(context: Context) -> int:
         repo = _find(context, repos)
         aliases = {node.key: node.alias for node in repos.nodes.all()}
     if repo.is_external:
-        raise PolicyError(f"who pushed to {repo.name!r} is known to its owner only: {repo.creator}")
+        raise PolicyError(f"the push log of {repo.name!r} is known to its owner only: {repo.creator}")
     pushes = read_pushes(context.root(create=False)).get(repo.id, [])
     for push in pushes:
         if context.ui.is_json:

@@ -74,7 +74,7 @@ def _add_node(commands: Commands, listen_help: str) -> None:
         metavar="HOST:PORT",
         help="links between nodes: TLS on TCP, QUIC on UDP (0.0.0.0:9000, or any port when that is taken)",
     )
-    text = "a node to join by, whose repositories are kept in step"
+    text = "a node through which to join the network; its repositories are synced"
     add_many(start, "--bootstrap-node", node_address, "KEY@HOST:PORT", text)
     start.add_argument(
         "--cert-path", type=Path, metavar="DIR", help="where its certificate is kept (the root)"
@@ -269,7 +269,7 @@ def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: 
     ui.note(f"{role} on {address} as {info.key}; ctrl-c stops")
     if info.port != DEFAULT_PORT and (context.args.listen or context.settings().listen) is None:
         ui.note(
-            f"port {DEFAULT_PORT} is another program's: who asks this machine by name has to add :{info.port}"
+            f"port {DEFAULT_PORT} is used by another program: peers must add :{info.port} to this host's name"
         )
     if info.blobs:
         show_others(context, store, [blob.path for blob in info.blobs])

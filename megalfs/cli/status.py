@@ -141,7 +141,7 @@ def _lines(state: Fields) -> list[str]:
     trackers = _each(state, "local_trackers")
     lines += [f"a tracker runs here on port {each['port']} (pid {each['pid']})" for each in trackers]
     if relays := cast("list[str]", state.get("relays")):
-        lines.insert(1, f"waits at {' and '.join(relays)} for those who cannot dial it")
+        lines.insert(1, f"waits at {' and '.join(relays)} for peers that cannot dial it")
     if models := cast("list[str]", state.get("models")):
         lines.append(f"models of the Hub: {', '.join(models)}")
     lines += [f"fault: {each}" for each in cast("list[str]", state.get("troubles", []))]

@@ -80,7 +80,7 @@ def test_config_show_says_what_holds_and_why(megalfs: Megalfs, tmp_path: Path) -
         'host = ""  # default',
     ):
         assert line in lines
-    assert "MEGALFS_LIMTUP is no setting" in shown.err
+    assert "MEGALFS_LIMTUP is not a setting, and has no effect" in shown.err
     assert load(flags={}, environ={}, files=[_write(tmp_path / "again.toml", shown.out)]).zone == "z2"
     assert megalfs.run("config", "show", "--defaults").out == written(Settings())
 
@@ -147,7 +147,7 @@ def test_values_become_types() -> None:
         ("limt_up = 1", "unknown key 'limt_up'"),
         ("[node]\nlisten = ''", "unknown key 'node'"),
         ('limit_up = "fast"', "limit_up: not a size: 'fast'"),
-        ('limit_up = "0"', "limit_up: a rate of nothing"),
+        ('limit_up = "0"', "limit_up: a rate must be above 0"),
         ("limit_up = true", "limit_up: text is expected"),
         ("connections_max = 0", "connections_max: a number from 1"),
         ('proof = "never"', "proof: one of auto, always"),
