@@ -186,7 +186,7 @@ class AccessRules:
             where = "WHERE repo_id = ? AND key = '' AND expires > ?"
             (count,) = db.execute(f"SELECT count(*) FROM invitations {where}", (str(repo), now)).fetchone()  # noqa: S608
             if count >= INVITATIONS_MAX:
-                raise BusyError(f"{count} invitations to it are open already")
+                raise BusyError(f"the repository already has {count} open invitations")
             values = (token, str(repo), now + round(for_s))
             db.execute("INSERT INTO invitations (token, repo_id, expires) VALUES (?, ?, ?)", values)
 

@@ -191,7 +191,7 @@ class Store:
         if self.index.blob(oid) is None:
             raise NotFoundError(f"no blob {oid} here")
         raise ChangedError(
-            f"the files of {oid} changed or are gone", hint="megalfs publish takes them up again"
+            f"the files of {oid} changed or are gone", hint="run megalfs publish on them again"
         )
 
     def _open_place(self, oid: Oid, place: Place) -> OpenBlob | None:

@@ -137,7 +137,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     check_ours(store.root, [path for path, _ in chosen])
     is_models = isinstance(what, Path) and repo_of(targets[0].name) is not None
     if is_models and not _is_in_tree(store, targets[0]):
-        raise PolicyError(f"{str(what)!r} is of the Hub's clients", hint=how_to_remove(targets[0]))
+        raise PolicyError(f"{str(what)!r} belongs to the Hugging Face cache", hint=how_to_remove(targets[0]))
     if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}

@@ -47,7 +47,7 @@ def keep_nostr_key(root: Root, private: SigningKey, secret: bytes) -> tuple[Path
     try:
         author = NoteAuthor.of(private, secret=_secret(secret.hex()))
     except ValueError as error:
-        raise UsageError("not a key of Nostr") from error
+        raise UsageError("not a Nostr key") from error
     path = _path(root)
     with map_os_errors(f"cannot write the key {str(path)!r}"):
         write_atomic(path, secret.hex().encode() + b"\n", durable=True)

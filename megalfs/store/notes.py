@@ -132,7 +132,8 @@ class RepoNotes:
             kept = self._insert(db, [note])
         if not kept:
             raise BusyError(
-                f"{self._repo} takes no more notes from this key", hint="its owner can: megalfs repo allow"
+                f"{self._repo} takes no more notes from this key",
+                hint="ask its owner to run: megalfs repo allow",
             )
         return note
 

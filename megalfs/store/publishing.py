@@ -116,7 +116,7 @@ def _check_path(path: Path) -> None:
     real = Path(os.path.realpath(path))
     root = next((each for each in (real, *real.parents) if is_root(each)), None)
     if root is not None and {"models", PIPED}.isdisjoint(real.relative_to(root).parts):
-        raise PolicyError(f"{str(path)!r} is megalfs's own, as is the key that lies there")
+        raise PolicyError(f"{str(path)!r} is in megalfs's own directory, which holds a private key")
     if not path.exists():
         raise NotFoundError(f"no such file: {str(path)!r}")
 
@@ -197,7 +197,7 @@ def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all opens it to everybody"
     elif not audience.readers and audience.is_closed(entry.oid):
-        yield f"only some get {entry.path}: it came so, or is in something private; --reader all opens it to everybody"
+        yield f"{entry.path} was pulled as private, or is in something private; --reader all opens it to everybody"
     for path in audience.still_open[:SHOWN_MAX]:
         yield f"everybody still gets {path}, which is in {entry.path} too"
 
@@ -278,7 +278,7 @@ def _hidden_notes(directory: Path, names: Sequence[str]) -> Iterator[str]:
     """Warns about dot files. They often hold passwords and keys, and `ls` does not show them."""
     hidden = dict.fromkeys(found[0] for name in names if (found := _HIDDEN.match(name)))
     if hidden:
-        yield f"whoever gets {directory.absolute().name} gets its hidden files too: {_some(list(hidden))}"
+        yield f"the hidden files of {directory.absolute().name} are published too: {_some(list(hidden))}"
 
 
 def link_of(store: Store, entry: PublishedPath, *, name: str | None, peers: tuple[HostPort, ...]) -> Link:

@@ -104,7 +104,7 @@ class TreeDirectory:
             return []
         shown = ", ".join(f"'{escape_for_terminal(each)}'" for each in others[:SHOWN_MAX])
         more = ", ..." if len(others) > SHOWN_MAX else ""
-        return [f"not of this version, but in {self.path.name} all the same: {shown}{more}"]
+        return [f"{self.path.name} also has files that are not in this version: {shown}{more}"]
 
     def close(self) -> None:
         """Closes the directory."""

@@ -76,7 +76,8 @@ class KeepRecords(Struct):
             return cls()
         except (OSError, msgspec.MsgspecError) as error:
             raise StoreError(
-                f"cannot read {str(path)!r}: {error}", hint="delete it, and wish again what jobs wished"
+                f"cannot read {str(path)!r}: {error}",
+                hint="delete it, and subscribe again to the names that jobs need",
             ) from error
 
     def encode(self) -> bytes:

@@ -239,5 +239,5 @@ def _name(part: _TemporaryFile, manifest: EncodedManifest, written: Stamp) -> Ha
         give_name(part.name, target, replace=part.file.may_replace, dir_fd=part.dir_fd)
         stamp = Stamp.of(os.lstat(target.name, dir_fd=part.dir_fd))
     if not written.is_untouched(stamp):  # a rename changes ctime
-        raise ChangedError(f"{str(target)!r} was written to as soon as it was there")
+        raise ChangedError(f"{str(target)!r} was written to right after it was created")
     return HashedFile(f"{part.directory}/{target.name}", manifest, stamp)

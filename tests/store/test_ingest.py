@@ -407,9 +407,7 @@ def test_hidden_files_go_along_and_are_named(tmp_path: Path) -> None:
         (project / name).write_text(name)
     with make_store(tmp_path) as store:
         (note,) = publish_path(store, project).notes
-        assert (
-            note == "whoever gets project gets its hidden files too: .env, .ssh, src/.netrc, src/a.b/.cache"
-        )
+        assert note == "the hidden files of project are published too: .env, .ssh, src/.netrc, src/a.b/.cache"
         assert not publish_path(store, project / "src" / "a.b" / ".cache" / ".x").notes
 
 
