@@ -50,7 +50,7 @@ class BulkConnection(Struct, eq=False):
                 size = read_size(head)
                 content = None if size is None else body.read(size)
                 if size is not None and content is None:
-                    raise RemoteProtocolError(f"{self._host} ends its answer within a blob")
+                    raise RemoteProtocolError(f"{self._host} ended its answer in the middle of a blob")
                 if content is not None and hashlib.sha256(content).digest() != oid.raw:
                     raise IntegrityError(f"{self._host} has other bytes than {oid}")
                 yield oid, content
@@ -122,7 +122,7 @@ class _Body:
             if not part and self._at == len(self._buffer):
                 return None
             if not part:
-                raise RemoteProtocolError("an answer that ends within a blob")
+                raise RemoteProtocolError("the answer ends in the middle of a blob")
             self._bytes += len(part)
             self._started_s += self._waited(len(part))  # our own limit is not the peer's fault
             if time.monotonic() - self._started_s > TIMEOUT_S + self._bytes / BYTES_PER_S_MIN:
@@ -134,4 +134,4 @@ class _Body:
     def end(self) -> None:
         """Checks that no bytes follow, and consumes the end of the body."""
         if self._at < len(self._buffer) or next(self._parts, b""):
-            raise RemoteProtocolError("an answer that goes on behind its last blob")
+            raise RemoteProtocolError("the answer has extra bytes after its last blob")

@@ -76,9 +76,9 @@ def read_secrets(path: str) -> tuple[bytes, ...]:
     try:
         lines = Path(path).read_text(encoding="ascii").split()
     except PermissionError as error:
-        raise NotAuthorisedError(f"cluster_secret: {path!r} is not for this user to read") from error
+        raise NotAuthorisedError(f"cluster_secret: {path!r} is not readable by this user") from error
     except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is no text"
+        reason = getattr(error, "strerror", None) or "it is not ASCII text"
         raise ConfigError(f"cluster_secret: cannot read {path!r}: {reason}") from error
     if not lines or not all(_SECRET.match(line) for line in lines):
         raise ConfigError(

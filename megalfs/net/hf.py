@@ -188,7 +188,7 @@ class Hub(Struct, frozen=True):
                 return
             # Stays at this Hub, whatever host the link names.
             path = urlunsplit(("", "", *urlsplit(found[1])[2:]))
-        raise RemoteProtocolError(f"{self.url} has a list without an end")
+        raise RemoteProtocolError(f"{self.url} sends a list with too many pages")
 
 
 def list_path(repo: HfRepo, commit: str) -> str:

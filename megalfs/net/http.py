@@ -113,7 +113,7 @@ def check_status(status: int, url: str) -> None:
     if status in {403, 429, 451}:
         raise OriginRefusedError(f"{url} refused ({status})")
     if status >= 500 or status == 408:
-        raise TemporaryError(f"{url} is not well ({status})")
+        raise TemporaryError(f"{url} is unavailable ({status})")
     raise RemoteProtocolError(f"{url} answers with status {status}")
 
 
@@ -195,7 +195,7 @@ class _NodeConnection(_PlainConnection):
         self.sock = sock = TlsSocket(self.sock, context, None)
         peer = key_of(sock.certificate)
         if waiting is not None and peer != waiting[1]:
-            raise ConnectionError("somebody else answers there")
+            raise ConnectionError("a node with another key answers there")
 
 
 class HttpConnection:

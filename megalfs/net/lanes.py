@@ -288,7 +288,7 @@ class ReceiveLane(threading.Thread):
         self._lane.fill(head)
         (message,) = Decoder().feed(head) or (None,)
         if not isinstance(message, Data):
-            raise RemoteProtocolError("something that is not data came on a lane")
+            raise RemoteProtocolError("a lane carried a message that is not data")
         sink = self._sink_of(message.manifest)
         if sink is None or sink.is_closed():
             self._discard(message, buffer)
@@ -298,7 +298,7 @@ class ReceiveLane(threading.Thread):
             raise RemoteProtocolError(f"data for piece {message.first + message.count} of {parts.count}")
         proof_bytes = parts.proof_bytes(message.first, message.count)
         if message.size != parts.extent(message.first, message.count)[1] + proof_bytes:
-            raise RemoteProtocolError("data of another length than its pieces have")
+            raise RemoteProtocolError("the length of the data does not match its pieces")
         self._lane.bases = self._bases_of(message.manifest)
         # Report even small runs at once: the scheduler may reassign a run that has not begun to another peer.
         self._arriving(message.manifest, message.first, message.count)
@@ -318,12 +318,12 @@ class ReceiveLane(threading.Thread):
         The sender is not blamed for unencrypted pieces either. They are requested again over a sealed lane.
         """
         if self._lane.is_exposed:
-            raise TemporaryError(f"piece {pieces[0]} came wrong by an open path")
+            raise TemporaryError(f"piece {pieces[0]} arrived corrupt on an unencrypted lane")
         if not self._lane.is_difference:
             self._blame(manifest_id, pieces)
             return
         self._misled(manifest_id)
-        raise TemporaryError(f"piece {pieces[0]} came wrong as a difference to another version")
+        raise TemporaryError(f"piece {pieces[0]} arrived corrupt as a difference to another version")
 
     def _discard(self, message: Data, buffer: GranuleBuffer) -> None:
         self._lane.bases = None

@@ -57,8 +57,8 @@ PART_BYTES_MIN = 8 << 20
 PARTS_AT_ONCE = 4  # parts in memory for each of up to eight objects
 PARTS_MAX = 9_000  # S3 takes 10,000
 _REFUSED_HINT = (
-    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials, of whoever runs megalfs; "
-    "without s3:ListBucket this is also the answer for what is not there"
+    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials, of the user who runs megalfs; "
+    "without s3:ListBucket this is also the answer for a missing object"
 )
 # S3 sends these codes with status 400 for expired or wrong keys: "Error responses" in its API reference.
 _BAD_KEYS = frozenset(

@@ -109,9 +109,9 @@ class Ticket(Struct, frozen=True):
             magic, bulk, mode, number, count = _TICKET.unpack(octets[: _TICKET.size])
             ticket = cls(Bulk(bulk), Mode(mode), number, count)
         except (struct.error, ValueError) as error:
-            raise RemoteProtocolError("no ticket of a lane") from error
+            raise RemoteProtocolError("a malformed lane ticket") from error
         if magic != LANE_MAGIC or len(octets) != TICKET_BYTES:
-            raise RemoteProtocolError("no ticket of a lane")
+            raise RemoteProtocolError("a malformed lane ticket")
         return ticket
 
     def is_genuine(self, octets: bytes, root: bytes) -> bool:

@@ -332,7 +332,7 @@ class Origin:
         is_stored = told is not None and told.isdecimal() and total in {None, int(told)}
         if words & _COMPRESSING and not is_stored:
             self.close()
-            raise RemoteProtocolError(f"{self.name} compresses what must come as it is")
+            raise RemoteProtocolError(f"{self.name} compresses the file, which must be sent unchanged")
 
     def _same_file(
         self, response: http.client.HTTPResponse, total: int, told: str | None

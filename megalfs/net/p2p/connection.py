@@ -148,7 +148,7 @@ class Connection(asyncio.Protocol):
 
         def ended(_: Exception | None) -> None:
             if not enough.done():
-                enough.set_exception(TemporaryError("the other end left without a word"))
+                enough.set_exception(TemporaryError("the other end left before its first message"))
 
         self.attach(received, ended)
         try:

@@ -128,7 +128,7 @@ def _reason(failures: Mapping[Dial, MegalfsError]) -> MegalfsError:
         if isinstance(error, NotAuthorisedError) and isinstance(by_tcp.get(dial.address), UnreachableError):
             return TemporaryError(
                 f"{dial.address} answers over UDP but not over TCP, which is blocked on the way:"
-                " nobody who waits there can be called"
+                " nodes that use it as a relay are unreachable"
             )
     relayed = [error for address, error in by_tcp.items() if split_relayed(address)]
     return [*failures.values(), *by_tcp.values(), *relayed][-1]

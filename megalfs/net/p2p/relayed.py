@@ -201,7 +201,7 @@ def _fit_to_meet(address: str, relayed: Connection, *, is_near: bool = False) ->
     place, sock = HostPort.parse(address), relayed.socket
     ends = [sock.getpeername(), sock.getsockname()] if is_near else [sock.getpeername()]
     if not any(is_fit_to_meet(place, str(end[0]).removeprefix("::ffff:")) for end in ends):
-        raise PolicyError(f"nobody is met at {place}")
+        raise PolicyError(f"hole punching is not allowed to {place}")
     return place
 
 

@@ -410,7 +410,7 @@ class Reception:
         try:
             opened = _read_open.decode(frame)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise RemoteProtocolError("the first frame opens nothing") from error
+            raise RemoteProtocolError("the first frame is not a valid request for a stream") from error
         if not (opened.subject.isprintable() or not opened.subject):
             raise RemoteProtocolError("a subject with control characters")
         stream.service, stream.subject = opened.service, opened.subject

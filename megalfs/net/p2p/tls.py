@@ -66,7 +66,7 @@ async def _by_relay(relay: HostPort, key: NodeKey, private: SigningKey) -> Conne
     try:
         return await _at_relay(relay, key, private).connect()
     except UnreachableError as error:
-        raise UnreachableError(f"{error}; who waits at a relay is called over TCP only") from error
+        raise UnreachableError(f"{error}; a node at a relay is reachable over TCP only") from error
     except TemporaryError as error:
         raise TemporaryError(f"{key.peer_id} does not wait at {relay}") from error
 
