@@ -1,9 +1,9 @@
-"""Runs git, nearly always in an environment of ours: nothing of the user's settings, nothing of a stranger's.
+"""Runs git, nearly always in a controlled environment, without the user's or a stranger's settings.
 
-git reads settings from many places, and some of them name programs to run. Here the environment is empty but
-for what stands below, settings come as GIT_CONFIG_* variables (an argument list is for everyone to read),
-and hooks from a directory of ours. A repository's own config is read by git all the same: only repositories
-that belong to this user are ever opened.
+git reads settings from many places, and some settings name programs to run. So the environment has only the variables
+set below, and hooks come from our own directory. Settings are passed as GIT_CONFIG_* variables, because every user can
+read an argument list. git still reads a repository's own config, so megalfs opens only repositories that belong to this
+user.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
     from asyncio.subprocess import Process
 
 Setting = tuple[str, str]
-GIT_MIN = (2, 31)  # an older git ignores GIT_CONFIG_COUNT, and with it which refs are hidden from others
+GIT_MIN = (2, 31)  # an older git ignores GIT_CONFIG_COUNT, and so would not hide refs from peers
 GIT_S_MAX = 3600.0
 PIPE_BYTES = 1 << 20
-# Some KB from a stranger may unpack to any size, as a delta of a delta. A git that reads them gets so much of a core,
-# and so much for one object; with each MB that it has more to read, 4 s and 2 MB more. The Linux kernel, which unpacks
-# to fifty times its size, takes a tenth of that.
+# A few KB of untrusted input can unpack to any size, through nested deltas. These constants limit git's CPU time and
+# the size of one object. Each MB of input adds 4 s and 2 MB. The Linux kernel, which unpacks to fifty times its size,
+# needs a tenth of that.
 STRANGERS_CPU_S_MAX = 60
 STRANGERS_OBJECT_BYTES_MAX = 128 << 20
 _NETWORK_COMMANDS = frozenset({"clone", "fetch", "push", "ls-remote"})
 _TOO_MUCH = re.compile(r"over limit|died of signal|exit -")
-# Programs of before 2015 wrote such commits and trees, and forges take them. All else that fsck finds is refused.
+# Programs wrote such commits and trees before 2015, and forges accept them. All other fsck findings are refused.
 OLD_HISTORY = ("badTimezone", "missingSpaceBeforeDate", "missingSpaceBeforeEmail", "zeroPaddedFilemode")
 _SAFE: tuple[Setting, ...] = (
     ("transfer.fsckObjects", "true"),
@@ -55,7 +55,7 @@ _SAFE: tuple[Setting, ...] = (
 def git_environment(
     directory: Path | None, settings: Sequence[Setting] = (), more: Mapping[str, str] | None = None
 ) -> dict[str, str]:
-    """The whole environment of one git process; later settings beat earlier ones, lists grow."""
+    """The whole environment of one git process. Later settings override earlier ones, or extend lists."""
     pairs = [*_SAFE, *([("safe.directory", str(directory))] if directory else []), *settings]
     environ = {
         "PATH": os.pathsep.join(os.get_exec_path()),
@@ -65,7 +65,7 @@ def git_environment(
         "GIT_CONFIG_GLOBAL": os.devnull,
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_NO_REPLACE_OBJECTS": "1",
-        "GIT_GRAFT_FILE": "/nonexistent",  # as replacements, grafts are for who made them
+        "GIT_GRAFT_FILE": "/nonexistent",  # grafts, like replacements, are only for the local user
         "GIT_OPTIONAL_LOCKS": "0",
         "GIT_CONFIG_COUNT": str(len(pairs)),
     }
@@ -88,7 +88,7 @@ def check_git() -> None:
 
 @functools.lru_cache(maxsize=4)
 def _version_of(program: str, _: int) -> tuple[int, ...]:
-    """Asked again when the program changed."""
+    """The second argument invalidates the cache when the program changes."""
     return parse_git_version(subprocess.run([program, "version"], capture_output=True, check=False).stdout)
 
 
@@ -115,14 +115,14 @@ def run_git(
     """The standard output of one git command, run in `directory`.
 
     Args:
-        stdin: a file is read from where it stands.
-        holding: of `only_writer`: git keeps it open for as long as it runs.
-        is_strangers: whether it reads what anybody may have offered, and so must not take all of this machine.
-        size: of that, in bytes, where it may be more than a patch has.
+        stdin: a file is read from its current position.
+        holding: the descriptor from `only_writer`. git keeps it open while it runs.
+        is_strangers: the input is untrusted, so git's CPU time and memory are limited.
+        size: the size of that input in bytes, if it may be larger than a patch.
 
     Raises:
-        MegalfsError: of class `error`, with git's last line, when it fails.
-        NotFoundError: there is no git.
+        MegalfsError: git failed. It has the class `error`, and contains git's last line.
+        NotFoundError: git is not installed.
     """
     words = ["git", *(("-C", str(directory)) if directory else ()), *map(str, argv)]
     more = {}
@@ -155,7 +155,7 @@ def run_git(
 
 
 def _reason(said: bytes, code: int) -> str:
-    """The line that says what went wrong; hints follow it, and the names of files."""
+    """Extracts git's error line from output that continues with hints and file names."""
     lines = said.decode(errors="replace").strip().splitlines() or [f"exit {code}"]
     first = next(
         (at for at, line in enumerate(lines) if line.startswith(("fatal:", "error:"))), len(lines) - 1
@@ -167,11 +167,11 @@ def _reason(said: bytes, code: int) -> str:
 def git_as_user(
     *argv: str, cwd: Path | None = None, stdin: bytes | None = None, timeout_s: float | None = None
 ) -> bytes:
-    """The standard output of one git command as the user runs it himself: with his settings, helpers and hooks.
+    """The standard output of one git command, run with the user's settings, helpers and hooks.
 
     Raises:
-        NotFoundError: there is no git.
-        StoreError: git refused, with its last line, or took too long.
+        NotFoundError: git is not installed.
+        StoreError: git took too long, or failed. A failure includes git's last line.
     """
     try:
         done = subprocess.run(
@@ -189,7 +189,7 @@ def git_as_user(
     except subprocess.TimeoutExpired as error:
         raise StoreError(f"git {argv[0]} took more than {timeout_s:.0f} s") from error
     if done.returncode != 0:
-        said = done.stderr.strip() or done.stdout.strip()  # git says there what it could not merge
+        said = done.stderr.strip() or done.stdout.strip()  # git reports merge conflicts on stdout
         raise StoreError(f"git {argv[0]}: {_reason(said, done.returncode)}")
     return done.stdout
 
@@ -220,7 +220,7 @@ def _network_environment(words: Sequence[str], settings: Sequence[Setting] = ())
 
 
 def edit_as_user(text: str) -> str:
-    """What the user makes of a text in the editor that git would start.
+    """Lets the user edit a text in git's editor, and returns the result.
 
     Raises:
         StoreError: the editor failed.
@@ -236,14 +236,14 @@ def edit_as_user(text: str) -> str:
 
 @contextmanager
 def only_writer(repository: Path) -> Iterator[int]:
-    """Holds a bare repository that only this root writes, without what a killed git left in it. Blocks.
+    """Locks a bare repository that only this root writes, and removes what a killed git left in it. Blocks.
 
-    A git that outlived its node has the file that is locked here open: it is waited for. Then nobody writes, and every
-    lock file and half a pack is nobody's.
+    A git process that outlived its node still holds the lock, so this waits for it. After that no process is writing,
+    and all lock files and partial packs are stale.
     """
     fd = os.open(repository / "megalfs-writer", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        with suppress(OSError):  # a file system without locks: then nothing is known to be nobody's
+        with suppress(OSError):  # without file locks, no file is known to be stale
             fcntl.flock(fd, fcntl.LOCK_EX)
             for path in [*repository.rglob("*.lock"), *(repository / "objects").rglob("tmp_*")]:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -258,8 +258,8 @@ async def start_git(
     settings: Sequence[Setting] = (),
     more: Mapping[str, str] | None = None,
 ) -> Process:
-    """Starts a git command whose standard streams are ours."""
-    import asyncio  # a third of the start of commands that run git and no event loop
+    """Starts a git command with pipes for its standard streams."""
+    import asyncio  # would take a third of the startup time of commands without an event loop
 
     process = await asyncio.create_subprocess_exec(
         "git",
@@ -277,9 +277,9 @@ async def start_git(
 
 
 async def end_git(process: Process) -> None:
-    """Kills a git that still runs.
+    """Kills a running git process, and closes its pipes.
 
-    With its pipes: while one is full of what nobody reads any more, asyncio waits for the process for ever.
+    asyncio would wait for the process forever while a pipe is full of unread data.
     """
     if process.returncode is None:
         process._transport.close()  # type: ignore[attr-defined]  # noqa: SLF001 - no other way
@@ -287,6 +287,6 @@ async def end_git(process: Process) -> None:
 
 
 def _widen(pipe: BinaryIO) -> None:
-    """Gives a pipe a megabyte instead of 64 KiB: a quarter of the turns, for who copies packs through Python."""
-    with suppress(OSError, ValueError, AttributeError):  # no room for this user; closed by now; no Linux
+    """Enlarges a pipe from 64 KiB to 1 MiB. Copying packs through Python then takes a quarter of the reads."""
+    with suppress(OSError, ValueError, AttributeError):  # over the user's limit; closed; not Linux
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)

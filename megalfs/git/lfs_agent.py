@@ -1,13 +1,15 @@
-"""The agent of git-lfs, eight at a time: it passes messages on to the node, and starts that when none runs.
+"""The transfer agent for git-lfs. It forwards messages to the node, and starts the node if none runs.
 
-Every git command that transfers a file starts up to eight of them, so an agent must
-start quickly: run as `python -I -S` with the standard library's smallest modules, nothing of megalfs, and git
-asked only when there is something to transfer. `json` and `socket` import `re` and `enum`, which take longer than all
-else; what they are made of does not. All bytes, sources, retries and scheduling are the node's; the node is one process
-for every agent of this user, so it sees all files of all of them at once.
+Every git command that transfers a file starts up to eight agents, so an agent must start quickly. It runs as `python -I
+-S`, imports only the smallest standard modules and not the megalfs package, and calls git only when there is something
+to transfer. It uses the C modules behind `json` and `socket`, because those two import `re` and `enum`, which take
+longer than everything else.
 
-stdout is the wire to git-lfs: its descriptor is moved away first, so that nothing else can write there. What
-a person must know goes into `complete.error.message`; git-lfs shows nothing else of an agent.
+The node handles all data, sources, retries and scheduling. One node serves every agent of this user, so it sees all
+their files at once.
+
+stdout carries the protocol to git-lfs. The agent first moves that descriptor, so that nothing else can write to it.
+Messages for the user go into `complete.error.message`, the only agent output that git-lfs shows.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
 
 MEGALFS_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NODE_START_S_MAX = 60.0
-NODE_STARTS_MAX = 3  # a wrong setting does not get better
+NODE_STARTS_MAX = 3  # more retries would not fix a wrong setting
 NODE_POLL_S = 0.02
 CONNECT_S_MAX = 5.0
 FINISH_S_MAX = 0.5  # git-lfs has everything by now, and must not wait for a note
@@ -34,9 +36,9 @@ TRIES_MAX = 4  # a node that ended while we waited is started again
 LINE_BYTES_MAX = 1 << 20
 CONFIG_BYTES_MAX = 64 << 10
 LOG_TAIL_BYTES = 2000
-LISTS = "MEGALFS_LISTS_PRUNED"  # in the environment of a prune that we start to hear what it wants verified
+LISTS = "MEGALFS_LISTS_PRUNED"  # set for the dry-run prune that lists the objects to verify
 COMMITTED = (".megalfs.toml", ".lfsconfig")
-# Permissions that files of a shared repository lack; of any other, the user's umask says it.
+# The permission masks of shared repositories. Other repositories use the user's umask.
 SHARED = {
     "group": 0o007,
     "true": 0o007,
@@ -46,14 +48,14 @@ SHARED = {
     "everybody": 0o002,
     "2": 0o002,
 }
-# The user's, not one repository's.
+# The node inherits these git variables, since they belong to the user and not to one repository.
 KEPT = {"GIT_CONFIG_GLOBAL", "GIT_CONFIG_SYSTEM", "GIT_CONFIG_NOSYSTEM", "GIT_SSH_COMMAND"}
-# Where a node that listens on every address is reached from here.
+# The loopback address for a node that listens on every address.
 LOCAL = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
 
 
 class _Strict:
-    """How JSON is read: as `json.loads` does."""
+    """The scanner options that `json.loads` uses."""
 
     strict, object_hook, object_pairs_hook = True, None, None
     parse_float, parse_int, parse_constant = float, int, float
@@ -68,7 +70,7 @@ def loads(text: bytes) -> Any:
     document = text.decode("utf-8").strip()
     try:
         value, end = _scan(document, 0)
-    except (StopIteration, SystemError):  # the latter where `json` with its own class of error is not loaded
+    except (StopIteration, SystemError):  # SystemError if `json` and its error class are not loaded
         raise ValueError("not JSON") from None
     if end != len(document):
         raise ValueError("more than one document")
@@ -81,7 +83,7 @@ def dumps(value: object) -> bytes:
 
 
 class GitLeftError(Exception):
-    """git-lfs closed its end, or was killed: there is nobody to answer."""
+    """git-lfs closed its pipe or was killed, so no reply can be sent."""
 
 
 class FailedError(Exception):
@@ -105,7 +107,7 @@ class Wire:
         self._is_ended = False
 
     def read(self) -> dict[str, object] | None:
-        """The next message; None when git-lfs has no more. What is none is skipped: it names no object to fail."""
+        """The next message; None at the end of input. Invalid lines are skipped: they name no object to fail."""
         while True:
             while b"\n" not in self._buffer:
                 if self._is_ended:
@@ -129,7 +131,7 @@ class Wire:
             raise GitLeftError from error
 
     def wait(self, sock: _socket.socket | None, timeout_s: float) -> bool:
-        """Waits for the node, or some time; whether the node has sent something.
+        """Waits up to `timeout_s` for data from the node, and returns whether any arrived.
 
         Raises:
             GitLeftError: git-lfs is gone.
@@ -147,14 +149,14 @@ class Wire:
         self._is_ended = not block
         self._buffer += block
         if len(self._buffer) > LINE_BYTES_MAX and b"\n" not in self._buffer:
-            self._buffer = b"!"  # no message is that long, nor is what follows up to the newline
+            self._buffer = b"!"  # too long for a message; this invalidates the rest of the line too
 
 
 # --- the root and its node ------------------------------------------------------------------------------------
 
 
 def root_directory() -> str:
-    """As the command line finds it: `$MEGALFS_ROOT`, `$MEGAENGINE_ROOT`, `~/.megalfs`."""
+    """The root, found as the command line finds it: `$MEGALFS_ROOT`, `$MEGAENGINE_ROOT`, `~/.megalfs`."""
     environ = os.environ
     named = environ.get("MEGALFS_ROOT") or environ.get("MEGAENGINE_ROOT") or "~/.megalfs"
     root = os.path.abspath(os.path.expanduser(named))
@@ -164,7 +166,7 @@ def root_directory() -> str:
 
 
 def host_directory(root: str) -> str:
-    """Where this host's own files of the root lie (store/root.py): a root may be shared by many hosts."""
+    """This host's own directory in the root (store/root.py). Many hosts may share a root."""
     hosts = root + "/hosts"
     if not os.path.isdir(hosts):
         return root
@@ -188,7 +190,7 @@ def read_text(path: str) -> str:
 
 
 def running_node(root: str) -> tuple[str, int] | None:
-    """Address of the live node of a root; a dead one's port may be anybody's by now."""
+    """The address of a root's node, if it is alive. Another process may have taken a dead node's port."""
     try:
         document = loads(read_text(host_directory(root) + "/node.json").encode())
         owner, listen, port = document["owner"], document["listen"], document["http_port"]
@@ -201,7 +203,7 @@ def running_node(root: str) -> tuple[str, int] | None:
 
 
 def is_alive(pid: int, started: int) -> bool:
-    """Whether the process that said so still runs: a pid alone is reused."""
+    """Whether a process still runs. The start time is compared too, since pids are reused."""
     stat = read_text(f"/proc/{pid}/stat")
     if stat:
         fields = stat.rpartition(")")[2].split()
@@ -216,10 +218,10 @@ def is_alive(pid: int, started: int) -> bool:
 
 
 def start_node(root: str) -> bool:
-    """Starts the node of a root in a session of its own; False when somebody else is doing that right now.
+    """Starts the node of a root in a session of its own; False if another process is starting it.
 
-    It gets none of our descriptors: git-lfs waits for the end of every pipe that it made. What says that a
-    start is under way is a lock on a descriptor that the node keeps open.
+    The node inherits none of our pipes, because git-lfs waits for EOF on every pipe that it made. A lock marks a start
+    in progress, and the node keeps that lock's descriptor open.
     """
     import fcntl
 
@@ -281,16 +283,16 @@ def node_address(wire: Wire, root: str) -> tuple[str, int]:
                 f"the megalfs node of {root} could not be started: {why}; try: megalfs node start"
             )
         if now >= next_start:
-            ended += start_node(root)  # one can be started only when the one before has ended
+            ended += start_node(root)  # a start succeeds only after the previous node has ended
             next_start = now + 1.0
         wire.wait(None, NODE_POLL_S)
     return address
 
 
 class Line:
-    """One connection to the node for all that this agent asks: lines of JSON both ways, in one HTTP request.
+    """One connection to the node for all requests of this agent: JSON lines both ways, in one HTTP request.
 
-    A connection for each object would cost the node more than the object.
+    A connection per object would cost the node more than the object's transfer.
     """
 
     def __init__(self, wire: Wire, root: str) -> None:
@@ -302,11 +304,11 @@ class Line:
         self._is_answered = False
 
     def ask(self, question: dict[str, object], timeout_s: float | None = None) -> Iterator[dict[str, object]]:
-        """Yields what the node answers; whoever asks knows which answer is the last.
+        """Yields the node's replies. The caller must recognise the last one.
 
         Raises:
-            FailedError: no node comes up, or it refuses us.
-            NodeLostError: it cannot be reached, or ends without having answered.
+            FailedError: the node does not start, or refuses us.
+            NodeLostError: the node cannot be reached, or ends without a reply.
         """
         try:
             if self._sock is None:
@@ -325,7 +327,7 @@ class Line:
             raise NodeLostError(str(error)) from error
 
     def close(self) -> None:
-        """Hangs up."""
+        """Closes the connection."""
         if self._sock is not None:
             self._sock.close()
         self._sock, self._received, self._lines, self._is_answered = None, b"", b"", False
@@ -345,7 +347,7 @@ class Line:
         return sock
 
     def _read(self, sock: _socket.socket, timeout_s: float | None) -> None:
-        """Takes what comes next, and unwraps it: RFC 9112 section 7.1. Without a time, as long as git-lfs is there."""
+        """Reads and decodes chunked data (RFC 9112 section 7.1). Without a timeout, waits while git-lfs runs."""
         if timeout_s is None:
             while not self._wire.wait(sock, 1.0):
                 pass
@@ -374,7 +376,7 @@ class Line:
 
 
 def git(*argv: str, given: str = "") -> str | None:
-    """What git answers, or None when it fails. Importing `subprocess` would take longer than all calls of a clone."""
+    """The output of git; None if it fails. Importing `subprocess` would take longer than all calls of a clone."""
     (stdin, feed), (answer, stdout) = os.pipe(), os.pipe()
     with open(answer, "rb") as output:
         try:
@@ -401,12 +403,12 @@ class Repository:
         self.context: dict[str, object] = {}
 
     def settings(self) -> Any:
-        """As git-lfs finds them: `lfs_settings.LfsSettings`."""
+        """The settings that git-lfs sees, as `lfs_settings.LfsSettings`."""
         found = self.look()
         return __import__("lfs_settings").LfsSettings(found["git"], found["committed"])
 
     def look(self) -> dict[str, object]:
-        """LFS storage, and whom to ask; `cwd` is the top of the work tree, or a bare repository."""
+        """Finds the LFS storage and the sources. `cwd` is the top of the work tree, or a bare repository."""
         if not self.context:
             found = (git("rev-parse", "--git-common-dir", "--git-dir") or ".git\n.git").splitlines()
             common, git_dir = map(os.path.abspath, found)
@@ -443,14 +445,14 @@ def mask_of(shared: str) -> int:
 
 
 def make_directory(path: str, mask: int) -> None:
-    """Ours in git-lfs's storage, where the node writes, perhaps one of another user."""
+    """Creates our directory in git-lfs's storage. The node that writes there may belong to another user."""
     if not os.path.isdir(path):
         os.makedirs(path, exist_ok=True)
         os.chmod(path, 0o777 & ~mask | os.stat(os.path.dirname(path)).st_mode & 0o2000)
 
 
 def committed_files() -> list[tuple[str, str]]:
-    """What the repository itself says in each of the files, and where.
+    """The text of each file in `COMMITTED`, and where it was found.
 
     During a clone there is neither a work tree nor an index, and a commit may be older than both files.
     """
@@ -475,7 +477,7 @@ def committed_files() -> list[tuple[str, str]]:
 
 
 def file_name(oid: str) -> str:
-    """The file that a person knows an object by; asked only when there is bad news of it."""
+    """The file name of an object. It is looked up only for error messages."""
     for argv in (("HEAD",), ("--all",)):
         for line in (git("lfs", "ls-files", "--long", *argv) or "").splitlines():
             if line.startswith(oid):
@@ -484,9 +486,9 @@ def file_name(oid: str) -> str:
 
 
 def pruned_by(argv: list[str]) -> list[str]:
-    """The objects that a `git lfs prune --verify-remote` wants to be verified: it tells no agent.
+    """The objects that `git lfs prune --verify-remote` wants verified.
 
-    But it lists what is missing, when no agent starts.
+    git-lfs does not pass them to the agent, but it lists them as missing if no agent starts.
     """
     import subprocess
 
@@ -514,12 +516,12 @@ class Agent:
         self._session = session_name()
         self._remote = ""
         self._has_uploaded = False
-        self._mode = 0o644  # of objects, in this repository
-        self._ready = ""  # where the node lays what git-lfs will ask for
+        self._mode = 0o644  # the permissions of objects in this repository
+        self._ready = ""  # the directory where the node puts prefetched objects
         self._pruning: list[str] = []  # the arguments of a `git lfs prune` that started us
 
     def run(self) -> None:
-        """Until git-lfs says `terminate` or goes away."""
+        """Handles messages until git-lfs sends `terminate` or exits."""
         while (message := self._wire.read()) is not None:
             event = message.get("event")
             if event == "init":
@@ -546,11 +548,11 @@ class Agent:
         try:
             if running_node(self._root) is None and start_node(self._root):
                 self._repository.look()  # the new node will ask for it, and takes longer to start than this
-        except OSError:  # it is said of the first object
+        except OSError:  # the first transfer reports the error
             pass
 
     def _verify(self, argv: list[str]) -> None:
-        """Starts only if others have what git-lfs is about to delete: that we start is all that it asks for."""
+        """Accepts `init` only if the objects to prune exist elsewhere. git-lfs checks only that the agent starts."""
         error = "not asked"
         if LISTS not in os.environ:
             self._pruning = argv
@@ -566,7 +568,7 @@ class Agent:
     def _transfer(self, event: str, message: dict[str, object]) -> None:
         oid, size = str(message.get("oid")), message.get("size")
         total = size if isinstance(size, int) else 0
-        # git-lfs gives the other seven nothing before the first has shown a byte.
+        # git-lfs gives the other seven agents no work until the first reports a byte.
         progress = AgentProgress(self._wire, oid, total)
         progress.reach(1)
         try:
@@ -577,7 +579,7 @@ class Agent:
             self._mode = int(str(reply.get("mode") or self._mode))
             if event == "download":
                 self._take(str(reply["path"]))
-        except (FailedError, OSError) as error:  # git-lfs says only EOF of an agent that ends
+        except (FailedError, OSError) as error:  # if the agent exited, git-lfs would report only EOF
             text = f"megalfs: {file_name(oid)} ({oid}): {error}"
             self._wire.send({"event": "complete", "oid": oid, "error": {"code": 2, "message": text}})
             return
@@ -596,7 +598,7 @@ class Agent:
             os.chmod(path, self._mode)
 
     def _find_ready(self, event: str, oid: str) -> dict[str, object] | None:
-        """What need not be asked for. An oid with a slash in it is none."""
+        """The reply for an object in the ready directory, which needs no request. An oid with a slash is invalid."""
         path = f"{self._ready}/{oid}"
         if not self._ready or "/" in oid:
             return None
@@ -634,7 +636,7 @@ class Agent:
         raise FailedError(f"the megalfs node of {self._root} does not answer: {lost}; try: megalfs status")
 
     def _log_in(self, wanted: dict[str, object]) -> None:
-        """Asks the user, who is here and not where the node runs; on a connection of its own, as ours waits."""
+        """Prompts the user, which the node cannot do. Replies on a new connection, since the main one is waiting."""
         server, operation, refused = wanted["server"], wanted["operation"], wanted.get("refused") or ()
         found = __import__("lfs_agent_login").log_in(server, operation, self._remote, refused=refused)
         line = Line(self._wire, self._root)
@@ -655,7 +657,7 @@ class Agent:
         return context
 
     def _finish(self) -> None:
-        """What the push came to, once for all agents of it; git-lfs has no message for that."""
+        """Prints the notes about a push, once for all its agents. The git-lfs protocol has no message for them."""
         if running_node(self._root) is None:
             return
         try:
@@ -669,7 +671,7 @@ class Agent:
 
 
 class AgentProgress:
-    """Tells git-lfs how far one file is; never backwards, never more than there is."""
+    """Reports one file's progress to git-lfs. The count never decreases or exceeds the size."""
 
     def __init__(self, wire: Wire, oid: str, total: int) -> None:
         self._wire = wire
@@ -678,7 +680,7 @@ class AgentProgress:
         self._bytes = 0
 
     def reach(self, count: int) -> None:
-        """So many bytes are there."""
+        """Reports that `count` bytes are done."""
         count = min(count, self._total)
         if count > self._bytes:
             since, self._bytes = count - self._bytes, count
@@ -687,13 +689,13 @@ class AgentProgress:
 
 
 def session_name() -> str:
-    """One for all agents of a run of git-lfs, and for no other: a pid alone is reused."""
+    """A unique id that all agents of one git-lfs run share. It has the start time, since pids are reused."""
     pid = git_lfs_pid()
     return f"{pid} {read_text(f'/proc/{pid}/stat').rpartition(')')[2].split()[19:20]}"
 
 
 def git_lfs_pid() -> int:
-    """The git-lfs that started us; `sh` stands in between on some systems. Whoever else it was is our parent."""
+    """The pid of the git-lfs that started us, or else of our parent. Some systems have `sh` in between."""
     pid = parent = os.getppid()
     for _ in range(3):
         name, _, fields = read_text(f"/proc/{pid}/stat").partition("(")[2].rpartition(")")
@@ -706,7 +708,7 @@ def git_lfs_pid() -> int:
 
 
 def tell(text: str) -> None:
-    """Writes to the stderr of git-lfs itself: ours ends in a pipe that it reads only to debug."""
+    """Writes to the stderr of git-lfs itself. Our stderr is a pipe that git-lfs reads only for debugging."""
     pid = git_lfs_pid()
     flags = [line[6:] for line in read_text(f"/proc/{pid}/fdinfo/2").splitlines() if line[:6] == "flags:"]
     try:
@@ -726,7 +728,7 @@ def tell(text: str) -> None:
 
 
 def check_locks(remote: str) -> None:
-    """Ends git's hook before a push with an error when others have locked what is pushed."""
+    """Fails the pre-push hook if another user has locked a pushed file."""
     push = __import__("lfs_agent_push").Push.above(os.getppid(), git, remote)
     if refusal := push.refusal(Repository().settings()):
         os.write(2, f"megalfs: {refusal}\n".encode())
@@ -734,7 +736,7 @@ def check_locks(remote: str) -> None:
 
 
 def main() -> None:
-    """Serves one git-lfs; or looks at locks, for git's hook before a push."""
+    """Serves one git-lfs process, or checks locks for the pre-push hook."""
     if sys.argv[1:2] == ["pre-push"]:
         check_locks(sys.argv[2])
         return

@@ -1,7 +1,7 @@
-"""How the user of a repository logs in at an LFS server: as git-lfs would, where he can be asked.
+"""Finds the user's login for an LFS server as git-lfs would, in a process that can prompt the user.
 
-His terminal, `GIT_ASKPASS`, ssh agent and the repository's own settings are where he types, and not where his node
-runs. So the agent of git-lfs answers for the node, and needs little of the standard library, as lfs_agent.py does.
+The node lacks the user's terminal, `GIT_ASKPASS`, ssh agent and repository settings. So the git-lfs agent gets the
+login for the node. Like lfs_agent.py, this module imports little of the standard library.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ if TYPE_CHECKING:
 def log_in(
     server: str, operation: str, remote: str = "", directory: str = ".", refused: Sequence[str] = ()
 ) -> dict[str, object]:
-    """What `git-lfs-authenticate` answers: the `header` to send, and perhaps `href`; without either nobody knows.
+    """Returns a login in the format of `git-lfs-authenticate`: the `header` to send, and perhaps `href`.
 
-    There is a `credential` where git's helpers want to hear whether it was right, and an `error` of ssh.
+    If both are missing, no login was found. `credential` is set if git's helpers must be told whether the login worked.
+    `error` is set if ssh failed.
 
     Args:
         operation: `download` or `upload`.
-        remote: of git, whose URL may have the login in it, as in CI.
-        refused: values of the header that the server did not take.
+        remote: the git remote. Its URL may contain the login, as in CI.
+        refused: header values that the server refused.
     """
     urls = [_git(directory, "ls-remote", "--get-url", url).strip() for url in (server, remote) if url]
     if server.startswith("ssh://"):
@@ -62,7 +63,7 @@ def _with_logins(directory: str, remote: str, place: tuple[str, str]) -> list[st
 
 
 def _by_helpers(url: str, user: str, directory: str) -> dict[str, object]:
-    """Asks git, whose helpers may know a login, or ask the user."""
+    """Asks git's credential helpers, which may prompt the user."""
     wanted = f"capability[]=authtype\nurl={url}\n" + (f"username={user}\n" if user else "")
     filled = _git(directory, "credential", "fill", given=wanted + "\n")
     fields = dict(line.partition("=")[::2] for line in filled.splitlines())
@@ -130,7 +131,7 @@ def _by_ssh(server: str, operation: str, directory: str, remote: str) -> dict[st
     path = f"/{_unquoted(path)}"
     remote_host, colon, remote_path = remote.partition(":")
     if colon and remote_host.rpartition("@")[2] == host.rpartition("@")[2] and f"/{remote_path}" == path:
-        path = remote_path  # of `git@host:team/model.git`, which begins at the home of that user
+        path = remote_path  # in `git@host:team/model.git`, the path is relative to the user's home
     command = f"git-lfs-authenticate {shlex.quote(path)} {operation}"
     ssh = os.environ.get("GIT_SSH_COMMAND") or ""
     program = "" if ssh else os.environ.get("GIT_SSH") or ""
@@ -150,7 +151,7 @@ def _git(directory: str, *argv: str, given: str = "") -> str:
 
 
 def _run(directory: str, argv: list[str], given: str = "") -> tuple[str, str]:
-    """What a program answers, unless it fails, and what it has to say. It may ask on the terminal."""
+    """Returns a program's stdout (empty if it fails) and stderr. The program may prompt on the terminal."""
     try:
         done = subprocess.run(argv, input=given.encode(), capture_output=True, check=False, cwd=directory)
     except OSError as error:

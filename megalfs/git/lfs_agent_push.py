@@ -1,8 +1,9 @@
-"""What a `git push` sends, and whether others have locked any of it.
+"""Finds the files that a `git push` sends, and checks whether other users have locked any.
 
-git-lfs looks at no locks where an agent transfers, whatever `lfs.URL.locksverify` says, and starts none for files that
-it does not keep. So the agent looks before the first object is sent, and git's hook after git-lfs has run. git tells
-what is pushed to git-lfs alone: here the command line of git, which is above us, has to say it.
+git-lfs checks no locks when it uses an agent, whatever `lfs.URL.locksverify` says. It also starts no agent for files
+that it does not track. So the agent checks before it sends the first object, and the pre-push hook checks after git-lfs
+has run. git passes the pushed refs only to git-lfs, so this module reads them from the command line of the ancestor git
+process.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs_settings import LfsSettings
 
     class Git(Protocol):
-        """What git answers, or None when it fails."""
+        """Returns the output of git; None if it fails."""
 
         def __call__(self, *argv: str) -> str | None: ...
 
@@ -39,7 +40,7 @@ class Push:
 
     @classmethod
     def above(cls, pid: int, git: Git, remote: str) -> Push:
-        """The push that a process, or one above it, was started for; of the current branch where none says more."""
+        """Reads the push from the command line of a process or its ancestors. Defaults to the current branch."""
         for _ in range(PARENTS_MAX):
             words = _read(f"/proc/{pid}/cmdline").split("\0")[:-1]
             if words and words[0].rpartition("/")[2] in {"git", "git-lfs"} and "push" in words:
@@ -56,7 +57,7 @@ class Push:
 
     @property
     def ref(self) -> str:
-        """The branch that is written; empty when it cannot be known, as for several."""
+        """The target branch; empty if it is unknown, as when several are pushed."""
         if self._is_everything or len(self._specs) > 1:
             return ""
         source, _, target = self._specs[0] if self._specs else ("HEAD", "", "")
@@ -85,13 +86,13 @@ class Push:
         wanted = self._sources()
         if not wanted:
             return set()
-        # Of a merge only what it changed itself: the rest is of commits that are looked at, or that the remote has.
+        # List only a merge's own changes. The rest belong to commits that are listed too, or that the remote has.
         how = ("-c", "log.showRoot=true", "log", "-z", "--format=", "--name-only", "--no-renames", "-c")
         listed = self._git(*how, *wanted, "--not", f"--remotes={self._remote}", "--") or ""
         return set(filter(None, listed.replace("\n", "").split("\0")))
 
     def refusal(self, settings: LfsSettings) -> str:
-        """Which of these files somebody else has locked; empty when that is no reason to stop."""
+        """A message that names the pushed files that other users have locked; empty if the push may proceed."""
         servers = {settings.server(is_push=True), settings.remote_server(self._remote, is_push=True)}
         if not any(map(settings.is_verifying_locks, servers)):
             return ""
@@ -99,7 +100,7 @@ class Push:
         command = ("lfs", "locks", "--verify", f"--remote={self._remote}")
         told = self._git(*command)
         if told is None:
-            told = self._git(*command)  # the first one settled the clone, as setup.py says
+            told = self._git(*command)  # the first call configured the clone; see setup.py
         if told is None:
             return "the server did not list its locks; try: git lfs locks, or after a rename: megalfs lfs init-repo"
         theirs = [line[2:].split("\t") for line in told.splitlines() if line[:2] == "  "]

@@ -1,7 +1,7 @@
-"""The program that git-lfs starts, named in people's configuration of git: so it stays here.
+"""The program that git-lfs starts. Users' git configurations contain its path, so it must not move.
 
-What it does is in lfs_agent.py, since Python keeps only what is imported compiled. It is found by its directory: the
-package is not imported.
+The code is in lfs_agent.py, since Python caches bytecode only for imported modules. That module is loaded from this
+directory, without importing the package.
 """
 
 import sys

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from urllib.parse import SplitResult
 
-# What `git config --get-regexp` is asked for: all that git-lfs, or the node, looks at.
+# The pattern for `git config --get-regexp`: every key that git-lfs or the node reads.
 WANTED_KEYS = r"^((megalfs|lfs|http|url|remote)\..*|include\.path|core\.(sharedrepository|ignorecase))$"
 WANTED_VARIABLES = (
     "GIT_LFS_SET_LOCKABLE_READONLY",
@@ -39,7 +39,7 @@ COMMITTED_KEYS = frozenset(
         "url",
     )
 )
-LOCKING_HOSTS = frozenset({"github.com"})  # git-lfs looks at locks there without being told to
+LOCKING_HOSTS = frozenset({"github.com"})  # git-lfs verifies locks on these hosts by default
 DEFAULT_PORTS = {"http": 80, "https": 443, "ssh": 22}
 CLONES = "lfs/clones"  # below the root: the settings that clones include to use megalfs
 
@@ -75,7 +75,7 @@ def is_true(text: str) -> bool:
 
 
 def clone_settings_name(url: str) -> str:
-    """The name of the file that clones include whose LFS server has this URL."""
+    """The name of the include file for clones that use this LFS server."""
     from hashlib import sha256  # costs more than the rest of this file
 
     return sha256(url.encode()).hexdigest()[:16]
@@ -98,15 +98,15 @@ class LfsSettings:
         """
         Args:
             git: keys and values of git's configuration, as `git config` lists them.
-            committed: those of `.lfsconfig`.
-            environ: of the shell in which the user called git.
+            committed: keys and values of `.lfsconfig`.
+            environ: the environment of the shell in which the user ran git.
         """
         self.git = git
         self.committed = {key: values for key, values in (committed or {}).items() if is_committed(key)}
         self.environ = environ or {}
 
     def all(self, key: str) -> list[str]:
-        """Every value of a key; the last one counts where only one can."""
+        """Every value of a key. For a single-valued key, the last one counts."""
         return [*self.committed.get(key, ()), *self.git.get(key, ())]
 
     def get(self, key: str) -> str | None:
@@ -134,7 +134,7 @@ class LfsSettings:
     # --- servers ------------------------------------------------------------------------------------------------
 
     def users(self, key: str) -> str | None:
-        """The value that the user gave a key, and not `settle_clone` in the file that a clone includes."""
+        """The value that the user set for a key, ignoring the include file of `settle_clone`."""
         included = {
             path.rpartition("/")[2] for path in self.git.get("include.path", ()) if f"/{CLONES}/" in path
         }
@@ -155,15 +155,14 @@ class LfsSettings:
         return url
 
     def remote_url(self, remote: str, *, is_push: bool) -> str:
-        """Where git finds a remote; git-lfs tells its name, or the URL itself where it has none."""
+        """The URL of a git remote. git-lfs passes the remote's name, or the URL if it has no name."""
         if is_push and (url := self.get(f"remote.{remote}.pushurl")):
-            return self.rewritten(
-                url, is_push=False
-            )  # as git: pushInsteadOf is for remotes without a pushurl
+            # As in git, pushInsteadOf applies only to remotes without a pushurl.
+            return self.rewritten(url, is_push=False)
         return self.rewritten(self.get(f"remote.{remote}.url") or remote, is_push=is_push)
 
     def server(self, *, is_push: bool) -> str:
-        """The LFS server that is set for all remotes, as people write its URL; empty when there is none."""
+        """The LFS server that is set for all remotes, with its scheme in lower case; empty if there is none."""
         for key in (("lfs.pushurl",) if is_push else ()) + ("lfs.url",):
             if url := self.users(key) or next(reversed(self.committed.get(key, ())), ""):
                 scheme, colon, rest = url.partition(":")
@@ -206,7 +205,7 @@ class LfsSettings:
         return (int(told) or 86400) if told.isdecimal() else default_s
 
     def proxy(self, url: str) -> str:
-        """The proxy for a URL, whoever may be exempt from it; empty when there is none."""
+        """The proxy for a URL, without regard to `no_proxy`; empty if there is none."""
         told = self.get_for(url, "http", "proxy")
         names = ["HTTPS_PROXY", "https_proxy"] if url.lower().startswith("https:") else []
         variables = (self.environ.get(name) for name in (*names, "HTTP_PROXY", "http_proxy"))
@@ -218,19 +217,19 @@ class LfsSettings:
         return self.environ.get("NO_PROXY") or self.environ.get("no_proxy") or ""
 
     def is_verified(self, url: str) -> bool:
-        """Whether the certificate of a host must be right."""
+        """Whether the certificate of a host is verified."""
         told = self.get_for(_host_url(url), "http", "sslverify")
         is_off = (told or "").lower() == "false" or not is_true(self.get("http.sslverify") or "true")
         return not (is_off or is_true(self.environ.get("GIT_SSL_NO_VERIFY", "")))
 
     def authorities(self, url: str) -> tuple[str, str]:
-        """File and directory of the authorities that are believed for a host; both empty: those of the system."""
+        """The file and directory of the trusted CAs for a host. If both are empty, the system's CAs apply."""
         file = self.environ.get("GIT_SSL_CAINFO") or self.get_for(_host_url(url), "http", "sslcainfo") or ""
         directory = self.environ.get("GIT_SSL_CAPATH") or self.get("http.sslcapath") or ""
         return expanded(file), "" if file else expanded(directory)
 
     def certificate(self, url: str) -> tuple[str, str]:
-        """Files of the certificate that the user shows to a host, and of its key; empty ones: he shows none."""
+        """The files of the client certificate and its key for a host; both empty if there is none."""
         found = [self.get_for(_host_url(url), "http", name) or "" for name in ("sslcert", "sslkey")]
         return (expanded(found[0]), expanded(found[1])) if all(found) else ("", "")
 
@@ -245,7 +244,7 @@ def expanded(path: str) -> str:
 
 
 def storage_at(common: str, settings: Iterable[str]) -> str:
-    """Where git-lfs keeps objects; unlike git it takes `~` in `lfs.storage` for a name.
+    """Where git-lfs keeps objects. Unlike git, it does not expand `~` in `lfs.storage`.
 
     Args:
         common: git's directory that all work trees share.
@@ -261,12 +260,12 @@ def _split(url: str) -> SplitResult:
 
 
 def _host_url(url: str) -> str:
-    """git-lfs looks up what TLS needs by the host alone, always as https."""
+    """The URL under which git-lfs looks up TLS settings: only the host, and always https."""
     return f"https://{_split(url).netloc.rpartition('@')[2]}/"
 
 
 def _fit(url: str, pattern: str) -> tuple[int, int, int]:
-    """How well a URL of the configuration fits another one: by host, path and user; zeros when it does not."""
+    """Scores how well a configured URL matches `url`, by host, path and user; zeros if it does not match."""
     nothing = (0, 0, 0)
     try:
         wanted, given = _split(url), _split(pattern)

@@ -38,12 +38,12 @@ class Persona(Struct, frozen=True):
 
     @classmethod
     def at(cls, root: Path) -> Persona | None:
-        """The persona that a root is, if it is one."""
+        """The persona with this root; None for an ordinary root."""
         return cls(root.absolute()) if os.path.isfile(root / PERSONA_FILE) else None  # noqa: PTH113 - never raises
 
     @property
     def name(self) -> str:
-        """Its name, which also stands in its commits and notes."""
+        """The persona's name, which also appears in its commits and notes."""
         return self.path.name
 
     @property
@@ -146,7 +146,9 @@ def persona_named(home: Path, name: str) -> Persona:
 
 
 def choose_persona(home: Path, words: Sequence[str]) -> Persona | None:
-    """The persona that a URL among `words` names before its `@`; else the root's own; else that of the repository here.
+    """Chooses the persona that a URL among `words` names before its `@`.
+
+    Falls back to the root's own persona, and then to the current repository's.
 
     Raises:
         NotFoundError: git is too old.

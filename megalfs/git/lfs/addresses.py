@@ -1,4 +1,4 @@
-"""Repositories that have another name on their server now: git is led there by a redirect, git-lfs is not."""
+"""Finds repositories that were renamed on their server. The server redirects git, but not git-lfs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _REFS = "/info/refs"
 
 
 class MovedServers:
-    """Which LFS servers are elsewhere, as git's side of them says."""
+    """The new URLs of LFS servers, learned from the redirects of their git endpoints."""
 
     def __init__(self, requests: Requests, logins: Logins) -> None:
         self._requests = requests
@@ -29,11 +29,11 @@ class MovedServers:
         self._newer: dict[str, str] = {}
 
     def newest(self, server: str) -> str:
-        """Where a server is, as far as that is known."""
+        """The newest known URL of a server."""
         return self._newer.get(server, server)
 
     async def look(self, server: str) -> bool:
-        """Whether a server that has no such repository has it under another name."""
+        """Whether a repository that the server did not find was renamed. Records the new URL."""
         if not server.startswith("http"):
             return False
         url = f"{repository_of(server)}{_REFS}?service=git-upload-pack"
@@ -58,7 +58,7 @@ class MovedServers:
 
 
 def moved_server(url: str, location: str) -> str:
-    """The LFS server of the repository that git is sent to; empty when that is another host, or no repository."""
+    """The LFS server of a redirect's target; empty if the target is another host or not a repository."""
     at = urljoin(url, location)
     repository, found, _ = at.partition(_REFS)
     if not found or urlsplit(at)[:2] != urlsplit(url)[:2]:

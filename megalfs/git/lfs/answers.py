@@ -18,7 +18,7 @@ Shape = TypeVar("Shape")
 
 
 class ActionLink(Struct):
-    """Where to send one request, and for how long that is good."""
+    """The URL for one request, and its expiry time."""
 
     href: str
     header: dict[str, str] | None = None
@@ -26,14 +26,14 @@ class ActionLink(Struct):
     expires_in: float | None = None
 
     def action(self, base: str, *, authenticated: bool) -> Action:
-        """Where to go, seen from the URL that answered; raises TemporaryError when it is too late."""
+        """Resolves the link against the URL that answered; raises TemporaryError if it has expired."""
         if is_over(self.expires_in, self.expires_at):
             raise TemporaryError(f"the link to {shown_url(self.href)} has expired")
         return Action(urljoin(base, self.href), self.header or {}, authenticated)
 
 
 def is_over(expires_in: float | None, expires_at: str | None) -> bool:
-    """Whether a time has passed; servers prefer seconds, and those written in Go say the year 1 for never."""
+    """Whether a link has expired. `expires_in` takes precedence. Go servers send the year 1 for "never"."""
     if expires_in:
         return expires_in < 0
     with suppress(ValueError):
@@ -50,7 +50,7 @@ class ObjectError(Struct):
 
 
 class BatchEntry(Struct):
-    """What a server says of one object. `_links` is what `actions` was called long ago."""
+    """A server's answer for one object. `_links` is the old name of `actions`."""
 
     oid: str
     size: int = 0
@@ -60,22 +60,22 @@ class BatchEntry(Struct):
     error: ObjectError | None = None
 
     def action(self, name: str, base: str) -> Action | None:
-        """Where to go for that; None when the server says nothing of it."""
+        """The action with this name; None if the server sent none."""
         found = (self.actions or self.links or {}).get(name)
         return found.action(base, authenticated=self.authenticated) if found is not None else None
 
 
 class BatchAnswer(Struct):
-    """To a question about several objects."""
+    """The response to a batch request."""
 
     objects: list[BatchEntry]
     transfer: str | None = None
     hash_algo: str | None = None
-    url: str = ""  # that answered
+    url: str = ""  # the URL that answered
 
 
 class Login(Struct):
-    """As `log_in` answers."""
+    """The result of `log_in`."""
 
     href: str = ""
     header: dict[str, str] | None = None
@@ -86,7 +86,7 @@ class Login(Struct):
 
 
 def read(text: bytes, url: str, shape: type[Shape]) -> Shape:
-    """An answer as a value of that type; an empty one says nothing."""
+    """Decodes a response as `shape`. An empty response counts as `{}`."""
     try:
         return msgspec.json.decode(text or b"{}", type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -1,4 +1,4 @@
-"""Who calls the LFS server, and by which way: what links must look like, and whether it is this machine's own user."""
+"""Identifies a client of the LFS server: which URLs it can use, and whether it is the node's own user."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ _PROTO = re.compile(r"proto=\"?(https?)\b", re.IGNORECASE)
 
 
 class ClientRoute(Struct, frozen=True):
-    """How a client reached the node, and so how the links in its answer must lead there."""
+    """How a client reached the node. The links in the response must use the same route."""
 
     origin: str  # scheme, host and port
-    # the headers that repeat who the client is, where they stay as secret as they were
+    # the client's login header, repeated only if the link is as secure as the request
     login: Mapping[str, str]
-    peer: tuple[str, ...]  # the node as a peer of the swarm, where plain HTTP leads to it
+    peer: tuple[str, ...]  # the node's swarm address, if the client came by plain HTTP
 
     @classmethod
     def of(cls, request: web.Request, advertise: HostPort | None) -> Self:
-        """Reads it off the request; `advertise` is how the node's owner calls it."""
+        """Reads the route from a request. `advertise` is the address that the node's owner configured."""
         host = request.headers.get("X-Forwarded-Host", request.host).split(",")[0].strip()
         told = _told_scheme(request)
         if told is None and advertise is not None and advertise.port == HTTPS_PORT:
             told = "https" if host.partition(":")[0].lower() == advertise.host.lower() else None
         scheme = told or request.scheme
-        # Behind a proxy that does not say how it was called, the client may have come by https, and the link is http.
+        # If a proxy does not report the scheme, the client may have used https while the link is http.
         is_same = scheme == "https" or told is not None or not is_proxied(request)
         login = request.headers.get("Authorization")
         try:
@@ -60,7 +60,7 @@ class ClientRoute(Struct, frozen=True):
 
 
 def _told_scheme(request: web.Request) -> str | None:
-    """How the client called the first proxy, by its word."""
+    """The scheme that the client used, as the first proxy reports it."""
     text = request.headers.get("X-Forwarded-Proto", "").split(",")[0].strip().lower()
     if text in {"http", "https"}:
         return text
@@ -71,7 +71,7 @@ def _told_scheme(request: web.Request) -> str | None:
 def is_own_user(request: web.Request, listen: str) -> bool:
     """Whether a process of this user, or of root, calls a node that listens on loopback only.
 
-    Where the kernel does not say whose a connection is (all but Linux), loopback is taken for one user.
+    Only Linux reports the owner of a connection. On other systems, every loopback client counts as this user.
 
     Args:
         listen: the address on which the node listens.

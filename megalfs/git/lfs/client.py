@@ -1,8 +1,8 @@
-"""The client's side of the Batch API: where an LFS server has an object, and how it gets one.
+"""The client of the Batch API: finds objects on an LFS server, and uploads objects to it.
 
-For the repository's home, which a push must reach, and for the LFS server that people without megalfs use, which is an
-origin like any other. Questions about many objects that come together are one request. What the server says is obeyed:
-each action has its own URL, headers and time, and nothing else is sent there.
+It talks to the repository's home, which a push must reach, and to the LFS server that people without megalfs use. That
+server is an ordinary origin. Concurrent queries for many objects share one request. Each action in a response has its
+own URL, headers and expiry time. The client obeys them and sends nothing else to that URL.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 BLOCK_BYTES = 1 << 20
-INLINE_BYTES_MAX = 64 << 10  # read faster than a thread wakes up
-RETRY_SILENT_S = (0.5, 1.0, 2.0)  # for who cannot take another server instead
+INLINE_BYTES_MAX = 64 << 10  # reading this much is faster than waking a thread
+RETRY_SILENT_S = (0.5, 1.0, 2.0)  # for requests that cannot fall back to another server
 OBJECTS_PER_REQUEST = 100
-GATHER_S = 0.005  # for other questions to the same server
+GATHER_S = 0.005  # the wait for more queries to the same server
 SILENT_S = 30.0  # a server that did not answer does not hold up the next objects
 EMPTY = Oid(hashlib.sha256().digest())
 LINKS_MAX = 2  # for one upload: the first may expire while others are sent
 
 
 class UploadTarget(Struct, frozen=True):
-    """Where an object goes; `is_node` when the server is one of us and can pull it.
+    """The destination of an upload. `is_node` means that the server is a node and can pull the object.
 
     Attributes:
         endpoint: the server that gives a new link when this one has expired.
@@ -72,12 +72,12 @@ class _Questions(Struct):
 
 
 class LfsClient:
-    """Asks all LFS servers. Use `close`."""
+    """One client for all LFS servers. Call `close` when done."""
 
     def __init__(self, log_in: LogIn = log_in_here) -> None:
         """
         Args:
-            log_in: as the function of that name, where the user can be asked.
+            log_in: runs the function `log_in` in a process that can prompt the user.
         """
         self._requests = Requests()
         self._logins = Logins(self._requests, log_in)
@@ -90,16 +90,16 @@ class LfsClient:
         await self._requests.close()
 
     def ended(self) -> None:
-        """A run of git-lfs is over: by the next one its user may know his password, or be in the right network."""
+        """Forgets failures when a git-lfs run ends. The next run may have the right password or network."""
         self._logins.ended()
         self._silent_until.clear()
 
     async def find(self, endpoint: str, oid: Oid, size: int) -> Action:
-        """Where an LFS server has an object; the headers know how to renew the link.
+        """The download link for an object. Its headers carry a function that renews the link.
 
         Raises:
-            NotFoundError: it has not.
-            MegalfsError: it did not say.
+            NotFoundError: the server does not have the object.
+            MegalfsError: the server gave no usable answer.
         """
         action = await self._find(endpoint, oid, size)
 
@@ -139,7 +139,7 @@ class LfsClient:
         return await self._send("download", "GET", action, lambda: None, ANSWER_S_MAX, read)
 
     async def upload_to(self, endpoint: str, oid: Oid, size: int) -> UploadTarget | None:
-        """How an LFS server takes an object; None when it has it."""
+        """Where to upload an object; None if the server already has it."""
         answer, entry = await self._ask(endpoint, "upload", oid, size)
         put, verify = (entry.action(name, answer.url) for name in ("upload", "verify"))
         if put is None:
@@ -152,7 +152,7 @@ class LfsClient:
         )
 
     def _with_own_login(self, endpoint: str, action: Action) -> Action:
-        """A link to the server itself wants the login that it took, unless it says that the link is enough."""
+        """Adds the accepted login to a link to the same server, unless the link is already authenticated."""
         login = self._logins.accepted(endpoint)
         if not login or not _is_same(endpoint, action.href) or _is_logged_in(action):
             return action
@@ -161,7 +161,7 @@ class LfsClient:
     async def put(
         self, upload: UploadTarget, oid: Oid, size: int, path: Path, *, reached: Callable[[int], None]
     ) -> None:
-        """Sends a whole object, and asks the server to verify where it wants that; raises MegalfsError."""
+        """Uploads a whole object, then runs the verify action if there is one; raises MegalfsError."""
         for number in range(LINKS_MAX):
             try:
                 await self._put(upload.put, size, path, reached)
@@ -177,7 +177,7 @@ class LfsClient:
             await self._verify(upload.verify, oid, size)
 
     async def _put(self, action: Action, size: int, path: Path, reached: Callable[[int], None]) -> None:
-        """As the server wants it: GitLab's needs chunks, others a length, and both together are an error."""
+        """Sends the PUT. GitLab needs chunked encoding, other servers need a length, and both together fail."""
         headers = merged({"Content-Type": "application/octet-stream"}, action.headers)
         given = {name.lower(): name for name in headers}
         headers.pop(given.get("content-length", ""), None)
@@ -219,7 +219,7 @@ class LfsClient:
         patience_s: float | None = None,
         read: Reader | None = None,
     ) -> bytes:
-        """One request to where a server sent us; who is asked there for a login that he was not given, logs in."""
+        """Sends the request of an action. Logs in if the host demands a login and the action has none."""
 
         async def send(login: Mapping[str, str]) -> bytes:
             headers = merged(login, action.headers)
@@ -232,11 +232,11 @@ class LfsClient:
     async def lines(
         self, url: str, body: bytes, headers: Mapping[str, str]
     ) -> AsyncGenerator[dict[str, object], None]:
-        """Posts to a node and yields the objects that it answers, line by line, as they come.
+        """Posts to a node, and yields each JSON line of the response as it arrives.
 
         Raises:
-            TemporaryError: the connection broke; the node says nothing for longer than `ANSWER_S_MAX`.
-            MegalfsError: it refused.
+            TemporaryError: the connection broke, or the node was silent for longer than `ANSWER_S_MAX`.
+            MegalfsError: the node refused.
         """
         async with self._requests.answer("POST", url, lambda: body, headers, ANSWER_S_MAX) as response:
             async for line in response.content:
@@ -249,7 +249,7 @@ class LfsClient:
     async def _ask(
         self, endpoint: str, operation: str, oid: Oid, size: int
     ) -> tuple[BatchAnswer, BatchEntry]:
-        """What a server says of one object, and all of its answer; raises MegalfsError when that is no."""
+        """The batch response and its entry for one object; raises MegalfsError if the entry is an error."""
         answer = await self._answer(endpoint, operation, oid, size)
         name = str(oid)
         entry = next((each for each in answer.objects if each.oid == name), None)
@@ -260,7 +260,7 @@ class LfsClient:
         return answer, entry
 
     async def _answer(self, endpoint: str, operation: str, oid: Oid, size: int) -> BatchAnswer:
-        """The answer to a request that includes this object. Questions that come together share a request."""
+        """The response to a batch request that includes this object. Concurrent queries share a request."""
         key = (endpoint, operation, git_user().ref)
         if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
             raise TemporaryError(f"{endpoint} did not answer a moment ago")
@@ -309,19 +309,19 @@ class LfsClient:
                 if server := without_ssh(endpoint, git_user().settings.server(is_push=False)):
                     return await self._batch(server, operation, group)
                 raise
-            reach.name([server])  # it let in the user's own key
+            reach.name([server])  # the ssh server accepted the user's own key
             content = await send_to(server)(headers)
         else:
             content = await self._logins.use(endpoint, operation, send_to(endpoint))
         answer = replace(read(content, server, BatchAnswer), url=_batch_url(server))
-        if reach.is_named(server):  # where his server sends its user, git-lfs would go as well
+        if reach.is_named(server):  # git-lfs would also follow the links of the user's server
             links = (each.actions or each.links or {} for each in answer.objects)
             reach.name(link.href for found in links for link in found.values())
         return answer
 
 
 def _error_of(error: ObjectError, endpoint: str) -> MegalfsError:
-    """What a server has against one object."""
+    """Converts a server's error for one object to an exception."""
     said = f"{endpoint}: {error.message[:200]} ({error.code})"
     if error.code in {401, 403}:
         return NotAuthorisedError(said)
@@ -333,7 +333,7 @@ def _batch_url(endpoint: str) -> str:
 
 
 async def blocks_of(path: Path, reached: Callable[[int], None]) -> AsyncIterator[bytes]:
-    """A file, and how much of it was read."""
+    """Yields the blocks of a file, and reports the bytes read so far to `reached`."""
     count = 0
     with path.open("rb") as file:
         is_short = os.fstat(file.fileno()).st_size <= INLINE_BYTES_MAX
@@ -348,12 +348,12 @@ def _is_same(one: str, other: str) -> bool:
 
 
 def _is_logged_in(action: Action) -> bool:
-    """Whether a link is enough, or says who asks: in a header, or as some servers do in the URL."""
+    """Whether a link needs no login or already has one: in a header or, for some servers, in the URL."""
     is_in_header = any(name.lower() == "authorization" for name in action.headers)
     return action.authenticated or is_in_header or "token" in parse_qs(urlsplit(action.href).query)
 
 
 def _server_at(href: str) -> str:
-    """The host of a link, as the user is asked for his login there."""
+    """The root URL of a link's host. The user is asked for a login under this URL."""
     parts = urlsplit(href)
     return f"{parts.scheme}://{parts.netloc}/"

@@ -1,8 +1,8 @@
-"""Large files of copies: a node that keeps somebody's repository keeps what its branches name by git-lfs too.
+"""Keeps the LFS objects of copies, which are other users' repositories that this node stores.
 
-History alone is no copy of a model. After each new state the pointers at the branch tips are read, what is missing
-is pulled as an agent of git-lfs would have it pulled, and from then on this node seeds it. What the tips name no
-longer is let go again, so a copy has one version of the large files, not all.
+The git history alone does not contain a model. After each new repository state, the node reads the pointers at the
+branch tips. It pulls the missing objects as it would for a git-lfs agent, and then seeds them. It releases objects that
+the tips no longer reference, so a copy has only one version of the large files.
 """
 
 from __future__ import annotations
@@ -49,31 +49,31 @@ class CopyLfs:
         self._repos = repos
         self._downloads = downloads
         self._objects = objects
-        # of copies at a new state, and of all at first
+        # holds all copies at startup, and later those with a new state
         self.queue = RepoQueue(node, "large files", self._keep)
         self._tasks = Tasks()
 
     def start(self) -> None:
-        """Begins to look after what `queue` has."""
+        """Starts processing `queue`."""
         self._tasks.start(self.queue.run())
 
     async def close(self) -> None:
-        """Ends what runs; partials stay."""
+        """Stops the running work. Partials are kept."""
         await self._tasks.close()
 
     async def _keep(self, repo: RepoId) -> None:
         try:
             await self.keep(repo, is_asked=await asyncio.to_thread(self._repos.keeps_lfs, repo))
         except SpaceError as error:
-            log.info("%s", error)  # so it stays until its next state, or until somebody asks
+            log.info("%s", error)  # tried again at the next state, or on request
 
     async def keep(self, repo: RepoId, *, is_asked: bool) -> LocalObjects:
-        """Returns when everything that the branches of a copy name is here.
+        """Pulls every object that the branches of a copy reference.
 
         Raises:
-            PolicyError: it is no copy of somebody else's.
-            SpaceError: it is more than is kept unasked, or than there is room for.
-            MegalfsError: nobody has one of the objects.
+            PolicyError: the repository is not a copy of another user's.
+            SpaceError: the objects exceed the limit for automatic syncs, or the free space.
+            MegalfsError: no source has one of the objects.
         """
         row = await asyncio.to_thread(self._repos.find, repo)
         if row is None or not row.path:
@@ -96,7 +96,7 @@ class CopyLfs:
     def _check_room(
         self, row: Repo, wanted: list[Pointer], missing: list[Pointer], *, is_asked: bool
     ) -> None:
-        """Unasked: within the bound, and the disk does not run low. What is asked for may fill it, as any pull may."""
+        """Checks size limit and free space for an automatic sync. A requested one may fill the disk like any pull."""
         size, more = sum(each.size for each in wanted), sum(each.size for each in missing)
         if is_asked or not more:
             return
@@ -112,7 +112,7 @@ class CopyLfs:
             )
 
     async def _fetch_all(self, row: Repo, pointers: list[Pointer]) -> None:
-        """What nobody has does not hold up the others; raises the last failure."""
+        """Pulls the objects, continuing past unavailable ones; raises the last failure."""
         url = f"p2p://{row.creator.peer_id}/{row.id}.git"
         failure: MegalfsError | None = None
         for pointer in pointers:
@@ -129,7 +129,7 @@ class CopyLfs:
             raise failure
 
     def _let_go(self, repo: RepoId, wanted: list[Pointer]) -> None:
-        """What was fetched for this copy and is no longer named by a branch. Blocks."""
+        """Releases objects that were fetched for this copy and that no branch references any more. Blocks."""
         for oid in self._repos.large_files(repo) - {each.oid for each in wanted}:
             if self._repos.forget_large_file(repo, oid):
                 self._objects.release(oid)
@@ -138,7 +138,7 @@ class CopyLfs:
 
 
 def leaves_room(size: int, *, free: int, total: int) -> bool:
-    """Whether a disk of `total` bytes has a twentieth free after `size` more; all in bytes."""
+    """Whether a twentieth of the disk stays free after writing `size`. All values are bytes."""
     return free - size >= total // FREE_SHARE_MIN
 
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DEFAULT_HTTP_PORT = 80
-# git-lfs never asks an agent twice, so a connection that breaks is ours to take up again.
+# git-lfs never asks an agent twice, so megalfs itself must retry after a broken connection.
 RETRY_S = (0.5, 1.0, 2.0, 4.0, 8.0)
 
 
@@ -42,7 +42,7 @@ class Delivery:
     def __init__(self, node: PeerNode, client: LfsClient, *, reached: Callable[[int], None]) -> None:
         """
         Args:
-            reached: told how many bytes the server has.
+            reached: called with the number of bytes that the server has.
         """
         self._node = node
         self._client = client
@@ -50,17 +50,17 @@ class Delivery:
         self._bytes = 0
 
     async def run(self, upload: UploadTarget, oid: Oid, size: int, path: Path) -> None:
-        """Returns when the server has the object, verified.
+        """Returns when the server has the object and has verified it.
 
         Raises:
-            MegalfsError: it did not take it.
+            MegalfsError: the server did not accept the object.
         """
         if upload.is_node and size > SMALL_BYTES and await self._is_pulled(upload, oid):
             return
         await self._client.put(upload, oid, size, path, reached=self._reached)
 
     async def _is_pulled(self, upload: UploadTarget, oid: Oid) -> bool:
-        """Whether the node pulled it; a node that got some and then went away is waited for."""
+        """Whether the remote node pulled the object. Retries if that node disconnected after getting a part."""
         tries = 0
         while True:
             before = self._bytes
@@ -83,7 +83,7 @@ class Delivery:
             raise RemoteProtocolError("the peer protocol runs on plain TCP")
         store, hub = self._node.store, self._node.hub
         manifest_id = store.manifests(oid)[0]
-        # Kept open while the node pulls: it has nowhere to dial.
+        # This session stays open during the pull, since the remote node has no address to dial.
         await hub.connect(parts.hostname, parts.port or DEFAULT_HTTP_PORT)
         headers = {
             **upload.put.headers,

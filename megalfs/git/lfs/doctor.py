@@ -1,4 +1,4 @@
-"""What makes git-lfs fail, or say nothing but `EOF`, looked at before it does: for `megalfs doctor`."""
+"""Checks of `megalfs doctor` for setups in which git-lfs fails, or reports only `EOF`."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 CONNECT_S_MAX = 2.0
 CONNECTIONS_MAX = 16
-GIT_LFS_MIN = (3, 0)  # of Debian 12 and Ubuntu 22.04; older ones lack fixes of the transfer queue
+GIT_LFS_MIN = (3, 0)  # as in Debian 12 and Ubuntu 22.04; older versions lack transfer queue fixes
 
 
 class Finding(Struct, frozen=True):
-    """One thing looked at. `seen` is what there is; `fix` what to do, empty when all is well."""
+    """The result of one check. `seen` is the observation; `fix` is the remedy, empty if all is well."""
 
     id: str
     level: Literal["ok", "note", "bad"]
@@ -45,7 +45,7 @@ def examine(directory: Path, root: Path, settings: Settings) -> Iterator[Finding
     version = _git("lfs", "version")
     found = re.match(r"git-lfs/(\d+)\.(\d+)", version)
     if found is None:
-        return  # that git-lfs is missing is said already
+        return  # another check reports that git-lfs is missing
     if (int(found[1]), int(found[2])) < GIT_LFS_MIN:
         yield Finding("lfs-version", "bad", version.split()[0], "install git-lfs 3 or newer")
     if not _git("config", "filter.lfs.process"):
@@ -101,7 +101,7 @@ def _repository(tree: WorkTree, root: Path, settings: Settings) -> Iterator[Find
 
 
 def _hook(tree: WorkTree) -> Iterator[Finding]:
-    """Large files are pushed by a hook; other tools put theirs in its place, and some of them call what was there."""
+    """Checks the hook that pushes large files. Other tools replace it, and some of them call the old hook."""
     hook = tree.top / _git("rev-parse", "--git-path", "hooks/pre-push", cwd=tree.top)
     called = (hook, hook.with_name("pre-push.legacy"), hook.parent.parent / hook.name)  # pre-commit, husky
     if any(re.search(r"git[ -]lfs\b", _text(each)) for each in called):
@@ -121,7 +121,7 @@ def _text(path: Path) -> str:
 
 
 def _reach(remotes: LfsServers) -> Iterator[Finding]:
-    """Whether they can be asked: which answer a connection, and what a bucket needs."""
+    """Checks that the sources accept connections, and that boto3 is installed if there is a bucket."""
     if any(url.startswith(S3_SCHEME) for url in remotes.servers) and find_spec("boto3") is None:
         yield Finding("lfs-s3", "bad", "a bucket needs the extra s3", add_packages("boto3"))
     urls = [url for url in (*remotes.sources.trackers, *remotes.servers) if not url.startswith(S3_SCHEME)]
@@ -138,7 +138,7 @@ def _reach(remotes: LfsServers) -> Iterator[Finding]:
 
 
 def _why_not_reached(address: tuple[str, int]) -> str:
-    """Empty when somebody listens there."""
+    """Why a connection to the address fails; empty if it succeeds."""
     try:
         if socks.is_used_for(address[0]):
             socks.open_socket(*address, CONNECT_S_MAX).close()
@@ -160,7 +160,7 @@ def _remotes(tree: WorkTree) -> Iterator[Finding]:
 
 
 def _git(*argv: str, cwd: Path | None = None) -> str:
-    """What git answers; empty when it fails."""
+    """The output of git; empty if it fails."""
     with suppress(MegalfsError):
         return git(*argv, cwd=cwd).strip()
     return ""

@@ -42,15 +42,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Lines of progress: some seven a second; git-lfs draws at most ten.
+# About seven progress lines a second; git-lfs draws at most ten.
 PROGRESS_S = 0.15
-# As many as one git-lfs asks for at once; more agents than that wait for each other.
+# One git-lfs process requests this many objects at once. Further agents wait.
 PULLS_AT_ONCE = 8
 WAIT_PEERS_S = 5.0  # for peers of a tracker that have just come up
-WAIT_ANSWERED_S = 0.5  # all have said no; a node that has just pushed may still be telling the tracker
-WAIT_NO_SOURCE_S = 0.5  # nobody is named, so nobody will come
-WAIT_AGAIN_S = 2.0  # the run has waited for peers already: this is for a tracker far away, and who it names
-# git-lfs hashes and copies a few GiB in that time, and wants the disk for it.
+WAIT_ANSWERED_S = 0.5  # no source has it, but a node that just pushed may still be announcing it
+WAIT_NO_SOURCE_S = 0.5  # no source is configured, so no peer will appear
+WAIT_AGAIN_S = 2.0  # the run has already waited once; this allows for a distant tracker and its peers
+# git-lfs hashes and copies a few GiB in this time, and needs the disk for that.
 SYNC_AFTER_S = 20.0
 LATE_BYTES_MIN = 32 << 20  # a smaller object is synced faster than `Unsynced` writes its list twice
 COPIED_MAX = 3  # an object that leaves the store while it is handed over is pulled again
@@ -65,7 +65,7 @@ class _Running(Struct):
 
 
 class Downloads:
-    """All that agents of this user want."""
+    """The downloads of all agents of this user."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Downloads:
         self._whole = WholeDownloads(node, client)
         self.small = SmallObjects(node, objects, intake, self._whole, remotes, trackers)
         self._is_browsing = False
-        # Runs of git-lfs that have waited for peers of an object, and none came.
+        # The git-lfs runs that have already waited for peers without finding any.
         self._in_vain: set[str] = set()
         self._running: dict[Oid, _Running] = {}
         self._slots = asyncio.Semaphore(PULLS_AT_ONCE)
@@ -94,10 +94,10 @@ class Downloads:
         self._is_closing = asyncio.Event()
 
     async def run(self, transfer: Transfer) -> AsyncGenerator[dict[str, object], None]:
-        """Progress, then the path of the object for git-lfs to take.
+        """Yields progress, then the path of the object for git-lfs to take.
 
         Raises:
-            MegalfsError: nobody has it, or this machine failed.
+            MegalfsError: no source has the object, or this machine failed.
         """
         if (path := await self.small.find(transfer)) is not None:
             yield self._handed(transfer, path)
@@ -145,19 +145,21 @@ class Downloads:
         return await asyncio.to_thread(self._objects.link_out, target, oid, storage, is_ours=True)
 
     def _handed(self, transfer: Transfer, path: Path) -> dict[str, object]:
-        """The last answer to an agent: an object, and where others of its run lie."""
+        """The final reply to an agent: the object's path, and the directory of the run's prefetched objects."""
         return {"path": str(path), "mode": transfer.mode, "ready": self.small.ready(transfer.session)}
 
     def _look(self, transfer: Transfer) -> tuple[LfsServers, Path | None]:
-        """Whom to ask for an object, and a name of it for git-lfs if it is here. Blocks."""
+        """The sources of an object, and a path for git-lfs if the object is already here. Blocks."""
         remotes = transfer.remotes(self._node.settings)
         return remotes, self._objects.hand_over(transfer.oid, transfer.storage)
 
     async def _take_from_directory(self, transfer: Transfer, *, is_near: bool) -> bool:
-        """Whether a remote that is a directory had the object: people without megalfs push there.
+        """Imports the object from a remote that is a directory, and returns whether that worked.
+
+        People without megalfs push to that directory.
 
         Args:
-            is_near: only where it lies on our own file system; reading a file server is for the swarm to spare.
+            is_near: import only from our own file system, since the swarm should take the load off a file server.
         """
         path = await asyncio.to_thread(self._in_directory, transfer, is_near=is_near)
         if path is not None:
@@ -178,7 +180,7 @@ class Downloads:
         return None
 
     async def hold(self, transfer: Transfer) -> None:
-        """Pulls an object into the node's own keeping, unless it is there. Raises as `run` does."""
+        """Pulls an object into the node's own directory, unless it is there. Raises as `run` does."""
         if not await asyncio.to_thread(self._objects.keep, transfer.oid, may_copy=True):
             async for _ in self._pull(transfer):
                 pass
@@ -186,10 +188,12 @@ class Downloads:
     async def fetch(
         self, manifest: Manifest, signatures: Sequence[ManifestSignature], *, caller: bytes
     ) -> AsyncGenerator[dict[str, object], None]:
-        """Progress of pulling an object into the node's own keeping from a node that dialled us, then `{"done": true}`.
+        """Pulls an object into the node's own directory, from a peer that dialled us.
+
+        Yields progress, then `{"done": true}`.
 
         Raises:
-            MegalfsError: it left before everything was here, or what it offered is not the object.
+            MegalfsError: the peer left before the pull was complete, or offered the wrong content.
         """
         oid = manifest.oid
         if not await asyncio.to_thread(self._objects.keep, oid, may_copy=True):
@@ -206,7 +210,7 @@ class Downloads:
         await self._whole.record()
 
     async def start(self) -> None:
-        """Takes up what a node that was killed had not synced yet."""
+        """Rechecks the objects that a killed node had not synced yet."""
         await asyncio.to_thread(self._objects.sweep, self._objects.directory, ".incoming")
         if left := await asyncio.to_thread(self._unsynced.withdraw):
             self._syncing.start(self._recheck(left))
@@ -222,7 +226,7 @@ class Downloads:
         await self._syncing.join()
 
     async def _pull(self, transfer: Transfer) -> AsyncGenerator[int, None]:
-        """Joins the pull of the object, or begins it; ends when it has ended."""
+        """Joins or starts the pull of an object, and yields its progress until it ends."""
         running = await self._joinable(transfer.oid) or await self._begin(transfer)
         async for count in self._wait(running):
             yield count
@@ -277,7 +281,7 @@ class Downloads:
             return WAIT_NO_SOURCE_S
         if transfer.session not in self._in_vain:
             return WAIT_PEERS_S
-        # Whoever is known was asked for the small ones of the commit together, and has answered.
+        # All known peers have already answered a bulk request for the commit's small objects.
         return WAIT_NO_SOURCE_S if transfer.size <= BULK_BYTES_MAX else WAIT_AGAIN_S
 
     def _request(self, oid: Oid, size: int) -> PullRequest:
@@ -285,9 +289,9 @@ class Downloads:
         return PullRequest(
             oid=oid,
             target=self._objects.directory / str(oid),
-            name="the object",  # git-lfs tells no name; the agent puts the file's in front of an error
+            name="the object",  # git-lfs gives no file name; the agent adds it to errors
             size=size,
-            may_replace=lambda: True,  # the directory is ours, and what lies there is named by its hash
+            may_replace=lambda: True,  # the directory is ours, and its files are named by their hash
             wait_peers_s=WAIT_PEERS_S,
         )
 
@@ -343,7 +347,7 @@ class Downloads:
 
 
 def _explained(error: MegalfsError, remotes: LfsServers, troubles: Sequence[str]) -> MegalfsError:
-    """The error, who was asked by whose word, and what to do."""
+    """Extends an error with the sources that were asked, where each was configured, and a hint."""
     asked = remotes.description or "at most this LAN, as no peer and no tracker is known"
     hint = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
     if not remotes.is_empty:

@@ -1,11 +1,11 @@
-"""git's index: telling git that files are what it has there, without git reading them.
+"""Updates git's index, so that git treats pulled files as unchanged without reading them.
 
-git believes an entry as long as the file's stat data is what the entry says. After a pull it is not, and git
-would send every byte of the file through git-lfs's filter to find out. The pull has proven those bytes, so
-only the stat fields of the entries are written: same objects, same names, same everything else.
+git trusts an index entry while its stat data matches the file. After a pull it does not match, so git would send the
+whole file through the git-lfs filter to compare it. The pull has already verified those bytes. This module therefore
+rewrites the stat fields of the entries, and nothing else.
 
-https://git-scm.com/docs/index-format; versions 2 to 4, SHA-1 and SHA-256. A split index (`link`) keeps its
-entries elsewhere and is left alone.
+It supports versions 2 to 4 of https://git-scm.com/docs/index-format, with SHA-1 and SHA-256. A split index (`link`)
+keeps its entries elsewhere and is left alone.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ TICK_S = 0.002
 
 
 def refresh(index: Path, files: Mapping[bytes, Path], *, oid_bytes: int) -> int:
-    """Writes the stat data of files into the index; returns how many entries that were.
+    """Writes the stat data of files into the index; returns the number of updated entries.
 
     Args:
-        files: by their names in the index. The caller proved that each holds what its entry says.
+        files: paths by their names in the index. The caller has verified that each file matches its entry.
 
     Raises:
         BusyError: git is writing the index right now.
@@ -68,10 +68,10 @@ def refresh(index: Path, files: Mapping[bytes, Path], *, oid_bytes: int) -> int:
 
 
 def with_stats(content: bytes, stats: Mapping[bytes, os.stat_result], *, oid_bytes: int) -> tuple[bytes, int]:
-    """The index with other stat data, and how many entries changed.
+    """The index with new stat data, and the number of changed entries.
 
     Raises:
-        StoreError: it is no index that this code knows.
+        StoreError: the index is damaged or has an unsupported format.
     """
     index = bytearray(content)
     try:
@@ -131,10 +131,10 @@ def _write_stat(index: bytearray, position: int, found: os.stat_result) -> None:
 
 
 def outlive(fd: int, second: int) -> None:
-    """Gives a file the first modification time that is after a second, on the clock of its file system.
+    """Touches a file until its modification time is past `second`, by the clock of its file system.
 
-    git believes no entry that is as young as its index (its racy entries), and compares seconds. A file system's clock
-    is some milliseconds behind ours.
+    git distrusts "racy" entries, which are as new as the index, and it compares whole seconds. A file system's clock is
+    some milliseconds behind ours.
     """
     while int(os.fstat(fd).st_mtime) <= second <= time.time():  # noqa: TID251 - compared with a file's time
         time.sleep(TICK_S)
@@ -142,14 +142,14 @@ def outlive(fd: int, second: int) -> None:
 
 
 def _sleep_until(second: int) -> None:
-    """Unless that is more than a second away: a file's time may be anything."""
+    """Sleeps until `second`, unless that is more than a second away: a file can have any timestamp."""
     left_s = second - time.time()  # noqa: TID251 - compared with a file's time
     if 0 < left_s <= 1:
         time.sleep(left_s)
 
 
 def _is_still(path: Path, found: os.stat_result) -> bool:
-    """Whether nobody wrote to a file since: within one second git would not see it."""
+    """Whether a file is unchanged since `found`. git would miss a write within the same second."""
     with suppress(OSError):
         return Stamp.of(path.lstat()) == Stamp.of(found)
     return False

@@ -1,4 +1,4 @@
-"""On whose behalf an LFS server is asked: what this user told git of hosts holds for every request."""
+"""The user on whose behalf LFS requests are made. That user's git settings for hosts apply to each request."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from megalfs.net.routes import Route
 
 
 class GitUser(Struct, frozen=True):
-    """Who called git, in which repository.
+    """The user who ran git, with the settings of the repository.
 
     Attributes:
-        ref: the full name of the branch that he pushes, for servers that let him write to some only.
+        ref: the full name of the pushed branch, for servers that grant write access per branch.
     """
 
     settings: LfsSettings
     ref: str = ""
 
     def route(self, url: str) -> Route:
-        """How he reaches a URL. Blocks for as long as it takes to read certificates."""
+        """The user's headers, TLS context and proxies for a URL. Blocks while it reads certificates."""
         settings, url = self.settings, without_login(url)
         proxy = settings.proxy(url)
         if proxy:
@@ -49,7 +49,7 @@ GIT_USER: ContextVar[GitUser] = ContextVar("git_user")
 
 
 def git_user() -> GitUser:
-    """For whom the current task works; who runs this process, where nobody said."""
+    """The user of the current task. The default is the user who runs this process."""
     return GIT_USER.get(None) or GitUser(LfsSettings({}, environ=own_environ()))
 
 
@@ -59,7 +59,7 @@ def _context(
     authorities: tuple[str, str],
     certificate: tuple[str, str],
 ) -> ssl.SSLContext | None:
-    """TLS as the user wants it; None for the usual."""
+    """The TLS context for the user's settings; None for the default."""
     if is_verified and not any((*authorities, *certificate)):
         return None
     file, directory = authorities
@@ -71,7 +71,7 @@ def _context(
             context.load_verify_locations(
                 cadata=content.decode("ascii") if b"-----BEGIN" in content else content
             )
-    if not context.cert_store_stats()["x509"]:  # as git-lfs, which says nothing of a file that is missing
+    if not context.cert_store_stats()["x509"]:  # git-lfs also ignores a missing file silently
         context.load_default_certs()
     if not is_verified:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

@@ -1,4 +1,4 @@
-"""The end of a node that git started: nobody watches it, so it watches itself."""
+"""Stops an idle node that git started, since no other process supervises it."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LOOKS = 20  # in the time after which a node is idle,
-LOOK_S_MAX = 60.0  # but at least as often
+LOOKS = 20  # checks per idle period
+LOOK_S_MAX = 60.0  # the longest interval between checks
 
 
 def ends_alone(stop: asyncio.Event, idle_s: float) -> ServiceFactory:
-    """A service that sets `stop` when git and peers asked for nothing for so long, or when the program is gone."""
+    """A service that sets `stop` after `idle_s` without requests from git or peers, or if megalfs is removed."""
     return lambda node: _Idle(node, stop, idle_s)
 
 
@@ -35,7 +35,7 @@ class _Idle:
         self._tasks = Tasks()
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
-        """None."""
+        """This service has no routes."""
         return []
 
     async def start(self) -> None:
@@ -61,7 +61,7 @@ class _Idle:
             return
 
     def _activity(self) -> tuple[int, ...]:
-        """What changes when somebody got something, or git asked."""
+        """Counters that change when the node serves data or git makes a request."""
         totals = self._node.swarms.totals
         git = (service.asked for service in self._node.services if isinstance(service, LfsService))
         return (self._node.swarms.bytes_sent(), totals.bytes_served_http, totals.bulk_answers, *git)

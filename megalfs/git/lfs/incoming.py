@@ -1,4 +1,4 @@
-"""What comes as the body of a request: an object, hashed before it gets its name, or the manifest of one."""
+"""Reads request bodies: an object, which is hashed before it gets its name, or an object's manifest."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ BLOCK_BYTES = 1 << 20
 SILENCE_S_MAX = 60.0
 CALLER_HEADER = "Megalfs-Instance"  # which of our peer sessions leads to the sender
 SIGNATURES_HEADER = "Megalfs-Signature"
-RESERVE_BYTES = 64 << 20  # left free for others, as a pull leaves it
+RESERVE_BYTES = 64 << 20  # disk space left free for other programs, as in a pull
 
 
 class Body(Protocol):
-    """Of a request, or of a stream between nodes."""
+    """The body of an HTTP request, or of a stream between nodes."""
 
     async def read(self, count_max: int, /) -> bytes:
-        """Some bytes; none at the end."""
+        """The next bytes; empty at the end."""
 
 
 async def receive(content: Body, oid: Oid, intake: Intake, *, size: int | None) -> None:
-    """Takes a body in; nothing has the name of the object before its SHA-256 is proven.
+    """Stores a body as an object. The file gets the object's name only after its SHA-256 is verified.
 
     Raises:
-        IntegrityError: it is not the object that it should be, or ends early.
+        IntegrityError: the body has the wrong hash, or ends early.
         SpaceError: there is no room for it.
     """
     path = intake.directory / f".{oid}.{secrets.token_hex(4)}.incoming"
@@ -58,10 +58,10 @@ async def receive(content: Body, oid: Oid, intake: Intake, *, size: int | None) 
 
 
 async def read_offer(request: web.Request) -> tuple[Manifest, tuple[ManifestSignature, ...], bytes]:
-    """The manifest that a node hands over, who signed it, and the node's instance id.
+    """Reads the manifest that a node offers, its signatures, and the node's instance id.
 
     Raises:
-        UsageError: it is no manifest of the object that the path names.
+        UsageError: the body is not a manifest of the object that the path names.
     """
     oid = Oid.parse(request.match_info["oid"])
     try:
@@ -78,7 +78,7 @@ async def read_offer(request: web.Request) -> tuple[Manifest, tuple[ManifestSign
 
 
 async def _write(content: Body, fd: int, size: int | None) -> tuple[Oid, int]:
-    """Writes a body; returns what blob it is, and its size."""
+    """Writes a body; returns its oid and size."""
     _check_space(fd, size or 0)
     hasher, offset = hashlib.sha256(), 0
 

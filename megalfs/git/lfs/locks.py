@@ -45,7 +45,7 @@ class Lock(Struct, frozen=True):
 
 
 class LockedError(Exception):
-    """Somebody has that lock already."""
+    """The path is already locked."""
 
     def __init__(self, lock: Lock) -> None:
         super().__init__(f"{lock.owner} locked it")
@@ -93,11 +93,11 @@ class Locks:
         return found[:limit], found[limit].path if len(found) > limit else ""
 
     def remove(self, repository: str, lock_id: str, owner: str, *, force: bool) -> Lock:
-        """Unlocks.
+        """Removes a lock.
 
         Raises:
             NotFoundError: there is no such lock.
-            NotAuthorisedError: it is somebody else's, and `force` is not set.
+            NotAuthorisedError: another user owns the lock, and `force` is not set.
         """
         with self._database() as database:
             found = self._select(database, repository, lock_id=lock_id)

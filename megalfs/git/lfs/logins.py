@@ -1,8 +1,8 @@
-"""Logins at LFS servers: the user's, as git-lfs asks him for them, each for its server and for nobody else.
+"""Gets the user's logins for LFS servers as git-lfs does. Each login is sent only to its own server.
 
-git's helpers hear which login was right. Of a wrong one they hear only when git's side of the same server says so too:
-many servers answer 401 to who may not write to a repository, or when that has another name now, and git would ask for
-the password again.
+An accepted login is reported to git's credential helpers. A refused login is reported only if the server's git endpoint
+refuses it too. Many servers answer 401 when the user lacks write access or the repository was renamed, and reporting
+that would make git ask for the password again.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.requests import Requests
 
 CREDENTIAL_S_MAX = 60.0
-LOGINS_MAX = 3  # as ssh asks
-SSH_LOGIN_S = 60.0  # how long one is used that does not say when it ends
+LOGINS_MAX = 3  # as many attempts as ssh allows
+SSH_LOGIN_S = 60.0  # the lifetime of an ssh login that has no expiry time
 
 _LOGIN_HINT = (
     "git's credential helper has no login for it: "
@@ -39,7 +39,7 @@ _LOGIN_HINT = (
 )
 
 REFUSED: ContextVar[tuple[str, ...]] = ContextVar("refused")
-"""Logins that the server has refused just now: whoever is asked may find another one."""
+"""The logins that the server has just refused, so that `log_in` can look for another one."""
 
 LogIn = Callable[[str, str], Awaitable[bytes]]
 Send = Callable[[Mapping[str, str]], Awaitable[bytes]]
@@ -51,35 +51,35 @@ async def log_in_here(server: str, operation: str) -> bytes:
 
 
 class Logins:
-    """What each server accepted, and who is asked for more."""
+    """Remembers the login that each server accepted, and asks the user for new ones."""
 
     def __init__(self, requests: Requests, log_in: LogIn) -> None:
         self._requests = requests
         self._log_in = log_in
-        # one question for all who wait
+        # one prompt serves all waiting requests
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._accepted: dict[str, str] = {}
-        self._refusals: dict[tuple[str, str], str] = {}  # for which nobody is asked again in this run
+        self._refusals: dict[tuple[str, str], str] = {}  # the user is not asked again for these in this run
         self._by_ssh: dict[tuple[str, str], tuple[float, Login]] = {}
 
     def accepted(self, server: str) -> str | None:
-        """The login that a server took last."""
+        """The login that a server accepted last."""
         return self._accepted.get(server)
 
     def ended(self) -> None:
-        """By the next run of git-lfs its user may know his password."""
+        """Forgets the refusals, since the user may have the right password in the next git-lfs run."""
         self._refusals.clear()
 
     async def header(self, server: str, operation: str) -> dict[str, str]:
-        """The header that shows who the user is; empty when he does not say."""
+        """The user's Authorization header; empty if the user gives no login."""
         found = read(await self._log_in(server, operation), server, Login).header or {}
         return {name: value for name, value in found.items() if name.lower() == "authorization"}
 
     async def use(self, server: str, operation: str, send: Send) -> bytes:
-        """Sends something as nobody, or as who was accepted last; then as whom the user says.
+        """Sends a request with the last accepted login, if any. Asks the user for a login if it is refused.
 
         Raises:
-            NotAuthorisedError: none of them may do that.
+            NotAuthorisedError: the server refused every attempt.
             MegalfsError: as `send`.
         """
         login = self._accepted.get(server)
@@ -103,7 +103,7 @@ class Logins:
                 raise
 
     async def _as_user(self, server: str, operation: str, send: Send, said: str) -> bytes:
-        """Asks the user who he is, again when he mistyped it; raises NotAuthorisedError."""
+        """Sends with a login from the user, and asks again if it was wrong; raises NotAuthorisedError."""
         refusal = NotAuthorisedError(said, hint=_LOGIN_HINT.format(server))
         refused: tuple[str, ...] = ()
         for _ in range(LOGINS_MAX):
@@ -128,18 +128,18 @@ class Logins:
         raise refusal
 
     async def _is_wrong(self, server: str, login: str) -> bool:
-        """Whether a login that was refused is good for nothing: not for another repository there, nor for git."""
+        """Whether a refused login is invalid: it works neither for another repository on that host nor for git."""
         if any(
             urlsplit(server)[:2] == urlsplit(each)[:2] and login == good
             for each, good in self._accepted.items()
         ):
             return False
         with_it = await self._status_of_git(server, {"Authorization": login})
-        # Where git knows logins at all, any other answer than 401 shows that it knows this one.
+        # If the git endpoint requires logins, any status but 401 shows that this login is valid.
         return with_it == 401 or (with_it != 200 and await self._status_of_git(server, {}) != 401)
 
     async def _status_of_git(self, server: str, headers: Mapping[str, str]) -> int:
-        """How git's side of an LFS server answers who wants to push; 0 for anything but 200, 401 and 403."""
+        """The status of a push request to the server's git endpoint; 0 for anything but 200, 401 and 403."""
         url = f"{repository_of(server)}/info/refs?service=git-receive-pack"
         try:
             async with self._requests.answer("GET", url, lambda: None, headers, ANSWER_S_MAX):
@@ -152,7 +152,7 @@ class Logins:
             return 0
 
     async def by_ssh(self, server: str, operation: str) -> tuple[str, dict[str, str]]:
-        """Asks the other side of an ssh remote, as git-lfs does: where its LFS server is, and the headers for it."""
+        """Asks an ssh remote for the URL of its LFS server and the headers to send, as git-lfs does."""
         socks.direct("ssh")
         now = asyncio.get_running_loop().time()
         async with self._asking[server]:
@@ -172,7 +172,7 @@ def repository_of(server: str) -> str:
 
 
 def _tell_git(verb: str, credential: str) -> None:
-    """Tells git's helpers what a login was worth. Blocks."""
+    """Tells git's credential helpers whether a login was accepted. Blocks."""
     if credential:
         with suppress(MegalfsError):
             git_as_user("credential", verb, stdin=credential.encode(), timeout_s=CREDENTIAL_S_MAX)

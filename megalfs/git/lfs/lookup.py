@@ -36,8 +36,8 @@ _SSH = re.compile(
     r"ssh://(?:[A-Za-z0-9_][\w.-]*@)?[A-Za-z0-9][A-Za-z0-9.-]*(?::\d{1,5})?/[\w./~+-]+", re.ASCII
 )
 DEFAULT_PORT = 7427
-_ADDRESS = re.compile(r"[0-9.]+\Z|.*:")  # and no name
-NOBODY = "127.0.0.1:9"  # the port of "discard", where nobody has listened for decades
+_ADDRESS = re.compile(r"[0-9.]+\Z|.*:")  # matches IP addresses, but not host names
+NOBODY = "127.0.0.1:9"  # the "discard" port, which has been unused for decades
 ENTRIES_MAX = 64  # peers, and trackers, that one repository may name
 
 
@@ -49,12 +49,12 @@ class RepositoryFile(Struct, frozen=True):
     servers: tuple[str, ...] = ()
 
     @staticmethod
-    @lru_cache(maxsize=64)  # every object of a clone asks
+    @lru_cache(maxsize=64)  # called for every object of a clone
     def parse(text: str) -> RepositoryFile:
-        """Reads the file; keys of later versions, and those that are not harmless, are ignored and logged.
+        """Parses the file. Unsafe keys and keys of later versions are ignored and logged.
 
         Raises:
-            ConfigError: it is no TOML, or a value is not what its key wants.
+            ConfigError: the text is not TOML, or a value is invalid.
         """
         import tomllib
 
@@ -92,7 +92,7 @@ def _stranger_url(text: str) -> str:
 
 
 def _stranger_server(text: str) -> str:
-    """An LFS server, or a bucket at the endpoint that is the user's own choice."""
+    """Parses the URL of an LFS server or a bucket. Only the user can choose a bucket's endpoint."""
     if text.startswith(S3_SCHEME):
         return parse_s3_url(text)
     return parse_ssh_url(text) if text.startswith(SSH_SCHEME) else _stranger_url(text)
@@ -101,7 +101,7 @@ def _stranger_server(text: str) -> str:
 def parse_ssh_url(text: str) -> str:
     """Checks the `ssh://[USER@]HOST[:PORT]/PATH` of a repository; raises UsageError.
 
-    No part of it may be taken for an option of ssh, or for more than a word by a shell over there.
+    ssh must not read any part as an option, and the remote shell must not read any part as more than one word.
     """
     if not _SSH.fullmatch(text):
         raise UsageError(f"not ssh://USER@HOST/PATH: {text[:200]!r}")
@@ -117,7 +117,7 @@ def parse_home(text: str) -> str:
 
 
 def _check_host(host: str) -> None:
-    """Refuses an address that no peer can have; where names lead is looked at when they are dialled."""
+    """Refuses an address that no peer can have. Host names are checked later, when they are dialled."""
     fault = place_fault(host, DEFAULT_PORT) if _ADDRESS.match(host) and not is_loopback(host) else None
     if fault is not None:
         raise UsageError(f"a repository may not name {host!r}: {fault}")
@@ -127,23 +127,23 @@ class LfsServers(Struct, frozen=True):
     """The servers, peers and trackers of one repository, and where each was configured."""
 
     sources: Sources
-    homes: tuple[str, ...]  # LFS servers and buckets that a push must reach, and
-    servers: tuple[str, ...]  # those that a download may ask, homes included
+    homes: tuple[str, ...]  # LFS servers and buckets that a push must reach
+    servers: tuple[str, ...]  # LFS servers and buckets for downloads, including the homes
     description: str
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nobody to ask."""
+        """Whether no source and no server is known."""
         return not self.sources and not self.servers
 
     def is_server(self, url: str) -> bool:
-        """Whether an LFS server keeps objects: a tracker or peer may only stand in for one."""
+        """Whether the server at a URL stores objects. A tracker's or peer's URL may be only a placeholder."""
         nodes = {urlsplit(each).netloc for each in self.sources.trackers} | set(map(str, self.sources.peers))
         parts = urlsplit(url)
         return parts.scheme != "file" and parts.netloc not in nodes | {NOBODY}
 
     def lock_server(self, url: str) -> str:
-        """Where the locks of a repository with this LFS server are: a directory keeps none, a node does."""
+        """The lock server for an LFS URL. A directory cannot keep locks, so a server or node is used instead."""
         parts = urlsplit(url)
         if parts.scheme != "file":
             return url
@@ -164,18 +164,18 @@ def find_sources(
     hints: Sequence[HostPort] = (),
     told: Sequence[HostPort] = (),
 ) -> LfsServers:
-    """Puts together whom to ask.
+    """Collects the servers, peers and trackers of a repository.
 
     Args:
         git: the values of `megalfs.*` in git's own configuration (never `.lfsconfig`), which the user wrote.
-        text: of the repository's `.megalfs.toml`, and `where` that was found.
+        text: the content of the repository's `.megalfs.toml`; `where` says where it was found.
         remote: URL of the git remote.
         configured: the LFS server in the settings of git-lfs.
-        hints: peers that an LFS server of the user's own named.
-        told: who holds the repository, as the peer says that the user's p2p:// remote names by its key.
+        hints: peers that the user's own LFS server named.
+        told: holders of the repository, as reported by the peer whose key is in the user's p2p:// remote.
 
     Raises:
-        UsageError: some value is no peer or URL.
+        UsageError: a value is not a valid peer or URL.
     """
     own_peers = [
         *settings.peers,
@@ -212,7 +212,7 @@ def find_sources(
         url for key, urls in git.items() if key.startswith("remote.") and key.endswith("url") for url in urls
     ]
     chosen_servers = filter(None, (chosen.users("lfs.url"), chosen.users("lfs.pushurl")))
-    # git and git-lfs go there as well
+    # git and git-lfs contact these hosts too
     reach.name((*own_peers, *own_trackers, *own_servers, *filter(None, (remote, *remotes)), *chosen_servers))
     own = Sources(peers=(*own_peers, *told), trackers=tuple(own_trackers), keys=keys)
     return LfsServers(

@@ -25,10 +25,10 @@ from megalfs.store.stamp import Stamp
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
 
-HASHED_AT_ONCE = 2  # of the others: each fills a core
-GATHER_S = 0.003  # what the agents of one git-lfs bring at the same time
+HASHED_AT_ONCE = 2  # for large objects; each one occupies a core
+GATHER_S = 0.003  # the wait for more objects from the agents of one git-lfs run
 OUT_SUFFIX = ".out"
-OUT_AGE_S_MAX = 3600.0  # a hand-over that git-lfs has not taken by then has no taker
+OUT_AGE_S_MAX = 3600.0  # a hand-over file that git-lfs has not taken by then is abandoned
 
 
 class Objects:
@@ -40,7 +40,7 @@ class Objects:
         self.directory.mkdir(mode=0o700, exist_ok=True)
 
     def target(self, oid: Oid, storage: Path) -> Path:
-        """Where a pull of an object goes: our own directory, when git-lfs's can have a link of what lies there."""
+        """The target path of a pull. It is in our own directory if git-lfs's storage can link to files there."""
         return (self.directory if self.is_near(storage) else self._beside(storage)) / str(oid)
 
     def is_near(self, storage: Path) -> bool:
@@ -48,10 +48,12 @@ class Objects:
         return self.directory.stat().st_dev == self._beside(storage).stat().st_dev
 
     def hand_over(self, oid: Oid, storage: Path) -> Path | None:
-        """A name for git-lfs to take away, on its own file system; None when the object is not here.
+        """Links or copies an object to git-lfs's file system, and returns the path for git-lfs to move.
+
+        Returns None if the object is not here.
 
         Raises:
-            StoreError, SpaceError: it is here, and could not be linked or copied.
+            StoreError, SpaceError: the object could not be linked or copied.
         """
         source = self.directory / str(oid)
         is_ours = self._store.holds(oid, at=source)
@@ -68,7 +70,7 @@ class Objects:
         directory = self._beside(storage)
         self.sweep(directory, OUT_SUFFIX)
         out = directory / f"{oid}.{secrets.token_hex(4)}{OUT_SUFFIX}"
-        # Nobody edits what lies in a directory of ours under its oid, here or in a clone's storage.
+        # Files named by their oid in our directories are never edited, here or in a clone's storage.
         is_ours = is_ours or (source.name == str(oid) and source.parent.name == directory.name)
         link_file(source, out, mode="auto", to_work_tree=not is_ours, replace=False)
         return out
@@ -76,10 +78,10 @@ class Objects:
     def keep(self, oid: Oid, *, may_copy: bool) -> bool:
         """Whether an object has a file in this directory, where no user moves, edits or deletes it. Blocks.
 
-        What lies in other files of the store is given one here: by reflink, else by copying it.
+        If the store has the object in another file, that file is reflinked or else copied here.
 
         Args:
-            may_copy: False when somebody waits who would send the object instead.
+            may_copy: False if a waiting client could upload the object instead.
         """
         own = self.directory / str(oid)
         if self._store.holds(oid, at=own):
@@ -96,10 +98,10 @@ class Objects:
         return True
 
     def give(self, oid: Oid, storage: Path) -> None:
-        """Puts an object into a storage of git-lfs, if it is here and not there.
+        """Puts an object into a git-lfs storage, if the store has it and that storage does not.
 
         Raises:
-            StoreError: the disk refused.
+            StoreError: a file operation failed.
         """
         target = object_path(storage, oid)
         if not target.exists() and (out := self.hand_over(oid, storage)) is not None:
@@ -114,10 +116,10 @@ class Objects:
         return blob is not None and bool(blob.manifests) and self._store.holds(oid, at=own)
 
     def take_in(self, path: Path, oid: Oid, *, progress: Callable[[int], None] | None = None) -> None:
-        """Publishes an object of git-lfs under a name of our own, which outlives the clone.
+        """Publishes a git-lfs object under a path in this directory, which outlives the clone.
 
         Raises:
-            IntegrityError: the file holds something else than its name says.
+            IntegrityError: the file's content does not match its oid.
         """
         if (error := self.take_all({oid: path}, progress=progress).get(oid)) is not None:
             raise error
@@ -125,7 +127,7 @@ class Objects:
     def take_all(
         self, files: Mapping[Oid, Path], *, progress: Callable[[int], None] | None = None
     ) -> dict[Oid, MegalfsError]:
-        """As `take_in`, for many at once; returns what was wrong with some of them."""
+        """As `take_in`, for many objects at once; returns the errors by oid."""
         errors: dict[Oid, MegalfsError] = {}
         fresh: list[Path] = []
         for oid, path in files.items():
@@ -141,7 +143,7 @@ class Objects:
                 fresh.append(own)
             except MegalfsError as error:
                 errors[oid] = error
-        # Linked first, all of them: a file whose ctime is of this very moment is waited for before it is hashed.
+        # All files are linked first, because hashing waits for a file whose ctime is too recent.
         for own, published in self._publish(fresh, errors, progress):
             oid = Oid.parse(own.name)
             if published.oid != oid:
@@ -158,7 +160,7 @@ class Objects:
         errors: dict[Oid, MegalfsError],
         progress: Callable[[int], None] | None,
     ) -> list[tuple[Path, Published]]:
-        """Together where all goes well; else one by one, to know what is wrong with which."""
+        """Publishes the files together. After a failure it publishes them singly, to find each file's error."""
         with suppress(MegalfsError):
             found = list(publish_many(self._store, paths, is_signed=True, progress=progress))
             return list(zip(paths, found, strict=True))
@@ -171,12 +173,12 @@ class Objects:
         return done
 
     def remove(self, oid: Oid, path: Path) -> None:
-        """Removes an object from git-lfs's storage, and our own name of it, which would keep its bytes."""
+        """Removes an object from git-lfs's storage. Also removes our link, which would keep the bytes on disk."""
         self.release(oid)
         self._remove(oid, path)
 
     def release(self, oid: Oid) -> None:
-        """Removes our own name of an object; git-lfs keeps its own."""
+        """Removes our link to an object; git-lfs keeps its own."""
         self._remove(oid, self.directory / str(oid))
 
     def _remove(self, oid: Oid, path: Path) -> None:
@@ -204,14 +206,14 @@ class Objects:
 
 
 class Intake:
-    """Takes objects in, small ones together: the index waits for the disk once a group."""
+    """Imports objects into the store. Small ones are grouped, so the index syncs once per group."""
 
     def __init__(self, objects: Objects) -> None:
         self.directory = objects.directory
         self._objects = objects
         self._slots = asyncio.Semaphore(HASHED_AT_ONCE)
         self._waiting: dict[Oid, Path] = {}
-        self._group: asyncio.Task[dict[Oid, MegalfsError]] | None = None  # which takes what waits
+        self._group: asyncio.Task[dict[Oid, MegalfsError]] | None = None  # will import `_waiting`
         self._taking: dict[Oid, asyncio.Task[dict[Oid, MegalfsError]]] = {}
 
     async def take_in(
@@ -227,7 +229,7 @@ class Intake:
             raise error
 
     async def take_all(self, files: Mapping[Oid, Path]) -> dict[Oid, MegalfsError]:
-        """As `Objects.take_all`, for small ones; each is taken once, whoever asks."""
+        """As `Objects.take_all`, for small objects. Concurrent callers share one import of each object."""
         for oid in files.keys() - self._taking.keys():
             if self._group is None:
                 self._group = asyncio.create_task(self._take_group())
@@ -263,7 +265,7 @@ def storage_of(repository: Path) -> Path:
 
 @functools.lru_cache(maxsize=64)
 def _storage_of(git_dir: str, _: int) -> Path:
-    """Asked again when the repository's configuration changed."""
+    """The second argument invalidates the cache when the repository's configuration changes."""
     found: list[str] = []
     with suppress(MegalfsError):
         found = git("config", "--get", "lfs.storage", cwd=Path(git_dir)).splitlines()

@@ -1,4 +1,4 @@
-"""Where the servers of a repository have an object: LFS servers and buckets, as origins of a pull."""
+"""Finds objects on a repository's LFS servers and buckets, for use as origins of a pull."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ ASKED_AT_ONCE = 100  # one request of the Batch API
 async def ask_servers(
     client: LfsClient, servers: Sequence[str], oid: Oid, size: int, *, action: Action | None = None
 ) -> tuple[Located, list[str]]:
-    """Where an object is, and what those said that did not answer the question.
+    """Returns the locations of an object, and the errors of the servers that failed.
 
     Args:
-        action: where git-lfs itself was told to get it.
+        action: the download link that git-lfs itself received.
     """
     origins: dict[str, Mapping[str, str]] = {}
     manifests, troubles = [], []

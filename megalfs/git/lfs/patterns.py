@@ -1,6 +1,6 @@
-"""Which files are wanted, by patterns as `git lfs pull --include` and `lfs.fetchinclude` read them.
+"""Selects files by pattern, as `git lfs pull --include` and `lfs.fetchinclude` do.
 
-They are those of .gitignore: a directory means everything in it, and a pattern without a slash holds at any depth.
+The syntax is that of .gitignore. A directory matches everything in it. A pattern without a slash matches at any depth.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _IN_SET = re.compile(r"\[:(?P<name>\w+):\]|\\(?P<escaped>.)|(?P<plain>.)")
 
 
 class Filter(Struct, frozen=True):
-    """Which paths are wanted; without patterns to include, all that are not excluded."""
+    """Selects paths. Without include patterns, it selects every path that is not excluded."""
 
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ class Filter(Struct, frozen=True):
 
 
 def _as_wide(text: str) -> str:
-    """Each character as wide as its bytes, with zeros behind it: `?` stands for one byte, a set for a character."""
+    """Pads each character with NULs to its UTF-8 length: `?` matches one byte, but a set matches a character."""
     if text.isascii():
         return text
     return "".join(each.ljust(len(each.encode("utf-8", "surrogateescape")), "\0") for each in text)
@@ -64,7 +64,7 @@ def _regex(pattern: str) -> str:
 
 
 def _component(text: str) -> str:
-    """A name between two slashes, which no wildcard crosses."""
+    """The regex for one path component. Wildcards do not match a slash."""
     found = []
     for token in _TOKENS.finditer(text):
         if token["any"]:
@@ -79,7 +79,7 @@ def _component(text: str) -> str:
 
 
 def _set(text: str, *, is_negated: bool) -> str:
-    """`[a-z[:digit:]]` as an alternative of sets, since some classes are written by what they are not."""
+    """Translates a set like `[a-z[:digit:]]` to an alternation, since some classes are negated sets."""
     plain, classes = "", []
     text = text.replace("\0", "").encode("utf-8", "surrogateescape").decode("latin-1")  # as git-lfs reads it
     for item in _IN_SET.finditer(text):

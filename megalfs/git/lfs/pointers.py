@@ -15,16 +15,16 @@ from megalfs.git.repos.shared import refs_stamp, shared_refs
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-BLOBS_AT_ONCE = 10_000  # of less than 1 KiB each
-_NAMED = re.compile(rb"oid sha256:([0-9a-f]{64})")  # git-lfs also reads pointers that nobody should write
+BLOBS_AT_ONCE = 10_000  # each is smaller than 1 KiB
+_NAMED = re.compile(rb"oid sha256:([0-9a-f]{64})")  # git-lfs also reads non-canonical pointers
 
 
 def is_shown(git_dir: Path, oid: Oid) -> bool:
-    """Whether a branch or a tag names an object, or did in its history; listed again when one has moved. Blocks.
+    """Whether a branch or tag references an object, now or in its history. Cached until a ref moves. Blocks.
 
-    Patches do not count: who offers one may know no more of an object than its SHA-256.
+    Patches do not count, because the author of a patch may know only the object's SHA-256.
     """
-    stamp = refs_stamp(git_dir)  # the newest files are asked for most, and are listed sooner
+    stamp = refs_stamp(git_dir)  # tips come first: they are requested most, and are faster to list
     return any(oid in _shown(str(git_dir), stamp, with_history=each) for each in (False, True))
 
 
@@ -40,10 +40,10 @@ def pointers_of(git_dir: Path, revisions: Sequence[str], *, with_history: bool =
     """The pointers in the trees of some commits, each object once, in the order in which git walks a tree.
 
     Args:
-        with_history: in those of all commits before them too.
+        with_history: also search all ancestors of these commits.
 
     Raises:
-        StoreError: git failed, or one of them is no commit.
+        StoreError: git failed, or a revision is not a commit.
     """
     found = map(Pointer.parse, _small_blobs(git_dir, revisions, with_history=with_history))
     return list(dict.fromkeys(Pointer(each.oid, each.size) for each in found if each))
@@ -60,7 +60,7 @@ def _small_blobs(git_dir: Path, revisions: Sequence[str], *, with_history: bool)
 
 
 def _contents(git_dir: Path, names: list[bytes]) -> Iterator[bytes]:
-    """The contents of those of the objects that are blobs."""
+    """The contents of the blobs among these git objects."""
     kinds = run_git(
         git_dir, "cat-file", "--batch-check=%(objecttype) %(objectname)", stdin=b"\n".join([*names, b""])
     )

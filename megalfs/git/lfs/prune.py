@@ -1,10 +1,10 @@
-"""The honest prune: an object leaves this machine only when others have shown that they have it.
+"""Prunes an object only after other machines have shown that they have it.
 
-`git lfs prune --verify-remote` asks an agent nothing: that it starts is enough. So the agent asks here first, and does
-not start unless each object is somewhere else (`Elsewhere`).
+`git lfs prune --verify-remote` sends an agent no requests, and treats a successful start as verification. So the agent
+asks the node first, and refuses to start unless each object exists somewhere else (`Elsewhere`).
 
-A node's copy counts when it says that it holds the whole object *and* sends the chunks that are drawn now, by
-lot, and they fit their chunk ids. That is no proof of the rest: the command says so.
+A peer's copy counts if the peer claims the whole object *and* sends a fresh random sample of chunks that match their
+chunk ids. This does not prove that it has the other chunks, and the command says so.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.transfer import Transfer
     from megalfs.node.node import PeerNode
 
-# Chunks that a node must show of an object: one that lacks a quarter of them is found out 99 times in 100.
+# The sample size per object. It detects a peer that lacks a quarter of the chunks 99 times in 100.
 CHUNKS_SHOWN = 16
 OBJECTS_AT_ONCE = 8
-QUESTIONS_AT_ONCE = 100  # to a server: one request
+QUESTIONS_AT_ONCE = 100  # one batch request to a server
 PEERS_ASKED_MAX = 32
 OBJECTS_MAX = 100_000
 
 
 class _PruneBody(Struct):
-    """As the command line sends it."""
+    """The request body that the command line sends."""
 
     oids: Annotated[list[str], Meta(max_length=OBJECTS_MAX)]
     storage: Annotated[str, Meta(pattern="^/")]
@@ -61,7 +61,7 @@ class _PruneBody(Struct):
 
 
 class PruneRequest(Struct, frozen=True):
-    """What the command line found in a work tree; git-lfs itself says which objects nothing here needs."""
+    """A prune request for one work tree. git-lfs itself lists the objects that are not needed locally."""
 
     oids: tuple[Oid, ...]
     storage: Path
@@ -116,7 +116,7 @@ class Prune:
         return await self._copies(manifest) if manifest is not None else 0
 
     def _manifest(self, oid: Oid, path: Path) -> Manifest | None:
-        """What the chunks of an object must be; None for one that is damaged here, and so kept."""
+        """The manifest of an object; None if the local file is damaged. Such an object is not pruned."""
         store = self._node.store
         with suppress(MegalfsError, OSError):
             if not store.manifests(oid):
@@ -165,14 +165,14 @@ class Prune:
 
 
 class Elsewhere:
-    """Whether objects of one repository are anywhere but on this machine's node."""
+    """Checks that objects of one repository exist outside this machine's node."""
 
     def __init__(
         self, node: PeerNode, objects: Objects, client: LfsClient, remotes: Remotes, transfer: Transfer
     ) -> None:
         """
         Args:
-            transfer: any of that repository.
+            transfer: any transfer of the repository.
         """
         self._node = node
         self._objects = objects
@@ -181,10 +181,10 @@ class Elsewhere:
         self._transfer = transfer
 
     async def check(self, oids: Sequence[Oid]) -> None:
-        """Returns when each was found, at a server, in the remote's directory or at another node.
+        """Checks that each object is at a server, in the remote's directory or at another node.
 
         Raises:
-            NotFoundError: some were not.
+            NotFoundError: some objects were not found.
         """
         transfer = self._transfer
         remotes = await asyncio.to_thread(transfer.remotes, self._node.settings)
@@ -218,12 +218,12 @@ class Elsewhere:
 
     @staticmethod
     def _size(storage: Path, oid: Oid) -> int:
-        """Of an object in a storage of git-lfs; -1 when it is not there."""
+        """The size of an object in a git-lfs storage; -1 if it is missing."""
         path = object_path(storage, oid)
         return path.stat().st_size if path.is_file() else -1
 
     def _is_ours(self, url: str) -> bool:
-        """Whether a server, perhaps one that has nothing itself, leads back to this node."""
+        """Whether a download URL points to this node. A server that lacks the object may return such a URL."""
         parts = urlsplit(url)
         own = {each.host for each in self._node.own_addresses()}
         return parts.port == self._node.port and (is_loopback(parts.hostname or "") or parts.hostname in own)

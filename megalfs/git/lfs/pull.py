@@ -1,6 +1,6 @@
-"""Pulls what people name: a TARGET may be a pointer file of a git work tree, or a directory of them.
+"""Pulls the user's targets. A TARGET may be a pointer file in a git work tree, or a directory of them.
 
-Then the repository says whom else to ask, and git is told what its files are afterwards.
+For such targets the repository supplies more sources, and git's index is updated after the pull.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ASK_S_MAX = 3600.0  # the owner hashes what nobody asked for before
+ASK_S_MAX = 3600.0  # the owner's node hashes each object at its first request
 HOLDERS_PATH = "/v1/local/lfs/holders"
 
 
@@ -48,9 +48,9 @@ async def pull_targets(
     include: Sequence[str] = (),
     exclude: Sequence[str] = (),
 ) -> PullSummary:
-    """As `run_pull`, from the current directory; with `include` and `exclude` as `git lfs pull` reads them.
+    """As `run_pull`, from the current directory. `include` and `exclude` work as in `git lfs pull`.
 
-    Whom `options` name, the user named.
+    The sources in `options` count as named by the user.
     """
     nodes = [node for origin in options.sources.origins if (node := _node_at(origin)) is not None]
     options = replace(options, sources=options.sources | Sources(peers=tuple(nodes)))
@@ -97,14 +97,14 @@ async def pull_targets(
 
 
 def _node_at(origin: str) -> HostPort | None:
-    """The node that `http://HOST:PORT` may be, named as an origin."""
+    """The peer address of an origin of the form `http://HOST:PORT`, which may be a node."""
     parts = urlsplit(origin)
     is_bare = parts.scheme == "http" and parts.path in {"", "/"} and not parts.query
     return HostPort.parse(parts.netloc, default_port=80) if is_bare else None
 
 
 async def _told(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
-    """Who has the objects, by the word of a p2p:// remote; a remote that is away is no reason to stop."""
+    """The peers that have the objects, according to a p2p:// remote. An unreachable remote is not fatal."""
     remote = plan.tree.remote()
     if not plan.files or not remote:
         return ()
@@ -119,7 +119,7 @@ async def _told(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
         answer = await in_daemon_thread(
             post_node, root, running, HOLDERS_PATH, timeout_s=ASK_S_MAX, body=body
         )
-    except MegalfsError:  # no node runs here that heard of more than the owner
+    except MegalfsError:  # without a local node, only the owner can be asked
         pass
     else:
         return tuple(HostPort.parse(str(peer)) for peer in cast("list[str]", answer["peers"]))

@@ -1,7 +1,7 @@
-"""The client's side of a p2p:// remote for large files: whom to ask for an object, and where a push brings it.
+"""The LFS client for p2p:// remotes: finds the holders of an object, and pushes objects.
 
-One stream to the remote answers for all objects of a clone, one question after another; it is opened when the
-first one is wanted, and let go when none was for a while. remote_server.py is the other side.
+One stream to the remote carries the requests for all objects of a clone, one after another. It opens at the first
+request and closes when idle. The server is in remote_server.py.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ RETRY_S = 5.0  # a remote that could not be reached is not dialled again for eac
 
 
 def encode(document: dict[str, object]) -> bytes:
-    """One frame."""
+    """Encodes a document as one frame."""
     return json.dumps(document).encode()
 
 
@@ -81,14 +81,14 @@ class Links(Protocol):
         """A stream to a key."""
 
     def http_addresses(self) -> Sequence[HostPort]:
-        """Where others find this node's swarm."""
+        """This node's swarm addresses."""
 
     def holders_of(self, creator: NodeKey, repo: str) -> Sequence[HostPort]:
-        """Who says that he holds a repository, as far as this node has heard: swarm addresses."""
+        """The swarm addresses of the known peers that claim to hold a repository."""
 
 
 class DirectLinks:
-    """Of a node without links of its own: dials addresses that a URL names, or that were written down."""
+    """`Links` for a node without p2p links. It dials addresses from the URL, or stored addresses."""
 
     def __init__(self, node: PeerNode, repos: Repos) -> None:
         self._node = node
@@ -111,13 +111,13 @@ class DirectLinks:
         """As `Links.http_addresses`."""
         return self._node.own_addresses()
 
-    def holders_of(self, creator: NodeKey, repo: str) -> Sequence[HostPort]:  # noqa: ARG002 - nobody tells us
-        """Nobody."""
+    def holders_of(self, creator: NodeKey, repo: str) -> Sequence[HostPort]:  # noqa: ARG002 - none are known
+        """Returns no holders."""
         return ()
 
 
 def parse_remote(repos: Repos, text: str) -> RepoUrl | None:
-    """The URL of a git remote, when it is one of ours."""
+    """Parses the URL of a git remote; None if it is not a p2p:// remote."""
     try:
         return repos.nodes.parse_url(text) if text.startswith(SCHEMES) else None
     except UsageError:
@@ -125,7 +125,7 @@ def parse_remote(repos: Repos, text: str) -> RepoUrl | None:
 
 
 class _Asking(Struct):
-    """The stream to one remote, and who waits for it."""
+    """The stream to one remote, and the lock that serialises its requests."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     remote: PeerStream | None = None
@@ -143,7 +143,7 @@ class Remotes:
         self._shared = shared
         self._asking: dict[RepoUrl, _Asking] = {}
         self._tasks = Tasks()
-        self._private: dict[RepoUrl, RepoId | None] = {}  # as their nodes say; None: everybody may read it
+        self._private: dict[RepoUrl, RepoId | None] = {}  # as each remote reports; None means public
 
     async def close(self) -> None:
         """Ends every stream."""
@@ -155,7 +155,7 @@ class Remotes:
         await self._tasks.close()
 
     async def holders(self, text: str, oid: Oid) -> tuple[HostPort, ...]:
-        """Swarm addresses where an object of a remote's repository is; none when it is no remote of ours."""
+        """The swarm addresses of the holders of a remote's object; empty if it is not a p2p:// remote."""
         url = parse_remote(self._repos, text)
         if url is None:
             return ()
@@ -171,15 +171,15 @@ class Remotes:
         return tuple(dict.fromkeys((*told, *heard)))
 
     async def expect(self, transfer: Transfer, oids: Sequence[Oid]) -> RepoId | None:
-        """Before objects come here for a clone, or from it: those of a private repository are for its readers.
+        """Restricts objects of a private repository to its readers, before a clone pulls or pushes them.
 
         Returns:
-            The repository, if it is a private one of which that was not known before.
+            The repository, if it is private and the restriction is new.
         """
         repo = await asyncio.to_thread(self._private_of, transfer)
         url = parse_remote(self._repos, transfer.remote_url(is_push=transfer.path is not None))
         if repo is None and url is not None and url.peer != self._node.key.public:
-            if url not in self._private or transfer.path is not None:  # a push has asked nobody yet
+            if url not in self._private or transfer.path is not None:  # a push has not asked the remote yet
                 is_known = False
                 with suppress(MegalfsError):
                     await self._ask(url, oids[0])
@@ -192,7 +192,7 @@ class Remotes:
         return repo
 
     def _doubt(self, url: RepoUrl, oids: Sequence[Oid], *, is_known: bool) -> None:
-        """While its owner does not say for whom a repository is, what is pushed to it is for him and us. Blocks."""
+        """Restricts pushed objects to us and the owner, until the owner reports the repository's readers. Blocks."""
         subject = RepoUrl(peer=url.peer, repo=url.repo)
         if is_known:
             if self._repos.access.readers(subject):
@@ -202,11 +202,11 @@ class Remotes:
             self._repos.access.restrict(subject, [oid for oid in oids if not self._node.store.holds(oid)])
 
     async def expect_no_more(self, repo: RepoId, oid: Oid) -> None:
-        """An object did not come."""
+        """Undoes `expect` for an object that did not arrive."""
         await asyncio.to_thread(self._shared.expect_no_more, repo, oid)
 
     def _private_of(self, transfer: Transfer) -> RepoId | None:
-        """The private repository known here that a clone is, or leads to. Blocks."""
+        """The id of the clone or its remote, if this node knows either as a private repository. Blocks."""
         is_push = transfer.path is not None
         url = parse_remote(self._repos, transfer.remote_url(is_push=is_push))
         found = [
@@ -224,10 +224,10 @@ class Remotes:
         )
 
     async def push(self, text: str, oid: Oid, size: int, path: Path) -> bool:
-        """Brings an object to the remote's node; False when it is no remote of ours.
+        """Sends an object to the remote's node; False if it is not a p2p:// remote.
 
         Raises:
-            MegalfsError: it did not take it.
+            MegalfsError: the remote did not accept the object.
         """
         url = parse_remote(self._repos, text)
         if url is None:
@@ -257,7 +257,7 @@ class Remotes:
                 asking.closing.cancel()
             try:
                 if asking.remote is not None:
-                    with suppress(TemporaryError):  # the one that stood open may have been closed meanwhile
+                    with suppress(TemporaryError):  # the idle stream may have been closed meanwhile
                         return await self._question(asking, url, oid)
                 await self._connect(asking, url)
                 return await self._question(asking, url, oid)
@@ -266,7 +266,7 @@ class Remotes:
                 asking.closing = loop.call_later(IDLE_S_MAX, self._close_soon, url, asking)
 
     async def _question(self, asking: _Asking, url: RepoUrl, oid: Oid) -> tuple[HostPort, ...]:
-        """Whoever stops waiting ends the stream: what comes next on it would be another question's answer."""
+        """Makes one request. Closes the stream if interrupted, or the next request would read this one's reply."""
         try:
             found, is_private = await _holders(asking.remote, oid)
             if not is_private:
@@ -347,7 +347,7 @@ async def _open_directly(
     addresses: Iterable[HostPort],
     via: str | None,
 ) -> PeerStream:
-    """At addresses that a URL names, then at those that were written down."""
+    """Opens a stream, trying the addresses from the URL first and then the stored addresses."""
     named, known = tuple(addresses), await asyncio.to_thread(repos.nodes.find, key)
     reach.name(named)
     tried = [*named, *(known.addresses if known else ())]
@@ -355,9 +355,9 @@ async def _open_directly(
 
 
 async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
-    """The private repository that a `state` stream is about; who reads it is noted, as its owner signed it.
+    """Records a private repository's owner-signed access list from a `state` stream, and returns its id.
 
-    A repository whose states are kept here, or of our own, needs no telling.
+    Nothing needs recording if we own the repository or already store its states.
     """
     try:
         async with asyncio.timeout(SILENCE_S_MAX):
@@ -369,7 +369,7 @@ async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
 
     def note() -> None:
         if state.creator != own and not repos.states.newest(state.repo):
-            # Its owner may have closed it a moment ago, and not signed that yet.
+            # The owner may have just made the repository private, without having signed that yet.
             repos.access.set_readers(state.repo, state.readers or (state.creator,))
 
     await asyncio.to_thread(note)
@@ -377,7 +377,7 @@ async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
 
 
 async def _holders(remote: PeerStream | None, oid: Oid) -> tuple[tuple[HostPort, ...], bool]:
-    """Where an object is, and whether it is for the readers of a private repository."""
+    """The holders of an object, and whether it is restricted to the readers of a private repository."""
     assert remote is not None
     await remote.stream.send(encode({"oid": str(oid)}))
     answer = await _answer(remote)
@@ -385,17 +385,17 @@ async def _holders(remote: PeerStream | None, oid: Oid) -> tuple[tuple[HostPort,
     if not isinstance(found, list) or len(found) > ADDRESSES_MAX:
         raise RemoteProtocolError("an answer without addresses")
     told = tuple(HostPort.parse(str(each)) for each in found)
-    # The user named this key, and it has proven to be there: what listens beside it is named as well.
+    # The user named this key, and it authenticated from this host. So the host's other ports count as named too.
     reach.name(each for each in told if each.host == remote.stream.host)
     return told, answer.get("private") is True
 
 
 async def _answer(remote: PeerStream) -> dict[str, object]:
-    """The next answer; the other side says every few seconds that it is still at work.
+    """The next reply. Skips the "busy" frames that the peer sends every few seconds.
 
     Raises:
-        TemporaryError: it says nothing, or hung up.
-        MegalfsError: it failed.
+        TemporaryError: the peer is silent, or closed the stream.
+        MegalfsError: the request failed.
     """
     while True:
         try:

@@ -1,18 +1,18 @@
-"""Large files of shared repositories over links: who has an object, and taking in what is pushed.
+"""The LFS server for p2p:// remotes: reports the holders of an object, and receives pushes.
 
     lfs-get   subject: a repository. Any number of times:
               client  {"oid": "..."}
-              server  {"http": ["HOST:PORT", ...]}          it holds the object by then, if its repository does;
-                      of a private one with "private": true; its state says whom the bytes are for
+              server  {"http": ["HOST:PORT", ...]}          sent after it imports the object, if the repository has it
+                      a private repository adds "private": true; its state lists the readers
     lfs-put   subject: a repository that the client may push to
               client  {"oid": "...", "size": 5, "http": ["HOST:PORT", ...]}
               server  {"send": false}, after it has pulled the object from there; or {"send": true}
-              client  the bytes, if it was told to; the end
-              server  {"send": false}, once they are proven
+              client  the bytes, if the server asked for them; then the end of the stream
+              server  {"send": false}, once the bytes are verified
 
 While it hashes or pulls, the server says {"busy": true} every few seconds; {"error": "..."} says why it gave up.
-Addresses lead into the swarm: the bytes of a clone never travel on links. Those of a push do where the server
-cannot reach the client's port.
+The addresses are swarm addresses, so a clone's objects never travel on p2p links. A push sends its objects on the link
+if the server cannot reach the client's port.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class LfsLinks:
                     lambda: _say_busy(stream),
                 )
             except MegalfsError as error:
-                log.warning("%s: %s", repo.name, error)  # others may have it
+                log.warning("%s: %s", repo.name, error)  # other peers may have the object
             known = (*self._p2p.http_addresses(), *self._sync.sources.swarm_of(repo.id))
             found = [str(each) for each in dict.fromkeys(known)]
             answer: dict[str, object] = {"http": found[:ADDRESSES_MAX]}
@@ -101,7 +101,7 @@ class LfsLinks:
             return
         await stream.accept()
         oid, size, peers = parse_offer(await _next(stream))
-        # Who may not have what is here has to show that he has it: he may know no more than its SHA-256.
+        # A client without read access must send the bytes, since it may know only the object's SHA-256.
         may_read = await asyncio.to_thread(self._repos.access.may_read, stream.peer, oid)
         try:
             async with self._shared.coming(repo.id, oid):
@@ -120,7 +120,7 @@ class LfsLinks:
         await stream.finish()
 
     async def _pull(self, oid: Oid, size: int, peers: list[HostPort]) -> bool:
-        """Whether the object came from the swarm, so that only chunks travelled that this node lacks."""
+        """Pulls the object from the swarm, which transfers only missing chunks. Returns whether that worked."""
         try:
             await self._downloads.hold(Transfer.from_peers(oid, size, self._intake.directory, peers))
         except MegalfsError as error:
@@ -149,10 +149,10 @@ class _StreamBody:
 
 
 def parse_offer(frame: bytes) -> tuple[Oid, int, list[HostPort]]:
-    """What a client would push: the object, its size, and where it can be pulled from.
+    """Parses a client's push offer: the oid, the size, and the addresses to pull from.
 
     Raises:
-        RemoteProtocolError, UsageError: anything else.
+        RemoteProtocolError, UsageError: the frame is not a valid offer.
     """
     match decode(frame):
         case {"oid": str(oid), "size": int(size), "http": list(peers)} if (

@@ -1,4 +1,4 @@
-"""New links for old ones: servers sign them for an hour or less, and a pull may take longer."""
+"""Renews expired links. Servers sign a link for an hour or less, and a pull may take longer."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ RENEW_S_MAX = 600.0
 
 
 class Renewal:
-    """Asks for a new link to one object on behalf of the threads that read it: one question for all of them."""
+    """Renews the link to one object. All threads that read the object share one request."""
 
     def __init__(self, action: Action, ask: Callable[[str, int], Awaitable[Action]]) -> None:
         """
         Args:
-            action: the link that they have.
-            ask: the question, for the running event loop; given the link and the status that refused it.
+            action: the current link.
+            ask: requests a new link on the running event loop. It gets the refused link and the HTTP status.
         """
         self._ask = ask
         self._last = (action.href, action.headers)

@@ -1,6 +1,7 @@
-"""Requests to LFS servers, and to where they send us: as git-lfs makes them, with what the user told git of each host.
+"""HTTP requests to LFS servers and their links. As in git-lfs, the user's git settings for each host apply.
 
-A server that is busy is asked again when it says, by nobody earlier; one that is ill as often as git-lfs would.
+If a busy server sends Retry-After, all requests to it wait that long. A failing server is retried as often as git-lfs
+would retry it.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ CONNECT_S_MAX = 10.0
 ANSWER_S_MAX = 60.0
 STALL_S_MAX = 120.0  # an upload makes no progress, or the server does not confirm it
 ANSWER_BYTES_MAX = 4 << 20
-# after an answer without Retry-After: git-lfs's own pauses
+# The pauses after a response without Retry-After. git-lfs uses the same ones.
 RETRY_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 10.0, 10.0)
-LATER_S_MAX = 3600.0  # who wants to be left alone for longer is said to, and not waited for
+LATER_S_MAX = 3600.0  # a longer Retry-After is reported as an error instead of waited for
 BUSY = frozenset({429, 500, 502, 503, 504})
 REDIRECTS_MAX = 5
 WRITE_BYTES = 256 << 10
@@ -52,25 +53,25 @@ Reader = Callable[[aiohttp.ClientResponse], Awaitable[bytes]]  # consumes a body
 
 
 class SilentError(TemporaryError):
-    """Nobody answered."""
+    """The server did not answer."""
 
 
 class ForbiddenError(NotAuthorisedError):
-    """Whoever asks, if he has said who he is, may not."""
+    """The server answered 403: the client lacks permission, even if it has logged in."""
 
 
 class NoServerError(NotFoundError):
-    """No LFS server is there: one would say in JSON what it does not have."""
+    """The URL is not an LFS server. An LFS server would report what is missing in JSON."""
 
 
 class MovedError(RemoteProtocolError):
-    """It is elsewhere."""
+    """The server redirects to `location`."""
 
     location = ""
 
 
 class _LaterError(TemporaryError):
-    """The server is busy; `after_s` is when it wants to be asked again, if it said."""
+    """The server is busy; `after_s` is its Retry-After, if it sent one."""
 
     after_s: float | None = None
 
@@ -80,7 +81,7 @@ class Requests:
 
     def __init__(self) -> None:
         self._session: aiohttp.ClientSession | None = None
-        self._not_before: dict[tuple[str, str], float] = {}  # by host: when it wants to be asked again
+        self._not_before: dict[tuple[str, str], float] = {}  # the earliest retry time, by host
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -102,10 +103,10 @@ class Requests:
         patience_s: float | None,
         read: Reader | None = None,
     ) -> bytes:
-        """One answer, whatever redirects and pauses lead to it.
+        """Sends a request and returns the response body, after any redirects and retries.
 
         Raises:
-            MegalfsError: it is a refusal, or there is none.
+            MegalfsError: the server refused, or did not answer.
         """
         loop = asyncio.get_running_loop()
         host = _host(url)
@@ -159,7 +160,7 @@ class Requests:
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """One answer with its body unread; raises as `request`."""
         if self._session is None:
-            # Neither proxies nor logins are read from this process's surroundings: GitUser knows them.
+            # Proxies and logins come from GitUser, not from the environment of this process.
             connector = socks.connector() or aiohttp.TCPConnector(resolver=_Resolver())
             self._session = aiohttp.ClientSession(trust_env=False, read_bufsize=1 << 20, connector=connector)
         reach.check_unresolved(url)
@@ -209,7 +210,7 @@ def _is_cut(error: BaseException | None) -> bool:
 
 
 def merged(*headers: Mapping[str, str]) -> dict[str, str]:
-    """Headers of which later ones win, in whatever case each is written."""
+    """Merges headers, ignoring the case of their names. Later values win."""
     found: dict[str, tuple[str, str]] = {}
     for each in headers:
         found |= {name.lower(): (name, value) for name, value in each.items()}
@@ -221,7 +222,7 @@ def _host(url: str) -> tuple[str, str]:
 
 
 def _proxy(url: str, proxies: Mapping[str, str]) -> str | None:
-    """The proxy of a URL, with the login that it wants."""
+    """The proxy for a URL, including the proxy's login."""
     if Proxy.of(urlsplit(url), proxies) is None:
         return None
     found = proxies[urlsplit(url).scheme]
@@ -229,7 +230,7 @@ def _proxy(url: str, proxies: Mapping[str, str]) -> str | None:
 
 
 async def _whole(response: aiohttp.ClientResponse) -> bytes:
-    """All of an answer: it may come in many pieces."""
+    """Reads the whole response body, which may arrive in many blocks."""
     blocks, size = [], 0
     async for block in response.content.iter_any():
         blocks.append(block)
@@ -242,7 +243,7 @@ async def _whole(response: aiohttp.ClientResponse) -> bytes:
 
 
 class _Resolver(aiohttp.ThreadedResolver):
-    """Leads nowhere that only others named and may not: see net/reach.py."""
+    """Refuses forbidden addresses for hosts that the user did not name; see net/reach.py."""
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
@@ -267,7 +268,7 @@ def _refusal(url: str, response: aiohttp.ClientResponse, body: bytes) -> Megalfs
     if status in {401, 403}:
         kind = NotAuthorisedError if status == 401 else ForbiddenError
         return kind(f"{url} refused ({status}): {said or 'no reason given'}")
-    if status in {404, 405, 410, 501}:  # the last of GitLab, where LFS is switched off
+    if status in {404, 405, 410, 501}:  # GitLab answers 501 if LFS is switched off
         is_server = said and status != 501
         return (
             NotFoundError(f"{url} does not exist: {said}")
@@ -278,7 +279,7 @@ def _refusal(url: str, response: aiohttp.ClientResponse, body: bytes) -> Megalfs
 
 
 def _message(body: bytes) -> str:
-    """Why, in the server's own words."""
+    """The server's error message."""
     document = None
     with suppress(ValueError, RecursionError):
         document = json.loads(body)

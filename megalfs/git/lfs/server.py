@@ -1,13 +1,16 @@
 """A node as an LFS server, for people without megalfs: Batch API, basic transfer, verify, locks.
 
-`http://NODE/<repo>.git/info/lfs`, as git-lfs derives it from a git URL. Objects are the node's blobs: a
-download leads to `/v1/file/<oid>`, which knows Range; an upload becomes a blob that is served at once. What the node
-says that it has, it has looked at just now, and what a push relies on lies in the node's own keeping: people delete
-their last copy on this server's word. Who has megalfs is offered the `megalfs` transfer, with peers in a header, and
-lets the node pull what it lacks instead of sending all of it.
+The URL is `http://NODE/<repo>.git/info/lfs`, as git-lfs derives it from a git URL. Objects are the node's blobs. A
+download link points to `/v1/file/<oid>`, which supports Range. An upload becomes a blob that is served at once.
 
-Reading is as open as `/v1`; writing and locking want a token, unless the node listens on loopback only and its own
-user asks. In allow-list mode everything wants one, and a token is as good as a listed key.
+Users delete their last copy when this server reports an object. So the node checks each file before reporting it, and
+keeps the objects that a push relies on in its own directory.
+
+Clients with megalfs are offered the `megalfs` transfer, which lists peers in a header. Instead of uploading a whole
+object, they let the node pull the chunks that it lacks.
+
+Read access is the same as for `/v1`. Writing and locking need a token, unless the node listens on loopback only and the
+client is its own user. In allow-list mode every request needs a token, and a token counts as a listed key.
 
 https://github.com/git-lfs/git-lfs/tree/main/docs/api
 """
@@ -72,7 +75,7 @@ class _Object(Struct):
 
 
 class _Looked(Struct):
-    """An object that somebody asked for. `others`: who announced it here; `fault`: why it is no object."""
+    """A requested object. `others` are the peers that announced it here; `fault` says why it is invalid."""
 
     wanted: _Object
     is_here: bool = False
@@ -88,7 +91,7 @@ class _BatchBody(Struct):
 
     @property
     def transfer(self) -> str:
-        """The way that we prefer of those that the client knows; raises UsageError."""
+        """The preferred transfer adapter among those that the client offers; raises UsageError."""
         offered = self.transfers or ["basic"]
         for each in ("megalfs", "basic"):
             if each in offered:
@@ -110,11 +113,11 @@ class _Listing(Struct):
 
 
 class LoginNeededError(Exception):
-    """Writing without a good token."""
+    """The request needs a valid token."""
 
 
 def _answers(handler: Handler) -> Handler:
-    """Errors as the API wants them: JSON with a message, which git-lfs shows."""
+    """Converts a handler's errors to the API's format: JSON with a message, which git-lfs shows."""
 
     async def run(request: web.Request) -> web.StreamResponse:
         try:
@@ -181,25 +184,25 @@ class LfsServer:
             found.append(web.route(method, PREFIX + path, _answers(handler)))
         return found
 
-    # --- who ---------------------------------------------------------------------------------------------------
+    # --- access ------------------------------------------------------------------------------------------------
 
     def _is_let_in(self, request: web.Request) -> bool:
-        """Past the allow-list: our own routes, which ask for a token, and a download with one."""
+        """Whether a request skips the allow-list: LFS routes, which check tokens, and downloads with a token."""
         if _OURS.fullmatch(request.path):
             return True
         is_download = request.method in {"GET", "HEAD"} and _DOWNLOAD.fullmatch(request.path)
         return bool(is_download) and self._user(request) is not None
 
     def _user(self, request: web.Request) -> str | None:
-        """Whose good token came along."""
+        """The user whose valid token is in the request."""
         name, token = basic_login(request.headers.get("Authorization", ""))
         return name if token and self._users.is_token_of(name, token) else None
 
     def _writer(self, request: web.Request) -> str:
-        """The name of who may write.
+        """Checks write access, and returns the user's name.
 
         Raises:
-            LoginNeededError: nobody who may.
+            LoginNeededError: the client has no write access.
         """
         user = self._user(request)
         if user is None and (self._node.guard.allow_keys or not is_own_user(request, self._node.host)):
@@ -207,7 +210,7 @@ class LfsServer:
         return user or basic_login(request.headers.get("Authorization", ""))[0] or "local"
 
     def _check_reader(self, request: web.Request) -> None:
-        """Reading is open, but for a node that answers only to whom it knows; raises LoginNeededError."""
+        """Checks read access, which is open except in allow-list mode; raises LoginNeededError."""
         if self._node.guard.allow_keys:
             self._writer(request)
 
@@ -235,7 +238,7 @@ class LfsServer:
         return _json({"transfer": transfer, "objects": answers, "hash_algo": "sha256"})
 
     def _may_read(self, request: web.Request) -> Callable[[Oid], bool]:
-        """Whether who asks gets a blob; for any thread."""
+        """A function that tells whether this client may read a blob. Any thread may call it."""
         is_local, key = self._node.guard.is_local(request), self._node.guard.key_of(request)
         return lambda oid: is_local or self._node.may_read(key, oid)
 
@@ -248,7 +251,7 @@ class LfsServer:
             is_here = self._is_here(repo, oid, operation)
             if may_read(oid):
                 self._check_size(oid, wanted.size)
-            else:  # who would upload it may know no more of it than its SHA-256
+            else:  # the client must upload the object, since it may know only the SHA-256
                 is_here = False
         except UsageError as error:
             return _Looked(wanted, fault=str(error))
@@ -257,7 +260,7 @@ class LfsServer:
     async def _object(
         self, way: ClientRoute, repo: str, found: _Looked, operation: str, silent: set[str], *, is_ours: bool
     ) -> dict[str, object]:
-        """What to do with one object, or what is wrong with it."""
+        """The batch entry for one object: its actions, or its error."""
         answer: dict[str, object] = {"oid": found.wanted.oid, "size": max(0, found.wanted.size)}
         if found.fault:
             return {**answer, "error": {"code": 422, "message": found.fault}}
@@ -281,7 +284,7 @@ class LfsServer:
         return answer
 
     def _is_here(self, repo: str, oid: Oid, operation: str) -> bool:
-        """Who downloads wants the bytes now; who would have uploaded relies on us from now on."""
+        """Whether the node has an object. A download needs it only now, but a skipped upload needs it kept."""
         if operation == "upload":
             return self._objects.keep(oid, may_copy=False)
         with suppress(MegalfsError):
@@ -294,15 +297,15 @@ class LfsServer:
             raise UsageError(f"it has {blob.size} bytes")
 
     def _others(self, oid: Oid) -> list[str]:
-        """Who announced the object here."""
+        """The peers that announced the object here."""
         return [str(HostPort(peer.host, peer.port)) for peer, _ in self._node.announcer.peers_of(oid)]
 
     async def _holders(self, oid: Oid, others: Sequence[str], silent: set[str]) -> list[str]:
-        """Who announced an object that is not here, and has it now: people without megalfs get it there.
+        """Finds a peer that has an object which this node lacks. Clients without megalfs download it there.
 
         Args:
-            others: who announced it.
-            silent: those who did not answer; they are not asked about the next object.
+            others: the peers that announced the object.
+            silent: the peers that did not answer; they are not asked about the next object.
         """
         for peer in [each for each in others if each not in silent][:PEERS_ASKED_MAX]:
             try:
@@ -329,10 +332,10 @@ class LfsServer:
         return _json({})
 
     async def _pull(self, request: web.Request) -> web.StreamResponse:
-        """Instead of an upload: the client hands its manifest over, and the node pulls the chunks that it lacks.
+        """Replaces an upload: the client sends its manifest, and the node pulls the chunks that it lacks.
 
-        They come over a peer session that the client dialled, so it may be behind NAT; what came before it
-        went away is kept, as of any pull.
+        The chunks come over a peer session that the client dialled, so the client may be behind NAT. If it disconnects,
+        the received chunks are kept, as in any pull.
         """
         self._writer(request)
         manifest, signatures, caller = await read_offer(request)
@@ -349,7 +352,7 @@ class LfsServer:
         may_know = await for_asker(self._may_read(request), oid)
         if not may_know:
             with suppress(LoginNeededError):
-                self._writer(request)  # who has just uploaded it
+                self._writer(request)  # a writer may verify what it has just uploaded
                 may_know = True
         if blob is None or not is_here or not may_know or blob.size != wanted.size:
             raise NotFoundError(f"no object {oid} of {wanted.size} bytes here")
@@ -376,7 +379,7 @@ class LfsServer:
         self._check_reader(request)
         repo, query = request.match_info["repo"], request.query
         if not await for_asker(self._shared.is_open, repo):
-            self._writer(request)  # also where there is none: that there is a private one is private, too
+            self._writer(request)  # also for unknown repositories, to hide which private ones exist
 
         def find() -> web.Response:
             found, cursor = self._locks.find(
@@ -426,7 +429,7 @@ LINES_TYPE = "application/x-ndjson"
 async def respond(
     request: web.Request, replies: AsyncGenerator[dict[str, object], None]
 ) -> web.StreamResponse:
-    """Sends replies as lines of JSON as they come; whoever left ends the iteration, and so the transfer."""
+    """Streams replies as JSON lines. If the client disconnects, the iteration and the transfer end."""
     response = web.StreamResponse(headers={"Content-Type": LINES_TYPE})
     await response.prepare(request)
     try:

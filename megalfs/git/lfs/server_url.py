@@ -1,10 +1,9 @@
-"""The URL of a repository's LFS server: as git-lfs derives it from a remote, and as a repository that asks for megalfs
-spells it.
+"""Derives the URL of a repository's LFS server as git-lfs does, and spells it so that it selects megalfs.
 
-A repository may not name a transfer agent; git-lfs ignores that, for safety. So its `lfs.url` is the ordinary one, with
-the last letter of the scheme as a capital: `httpS://host/repo.git/info/lfs`. That is the same URL to git-lfs and to
-every other program, so nobody needs megalfs. Who has run `megalfs lfs install` has an `insteadOf` for these spellings,
-which nobody types, and git-lfs asks the agent.
+For safety, git-lfs ignores a transfer agent that a repository names. So the repository has an ordinary `lfs.url`, with
+the last letter of the scheme in upper case: `httpS://host/repo.git/info/lfs`. git-lfs and all other programs treat that
+as the same URL, so the repository works without megalfs. `megalfs lfs install` adds an `insteadOf` rule for these
+otherwise unused spellings, which makes git-lfs use the agent.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _SCP = re.compile(r"(?:(?P<user>[\w.-]+)@)?(?P<host>[A-Za-z0-9][\w.-]+):(?!/?/)(
 
 
 def spelled_url(url: str) -> str:
-    """The same URL, as megalfs knows it."""
+    """The same URL, in the spelling that selects megalfs."""
     scheme, colon, rest = plain_url(url).partition(":")
     return f"{scheme[:-1]}{scheme[-1].upper()}{colon}{rest}"
 
@@ -37,7 +36,7 @@ def plain_url(url: str) -> str:
 
 
 def spelled_in(lfsconfig: str) -> str:
-    """The LFS server that a `.lfsconfig` names as one who asks for megalfs does; empty when it does not."""
+    """The LFS server in a `.lfsconfig`, if its spelling selects megalfs; else empty."""
     found = _SPELLED.search(lfsconfig)
     return plain_url(found[1]) if found else ""
 
@@ -65,7 +64,7 @@ def server_of(remote: str, directory: Path) -> str:
 
 
 def usual_server(settings: LfsSettings, remote: str, directory: Path, *, is_push: bool) -> str:
-    """The LFS server that git-lfs asks by itself: as somebody set it, or as it follows from the git remote."""
+    """The LFS server that plain git-lfs uses: the configured one, or the one derived from the git remote."""
     found = settings.server(is_push=is_push) or settings.remote_server(remote, is_push=is_push)
     if found:
         return settings.rewritten(found, is_push=is_push)
@@ -85,9 +84,9 @@ def ssh_url(remote: str) -> str:
 
 
 def server_beside(server: str, remote: str, directory: Path = Path("/")) -> str:
-    """The LFS server of a git remote on the host of a known one, as of a fork, or after a new name; else empty.
+    """The LFS server of a git remote on the same host as `server`, such as a fork or a renamed repository.
 
-    Nobody said that another host has one.
+    Returns an empty string for any other host, which may not have an LFS server.
     """
     known, by_ssh = urlsplit(server), ssh_url(remote)
     # A forge names its LFS server over ssh. A node beside a plain sshd does not.
@@ -115,7 +114,7 @@ def without_ssh(server: str, configured: str) -> str:
 
 
 def _repository(url: str) -> tuple[str | None, str]:
-    """Host and name."""
+    """The host and the repository name of a URL."""
     parts = urlsplit(url)
     return parts.hostname, parts.path.strip("/").removesuffix("/info/lfs").removesuffix(".git")
 

@@ -1,17 +1,17 @@
-"""What a node does for git-lfs: for its user's agents, with one scheduler for all of them, and as an LFS server.
+"""The node's git-lfs service: one scheduler for all agents of its user, and an LFS server.
 
-An agent asks for one object after another on one connection, and reads lines of JSON until one says how it ended. When
-it goes away (Ctrl-C, `kill -9`) the connection breaks and, with nobody left who wants it, so does the pull; its
-partial stays.
+An agent requests one object after another on one connection, and reads JSON lines until it gets the result. If the
+agent exits (Ctrl-C, `kill -9`), the connection breaks. The pull then stops unless another agent waits for it, and its
+partial is kept.
 
-    root/lfs/<oid>                the node's own name of every object: git-lfs has a hard link of it, or a reflink
+    root/lfs/<oid>                the node's own file for every object: git-lfs has a hard link of it, or a reflink
     <lfs storage>/megalfs/        partials and objects where the storage is on another file system than the root;
                                   hand-overs, `<oid>.<random>.out`, which git-lfs renames to their place
 
-Nobody edits files of either store, so hard links between them are safe; `store/stamp.py` says how such a
+Files in both stores are never edited, so hard links between them are safe; `store/stamp.py` says how such a
 file is watched. Files a person published are never hard-linked into a git store.
 
-What this layer adds to a running node: the entry points hand it to `node.api.run_node`.
+The entry points add this service to a node by passing it to `node.api.run_node`.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ log = logging.getLogger(__name__)
 
 LINE_BYTES_MAX = 1 << 20
 CONTEXT_S_MAX = 5.0
-LOGIN_S_MAX = 600.0  # somebody looks for his password
-GONE_S = 1.0  # how soon it is noticed that nobody types any more
+LOGIN_S_MAX = 600.0  # the user may have to look up a password
+GONE_S = 1.0  # how often to check that the prompting agent is still connected
 
-_AGENT: ContextVar[web.StreamResponse] = ContextVar("agent")  # for which something is done
+_AGENT: ContextVar[web.StreamResponse] = ContextVar("agent")  # the agent that the current task serves
 
 
 class LfsService:
-    """Routes below `/v1/local/lfs/`, for who holds the root's token; those of `LfsServer` for everybody."""
+    """Serves `/v1/local/lfs/` to clients with the root's token, and the routes of `LfsServer` to all clients."""
 
     def __init__(self, node: PeerNode, repos: Repos | None = None, links: Links | None = None) -> None:
         self._node = node
@@ -78,13 +78,13 @@ class LfsService:
         self.downloads = Downloads(node, self.objects, self.intake, *others)
         self._uploads = LfsUploads(node, self.objects, self.intake, self.downloads.small, *others)
         self._server = LfsServer(node, self.downloads, self.objects, self.intake, self.shared, self._trackers)
-        self.asked = 0  # questions of agents
-        self._contexts: dict[str, asyncio.Future[dict[str, object]]] = {}  # of each run, by its first agent
-        # and the run of git-lfs that each is of
+        self.asked = 0  # the number of agent requests
+        self._contexts: dict[str, asyncio.Future[dict[str, object]]] = {}  # by run, sent by its first agent
+        # the git-lfs run of each connected agent
         self._agents: dict[asyncio.Task[web.StreamResponse], str] = {}
-        self._first: dict[str, Transfer] = {}  # of each run, so its context is parsed once
+        self._first: dict[str, Transfer] = {}  # each run's first transfer, so its context is parsed once
         self._busy: dict[web.StreamResponse, web.Request] = {}  # agents that wait for an answer
-        self._logins: dict[str, asyncio.Future[object]] = {}  # that an agent asks its user for, by server
+        self._logins: dict[str, asyncio.Future[object]] = {}  # open login prompts, by server
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
         """As `node.node.Service`."""
@@ -102,7 +102,7 @@ class LfsService:
         await self.downloads.start()
 
     async def close(self) -> None:
-        """Ends what runs; partials stay."""
+        """Stops the running work. Partials are kept."""
         for task in self._agents:
             task.cancel()
         await self.downloads.close()
@@ -113,7 +113,7 @@ class LfsService:
             self._own_repos.close()
 
     async def _agent(self, request: web.Request) -> web.StreamResponse:
-        """All that one agent asks, one question after another."""
+        """Serves the requests of one agent, one after another."""
         self._check_local(request)
         response = web.StreamResponse(headers={"Content-Type": LINES_TYPE})
         await response.prepare(request)
@@ -143,7 +143,7 @@ class LfsService:
         return response
 
     async def _answers(self, question: dict[str, object]) -> AsyncGenerator[dict[str, object], None]:
-        """Progress, and how it ended."""
+        """Yields the progress of one request, then its result."""
         session = str(question.get("session"))
         try:
             if question.get("event") == "finish":
@@ -162,7 +162,7 @@ class LfsService:
                 yield {"wants": "context"}
                 return
             if question.get("event") == "verify":
-                # by the first agent of a run, and the others start when it has its answer
+                # Only the first agent of a run verifies. The others start after it has its reply.
                 if context is told:
                     await self._verify(context)
                 yield {"done": True}
@@ -172,7 +172,7 @@ class LfsService:
             transfer = self._first[session].for_object(question)
             GIT_USER.set(transfer.user)
             server = self._client.moved.newest(transfer.server)
-            if context is told:  # once a run: a clone may be a new one at the path of another
+            if context is told:  # once per run, since a new clone may reuse an old clone's path
                 await self._settle(transfer)
             work = self._uploads if question.get("event") == "upload" else self.downloads
             async with aclosing(work.run(transfer)) as replies:
@@ -186,7 +186,7 @@ class LfsService:
             yield {"error": str(error)}
 
     async def _context_of(self, session: str, told: object) -> dict[str, object] | None:
-        """What all agents of a run have in common; None for the first, which is to tell it."""
+        """The context that all agents of a run share; None for the first agent, which must send it."""
         is_first = session not in self._contexts
         known = self._contexts.setdefault(session, asyncio.get_running_loop().create_future())
         if isinstance(told, dict) and not known.done():
@@ -201,9 +201,9 @@ class LfsService:
         return None  # that agent is gone
 
     async def _log_in(self, server: str, operation: str) -> bytes:
-        """Has an agent ask its user (`log_in`): there is a terminal, and what his shell and the repository know.
+        """Asks an agent to run `log_in`, since it has the user's terminal, environment and repository settings.
 
-        The one for which the server is asked, while git-lfs waits for it; else another one that waits.
+        Uses the agent whose request needs the login, if that agent is still waiting. Otherwise uses any waiting agent.
         """
         agent = _AGENT.get(None)
         agent = agent if agent in self._busy else next(iter(self._busy), None)
@@ -220,7 +220,7 @@ class LfsService:
         return msgspec.json.encode(answer.result()) if answer.done() else b"{}"
 
     async def _settle(self, transfer: Transfer) -> None:
-        """A clone of a repository that asks for megalfs keeps to it at every commit; its user's own lfs.url stays."""
+        """Makes a clone that selects megalfs use it at every commit. A user's own lfs.url is left alone."""
         if transfer.common is not None and transfer.server:
             await asyncio.to_thread(self._settle_at, transfer, transfer.common / "config")
 
@@ -249,13 +249,13 @@ class LfsService:
         return web.json_response({"objects": await prune.run()})
 
     async def _holders(self, request: web.Request) -> web.Response:
-        """For a command: who has objects of a p2p:// remote's repository."""
+        """Tells a command which peers have objects of a p2p:// remote's repository."""
         match await self._body(request):
             case {"remote": str(remote), "oids": list(oids)}:
                 found = []
                 for oid in map(Oid.parse, map(str, oids)):
                     found.append(await self._remotes.holders(remote, oid))
-                    # The command pulls it itself.
+                    # The command does the pull itself.
                     transfer = Transfer.from_remote(oid, 0, self.objects.directory, remote)
                     await self._remotes.expect(transfer, [oid])
                 peers = dict.fromkeys(str(peer) for each in found for peer in each)
@@ -264,7 +264,7 @@ class LfsService:
                 raise UsageError("not a question for holders")
 
     async def _name_trackers(self, request: web.Request) -> web.Response:
-        """For a command: a repository names other trackers than before."""
+        """Handles a command's report that a repository's trackers have changed."""
         match await self._body(request):
             case {"urls": list(urls), "trackers": list(trackers)}:
                 self._trackers.named(map(str, urls), list(map(str, trackers)))

@@ -1,9 +1,10 @@
-"""git's configuration for the agent: once per user or system and once per clone.
+"""Writes git's configuration for the agent: once per user or system, and once per clone.
 
-A repository may not name a transfer agent itself (git-lfs ignores that, for safety). So it spells the URL of its LFS
-server as nobody else does (server_url.py), and the user's configuration leads URLs spelled so, and no others, to the
-agent. The rest of a clone's life is in one more file that its configuration includes: any commit may be checked out,
-also one from before the repository asked for megalfs, and locks go to the server itself.
+For safety, git-lfs ignores a transfer agent that a repository names. So the repository uses a special spelling for the
+URL of its LFS server (server_url.py). The user's configuration routes only URLs with that spelling to the agent.
+
+Each clone's configuration then includes one more file. That file enables the agent at every commit, even one from
+before the repository used megalfs. It also sends lock requests to the real server.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from megalfs.store.files import map_os_errors, write_atomic
 Scope = Literal["global", "system", "local"]
 
 AGENT = "megalfs"
-# Where the spelled URLs lead. git-lfs asks nobody there but for locks, and nobody listens: that fails at once, once for
-# each clone (`_settling_script`).
+# The specially spelled URLs are rewritten to this one. git-lfs contacts it only for locks. Nothing listens there, so
+# the request fails immediately, once per clone (`_settling_script`).
 AGENT_URL = f"http://{NOBODY}/type-that-again/"
-# git-lfs takes p2p:// for a host of ssh, but leaves URLs of remote helpers alone; git runs the same helper for both.
+# git-lfs mistakes p2p:// for an ssh host, but leaves remote helper URLs alone. git runs the same helper for both.
 _SCHEMES = ("p2p://", "mega://", "megalfs://")
 _ALIASES = {
     **{f"url.megalfs::{scheme}": scheme for scheme in _SCHEMES},
@@ -64,11 +65,11 @@ def stub_path() -> Path:
 
 
 def git(*argv: str, cwd: Path | None = None) -> str:
-    """What git answers.
+    """The output of git.
 
     Raises:
-        NotFoundError: there is no git.
-        StoreError: git refused; its own words.
+        NotFoundError: git is not installed.
+        StoreError: git failed; the error has git's message.
     """
     return git_as_user(*argv, cwd=cwd).decode("utf-8", "surrogateescape")
 
@@ -82,7 +83,8 @@ def _wanted(scope: Scope) -> Mapping[str, str]:
         f"{agent}.concurrent": "true",
         f"{agent}.prepush": _locks_script(),
         f"{by_url}.standalonetransferagent": AGENT,
-        # In a clone without a transfer since, locks go there: git-lfs asks for a login first, which settles the clone.
+        # Until a clone's first transfer, lock requests go to AGENT_URL. git-lfs then asks for a login first, and the
+        # credential helper configures the clone.
         f"{by_url}.access": "basic",
         f"{_LOGIN}.helper": _settling_script(scope),
         f"{by_scheme}.standalonetransferagent": AGENT,
@@ -92,9 +94,10 @@ def _wanted(scope: Scope) -> Mapping[str, str]:
 
 
 def _agent_script(scope: Scope) -> str:
-    """Starts the agent. It may be elsewhere by now, or gone: then git-lfs is rid of it, and its user told.
+    """The script that starts the agent, even if megalfs has moved.
 
-    git-lfs would say only `EOF`, in every repository that asks for megalfs, for ever.
+    If megalfs is gone, the script removes it from git's configuration and tells the user. Otherwise git-lfs would keep
+    failing with only `EOF` in every repository that uses megalfs.
     """
     python, stub = shlex.quote(sys.executable), shlex.quote(str(stub_path()))
     said = (
@@ -110,13 +113,13 @@ def _agent_script(scope: Scope) -> str:
 
 
 def _locks_script() -> str:
-    """What git's hook runs before a push (`watch_locks`): it fails when others have locked what is pushed."""
+    """The script for the pre-push hook (`watch_locks`). It fails if another user has locked a pushed file."""
     python, stub = shlex.quote(sys.executable), shlex.quote(str(stub_path()))
     return f'test -x {python} && test -f {stub} && exec {python} -I -S {stub} pre-push "$1"; exit 0'
 
 
 def _settling_script(scope: Scope) -> str:
-    """Does what `megalfs lfs install` does in a clone, in the place of a helper that knows a login."""
+    """A script that acts as a credential helper, and runs `megalfs lfs install` in the clone."""
     install = f"megalfs lfs install{'' if scope == 'global' else f' --{scope}'} >/dev/null 2>&1"
     return (
         f'!f() {{ test "$1" = get || exit; {shlex.quote(sys.executable)} -P -m {install} || {install} || '
@@ -150,7 +153,7 @@ def installed(scope: Scope | None = None) -> Mapping[str, str]:
 
 
 def install(scope: Scope) -> bool:
-    """Writes the keys; False when all of them stood there already."""
+    """Writes the keys; False if all of them were already set."""
     wanted, found = _wanted(scope), installed(scope)
     for key, value in wanted.items():
         if found.get(key) != value:
@@ -159,7 +162,7 @@ def install(scope: Scope) -> bool:
 
 
 def uninstall(scope: Scope, root: Path) -> bool:
-    """Removes the keys and nothing else, and what clones of this user include; False when there was none of it."""
+    """Removes only our keys, and the files that this user's clones include; False if no key was set."""
     found = installed(scope)
     if scope != "local":
         shutil.rmtree(root / CLONES, ignore_errors=True)
@@ -173,13 +176,13 @@ def uninstall(scope: Scope, root: Path) -> bool:
 
 
 def settle_clone(config: Path, url: str, root: Path) -> None:
-    """Makes one clone use the agent whatever commit it is at, and `url` as the server that keeps its locks.
+    """Makes one clone use the agent at every commit, and `url` as its lock server.
 
-    It includes a file of the root, so that `uninstall` ends this for all clones at once: git passes over a file that is
-    gone.
+    The clone includes a file in the root. git ignores a missing include, so `uninstall` can undo this for all clones at
+    once.
 
     Raises:
-        StoreError: somebody else writes the configuration right now.
+        StoreError: another process is writing the configuration.
     """
     watch_locks(config.parent)
     included = clone_settings(url, root)
@@ -199,10 +202,10 @@ def settle_clone(config: Path, url: str, root: Path) -> None:
 
 
 def watch_locks(git_dir: Path) -> None:
-    """Has git's hook before a push look at the locks of files that git-lfs does not keep.
+    """Extends the pre-push hook to check the locks of files that git-lfs does not track.
 
-    git-lfs looks at none in a clone with an agent, and starts no agent where only such files are pushed. It knows its
-    own hook by the first 1024 bytes, and refuses `git lfs install` where those are others. So ours stands behind them.
+    git-lfs checks no locks in a clone with an agent, and starts no agent for a push of only such files. It recognises
+    its own hook by the first 1024 bytes, and `git lfs install` fails if they differ. So our code comes after them.
     """
     hook = git_dir / "hooks" / "pre-push"
     with suppress(OSError):
@@ -215,8 +218,8 @@ def watch_locks(git_dir: Path) -> None:
 
 
 def _put_first(config: Path, text: str) -> None:
-    """Writes above everything else in a file of git's configuration, so that whatever its owner says there wins."""
-    lock = config.with_name(f"{config.name}.lock")  # git's own
+    """Prepends text to a git configuration file, so that the user's own settings override it."""
+    lock = config.with_name(f"{config.name}.lock")  # git's own lock file
     with map_os_errors(f"cannot write {str(config)!r}"):
         fd = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, config.stat().st_mode & 0o777)
         try:

@@ -32,16 +32,16 @@ class SharedLfs:
         self._store = store
         self._repos = repos
         self._objects = objects
-        self._lock = threading.Lock()  # hashing fills a core, and two may ask for one object
+        self._lock = threading.Lock()  # hashing occupies a core, and two requests may be for one object
 
     def take_in(self, name: str, oid: Oid, *, is_for_us: bool = False) -> bool:
-        """Whether the node has an object now, after a look into the storage of one repository. Blocks.
+        """Imports an object from a repository's LFS storage, and returns whether the node has it now. Blocks.
 
         Args:
-            is_for_us: else what no branch or tag shows stays where it is: it was taken back, or is of a stash.
+            is_for_us: also import an object that no branch or tag references, such as a withdrawn or stashed one.
 
         Raises:
-            IntegrityError: the storage holds something else under that name.
+            IntegrityError: the file in the storage does not match its oid.
         """
         if self._store.holds(oid) and self._repos.access.may_read(None, oid):
             return True
@@ -53,7 +53,7 @@ class SharedLfs:
         return self._store.holds(oid)
 
     def _look(self, name: str, oid: Oid, *, is_for_us: bool) -> Path | None:
-        """An object that may be taken in, once it is noted whom it is for."""
+        """Records the readers of an object, and returns its path if it may be imported."""
         try:
             repo = self._repos.served(name)
         except MegalfsError:
@@ -74,7 +74,7 @@ class SharedLfs:
 
     @asynccontextmanager
     async def coming(self, repo: RepoId | None, oid: Oid) -> AsyncIterator[None]:
-        """While the bytes of an object come for a repository: a private one's are for its readers from the first on."""
+        """Wraps an object's transfer. An object of a private repository is restricted from its first byte."""
         if repo is None:
             yield
             return
@@ -88,20 +88,21 @@ class SharedLfs:
                 await asyncio.to_thread(self.expect_no_more, repo, oid)
 
     def expect(self, repo: RepoId, oids: Iterable[Oid]) -> list[Oid]:
-        """Before objects come for a repository: as `AccessRules.restrict_pending`. Blocks.
+        """Applies `AccessRules.restrict_pending` before objects arrive for a repository. Blocks.
 
-        Those that are here came from elsewhere: that one more repository names them neither opens nor closes them.
+        Objects that are already here came from elsewhere. A reference from one more repository does not change their
+        access.
         """
         if not self._repos.access.readers(repo):
             return []
         return self._repos.access.restrict_pending(repo, [oid for oid in oids if not self._store.holds(oid)])
 
     def expect_no_more(self, repo: RepoId, oid: Oid) -> None:
-        """An object did not come. Blocks."""
+        """Undoes `expect` for an object that did not arrive. Blocks."""
         self._repos.access.release_pending(repo, oid, is_here=self._store.holds(oid))
 
     def restrict_history(self, repo: Repo, commits: Sequence[str]) -> None:
-        """Large files of a repository of ours that git-lfs brought here before it was private. Blocks."""
+        """Restricts the objects that git-lfs stored here before our repository became private. Blocks."""
         if commits:
             named = [each.oid for each in pointers_of(Path(repo.path), commits, with_history=True)]
             own = self._objects.directory
@@ -110,7 +111,7 @@ class SharedLfs:
             )
 
     def hide(self, repo: Repo, oids: Iterable[Oid]) -> None:
-        """What a repository of ours has and does not show is for us alone, as long as that is so. Blocks."""
+        """Restricts objects of our repository to our own key while no branch or tag references them. Blocks."""
         storage = storage_of(Path(repo.path))
         for oid in oids:
             self._repos.access.set_readers(storage, {self._store.root.public_key()})
@@ -118,8 +119,8 @@ class SharedLfs:
             self._repos.access.release_pending(repo.id, oid, is_here=True)
 
     def take_back(self, repo: Repo, before: Iterable[str], now: Iterable[str]) -> None:
-        """Hides the large files that only commits of before name, unless they are here for another reason. Blocks."""
-        with suppress(StoreError):  # git has thrown away what was there before
+        """Hides objects that only withdrawn commits reference, unless they are here for another reason. Blocks."""
+        with suppress(StoreError):  # git has already deleted the old commits
             revisions = [*before, *(f"^{tip}" for tip in now)]
             gone = [each.oid for each in pointers_of(Path(repo.path), revisions, with_history=True)]
             self.hide(
@@ -127,7 +128,7 @@ class SharedLfs:
             )
 
     def _is_elsewhere(self, repo: Repo, oid: Oid) -> bool:
-        """Whether somebody published an object by itself, or a repository that is here shows it."""
+        """Whether an object was published separately, or a branch or tag of a local repository references it."""
         blob, tree = self._store.find(oid), Path(repo.path.removesuffix("/.git"))
         places = [each.path for each in blob.places] if blob else []
         return any(
@@ -135,11 +136,11 @@ class SharedLfs:
         ) or any(is_shown(Path(each.path), oid) for each in self._repos.all() if each.path)
 
     def came(self, repo: RepoId, oid: Oid) -> None:
-        """As `AccessRules.add_readers_of`; who works in the repository finds the object where git-lfs looks for it."""
+        """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage."""
         self._repos.access.add_readers_of(repo, oid)
         row = self._repos.find(repo)
         if row is not None and Path(row.path).name == ".git":
-            with suppress(MegalfsError, OSError):  # it is here all the same
+            with suppress(MegalfsError, OSError):  # the node still has the object
                 self._objects.give(oid, storage_of(Path(row.path)))
 
     def named(self, name: str) -> RepoId | None:
@@ -149,15 +150,15 @@ class SharedLfs:
         return None
 
     def is_open(self, name: str) -> bool:
-        """Whether a URL of this node means a repository that everybody may read. Blocks."""
+        """Whether a URL of this node names a public repository. Blocks."""
         repo = self.named(name)
         return repo is not None and self._repos.access.may_read(None, repo)
 
 
 def expect_from(storage: Path, store: Store, oids: Iterable[Oid]) -> None:
-    """Before objects are taken in from git-lfs's storage for us: whom they are for, if that is of a repository of ours.
+    """Records the readers of objects before we import them from a git-lfs storage for our own use. Blocks.
 
-    Blocks.
+    Does nothing unless the storage belongs to one of our repositories.
     """
     if (store.root.host / REPOS_NAME).exists():
         with closing(Repos(store.root)) as repos:

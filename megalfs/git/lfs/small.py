@@ -1,9 +1,9 @@
-"""Small objects, brought together and laid ready.
+"""Prefetches small objects in groups.
 
-git-lfs asks for one after another, eight at a time, and never says what it wants next. But that is in the commit that
-it checks out or pushes: once it has asked for a few, the others of that commit are fetched, or taken into the store,
-many at once. Each is laid ready in a directory, where the agents find it without asking the node. What turns out not
-to be wanted is at most twice what was, or a few megabytes.
+git-lfs requests objects singly, eight at a time, and never says which come next. But the commit that it checks out or
+pushes lists them. After a few requests, the node fetches or imports the commit's other objects, many at once. It links
+each into a "ready" directory, where the agents find it without asking the node. Unneeded prefetches amount to at most
+twice the needed bytes, or a few megabytes.
 """
 
 from __future__ import annotations
@@ -46,12 +46,13 @@ log = logging.getLogger(__name__)
 
 GATHER_S = 0.003  # the other agents of one git-lfs ask within that time
 LAG_S = 0.03
-AHEAD_MIN = 4  # asked for before anything is fetched unasked: a few files are no checkout
+AHEAD_MIN = 4  # requests before prefetching starts: a few files do not indicate a checkout
 AHEAD_BYTES = 16 << 20
 AHEAD_FILES = 1000
-GROUP_FILES = 100  # recorded in one go; nobody reads the index meanwhile, and the agents wait for them
-PEERS_S = 5.0  # how long the trackers' answer is good
-# The commit that git-lfs works for: HEAD in a clone or a pull of its own; one of the others while git moves HEAD.
+GROUP_FILES = 100  # files recorded at once; index readers and agents wait meanwhile
+PEERS_S = 5.0  # how long the trackers' answer is cached
+# Candidates for the commit that git-lfs works on. It is HEAD in a clone or `git lfs pull`, and one of the others while
+# git moves HEAD.
 REVISIONS = ("HEAD", "FETCH_HEAD", "MERGE_HEAD")
 REFS_MAX = 20
 
@@ -59,20 +60,20 @@ REFS_MAX = 20
 class _Run(Struct):
     """One run of git-lfs."""
 
-    ready: Path  # where objects are laid
-    count: int = 0  # of small objects that it asked for,
-    bytes: int = 0  # and their size
+    ready: Path  # the directory for prefetched objects
+    count: int = 0  # the number of requested small objects
+    bytes: int = 0  # their total size
     wanted: dict[Oid, int] = field(default_factory=dict)  # asked for, and not being fetched yet
     coming: dict[Oid, asyncio.Event] = field(default_factory=dict)
     seen: set[Oid] = field(default_factory=set)
     laid: dict[str, int] = field(default_factory=dict)  # ready and not taken yet, by name
     taken: tuple[int, int] = (0, 0)  # objects that were ready, and their bytes
-    ahead: dict[Oid, int] | None = None  # the small objects of its commit; None: not looked at
+    ahead: dict[Oid, int] | None = None  # the small objects of the commit; None until they are listed
     peers: list[HostPort] = field(default_factory=list)
     peers_until: float = 0.0
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # of what is ahead
-    guard: threading.Lock = field(default_factory=threading.Lock)  # of what is laid
-    next: asyncio.Task[None] | None = None  # has not looked yet what is wanted
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # protects `ahead`
+    guard: threading.Lock = field(default_factory=threading.Lock)  # protects `laid`
+    next: asyncio.Task[None] | None = None  # the task that has not read `wanted` yet
     tasks: Tasks = field(default_factory=Tasks)
 
 
@@ -105,7 +106,7 @@ class _Claims:
 
 
 class SmallObjects:
-    """Those that agents of this user want."""
+    """The small objects that this user's agents request."""
 
     def __init__(
         self,
@@ -127,12 +128,12 @@ class SmallObjects:
         shutil.rmtree(self._ready, ignore_errors=True)
 
     async def close(self) -> None:
-        """Ends what runs."""
+        """Ends all runs."""
         for session in list(self._runs):
             await self.ended(session)
 
     async def ended(self, session: str) -> None:
-        """A run of git-lfs is over: what it did not take is put away."""
+        """Ends a git-lfs run, and removes the ready files that it did not take."""
         if (run := self._runs.pop(session, None)) is not None:
             await run.tasks.close()
             for coming in run.coming.values():
@@ -140,12 +141,12 @@ class SmallObjects:
             await asyncio.to_thread(shutil.rmtree, run.ready, ignore_errors=True)
 
     def ready(self, session: str) -> str:
-        """Where the agents of a run find objects under their names; empty when there is no such place yet."""
+        """The directory where a run's agents find objects by oid; empty if there is none yet."""
         run = self._runs.get(session)
         return str(run.ready) if run is not None and run.ahead else ""
 
     async def find(self, transfer: Transfer) -> Path | None:
-        """Where an object lies that comes unasked, once it does; None for any other."""
+        """Waits for a prefetched object and returns its path; None for any other object."""
         run = self._runs.get(transfer.session)
         if run is None:
             return None
@@ -163,7 +164,7 @@ class SmallObjects:
         self._go_on(run, self._fetch_ahead(run, transfer, remotes))
 
     async def fetch(self, transfer: Transfer, remotes: LfsServers, told: Iterable[HostPort]) -> Path | None:
-        """Where an object lies that one of the peers had; None: look into the store, and then for others."""
+        """Fetches an object and returns its path. On None, the caller checks the store and then other sources."""
         run = self._asked(transfer)
         if (path := run.ready / str(transfer.oid)).is_file():  # it came since the caller looked
             return path
@@ -175,10 +176,10 @@ class SmallObjects:
         return await self.find(transfer)
 
     def pushed(self, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]) -> None:
-        """git-lfs pushed an object to no server.
+        """Records that git-lfs pushed an object that goes to no server, and imports the next objects early.
 
         Args:
-            bring: what is to be done with each beside taking it into the store. Blocks.
+            bring: a blocking function that is called for each of those objects.
         """
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
@@ -203,7 +204,7 @@ class SmallObjects:
 
     @staticmethod
     def _go_on(run: _Run, work: Coroutine[None, None, None]) -> None:
-        """Begins some work; what is asked for until it looks is its to do as well."""
+        """Starts the work, unless a pending task will pick up the new request anyway."""
         if run.next is not None:
             work.close()
             return
@@ -250,7 +251,7 @@ class SmallObjects:
         group: dict[Oid, int],
         arrived: Callable[[Oid, str | MegalfsError], None],
     ) -> None:
-        """Gets what the peers have of these; the rest is for the ordinary way, which can wait and explain."""
+        """Gets the objects that the peers have. An ordinary pull handles the rest: it can wait and explain errors."""
         now = asyncio.get_running_loop().time()
         if group and now > run.peers_until:
             found = await find_peers(self._node, remotes.sources, group, uses_lan=False)
@@ -307,7 +308,7 @@ class SmallObjects:
                     claims.release(oid)
 
     def _next(self, run: _Run, transfer: Transfer) -> dict[Oid, int]:
-        """Some of what git-lfs will ask for soon; nothing when enough of that is ready. Blocks."""
+        """The next objects to prefetch; empty if enough are ready. Blocks."""
         if run.count <= AHEAD_MIN or transfer.git_dir is None:
             return {}
         self._count_taken(run)
@@ -326,7 +327,7 @@ class SmallObjects:
 
     @staticmethod
     def _count_taken(run: _Run) -> None:
-        """Adds up what the agents found. Blocks."""
+        """Counts the ready objects that the agents have taken. Blocks."""
         with run.guard:
             left = {path.name for path in run.ready.iterdir()} if run.laid else set()
             taken = [size for name, size in run.laid.items() if name not in left]
@@ -344,7 +345,7 @@ class SmallObjects:
 
 
 def _small_objects(git_dir: Path, asked: Iterable[Oid]) -> dict[Oid, int]:
-    """Sizes of the small objects of the commit that has these; of none when no commit that is looked at has. Blocks."""
+    """The sizes of the small objects in the first commit that has any of `asked`; else empty. Blocks."""
     wanted = set(asked)
     for revision in _revisions(git_dir):
         try:

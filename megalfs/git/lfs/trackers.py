@@ -1,5 +1,6 @@
-"""Trackers that repositories name: each is told of the objects of that repository, whoever brought them here, and of
-nothing else that lies here.
+"""Announces objects to the trackers that repositories name.
+
+Each tracker learns of its repository's objects, however they got here, and of no other local blob.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.transfer import Transfer
     from megalfs.node.node import PeerNode
 
-OBJECTS_MAX = 100_000  # that one tracker is told of
+OBJECTS_MAX = 100_000  # announced to one tracker
 REPOSITORIES_MAX = 10_000
 FILE = "trackers.json"
 
 
 class RepositoryTrackers:
-    """What the node's announcer is to tell them."""
+    """Tells the node's announcer which objects to announce to each repository's trackers."""
 
     def __init__(self, node: PeerNode, directory: Path) -> None:
         self._node = node
@@ -36,15 +37,16 @@ class RepositoryTrackers:
         self._repositories: dict[str, list[str]] = {}
 
     def holds(self, transfer: Transfer, remotes: LfsServers, oids: Iterable[Oid] | None = None) -> None:
-        """The repository's trackers may hear of the transfer's object, or of these, once the node has them."""
+        """Announces `oids`, or the transfer's object, to the repository's trackers once the node has them."""
         trackers = [url for url in remotes.sources.trackers if url not in self._node.settings.trackers]
         self.named((transfer.server, transfer.remote_url(is_push=False)), trackers)
         self._tell([transfer.oid] if oids is None else list(oids), trackers)
 
     def named(self, urls: Iterable[str], trackers: list[str]) -> None:
-        """The repository at these URLs names these trackers now: what others were told of it they have to know.
+        """Sets the trackers of the repository at these URLs, and moves the old trackers' announcements to them.
 
-        A tracker that other repositories still name keeps what it knows, since nobody here knows what is of which.
+        A tracker that other repositories still name keeps its announcements, because the node does not record which
+        object belongs to which repository.
         """
         for name in filter(None, map(_last_part, urls)):
             before = self._repositories.get(name, [])
@@ -55,11 +57,11 @@ class RepositoryTrackers:
                     self._tell(self._node.announcer.scoped.pop(gone, set()), trackers)
 
     def received(self, oid: Oid, repository: str) -> None:
-        """Somebody without megalfs pushed an object to this node's LFS server."""
+        """Announces an object that a client without megalfs pushed to this node's LFS server."""
         self._tell([oid], self._repositories.get(_last_part(repository), []))
 
     def restore(self) -> None:
-        """Reads what they were told before the last stop, so that they are told again."""
+        """Loads the announcements from before the last stop, so that they are repeated."""
         with suppress(OSError, ValueError, UsageError, AttributeError, TypeError):
             document = json.loads(self._path.read_bytes())
             for tracker, oids in document["objects"].items():

@@ -1,4 +1,4 @@
-"""One object that an agent asks the node for, or hands it: parsed once, at the node's door."""
+"""An agent's request to download or upload one object. The node parses it once, on arrival."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from megalfs.git.lfs_settings import LfsSettings
 if TYPE_CHECKING:
     from megalfs.config import Settings
 
-# Our LFS server tells in this header of an action who has the object; other servers send nothing like it.
+# Our LFS server lists the holders of an object in this header of an action. Other servers do not send it.
 PEERS_HEADER = "Megalfs-Peers"
 HINTS_MAX = 16
 
 
 class Action(Struct, frozen=True):
-    """Where an LFS server has an object, or wants it; `authenticated` when nobody needs to log in there."""
+    """An LFS server's download or upload link. `authenticated` means that it needs no login."""
 
     href: str
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class Action(Struct, frozen=True):
 
     @property
     def hints(self) -> list[HostPort]:
-        """Peers that have the object, by the server's word."""
+        """The peers that have the object, according to the server."""
         text = next((v for name, v in self.headers.items() if name.lower() == PEERS_HEADER.lower()), "")
         return [HostPort.parse(part.strip()) for part in text.split(",")[:HINTS_MAX] if part.strip()]
 
@@ -81,21 +81,21 @@ class _TransferBody(_ObjectBody):
 
 
 class Transfer(Struct, frozen=True):
-    """What the agent knows.
+    """One object's transfer, with the agent's context.
 
     Attributes:
-        storage: of git-lfs, for this clone.
-        session: which run of git-lfs it is for.
+        storage: the git-lfs storage of this clone.
+        session: identifies the git-lfs run.
         git: values of git's configuration.
-        text, where: the repository's `.megalfs.toml`, and where that was found.
-        remote: a name, or a URL.
-        common, git_dir: of the clone, and of this work tree.
-        top: where relative paths begin.
-        server: the LFS server that the repository names, when it asks for megalfs.
+        text, where: the repository's `.megalfs.toml`, and where it was found.
+        remote: the name or URL of the git remote.
+        common, git_dir: the git directories of the clone and of this work tree.
+        top: the base of relative paths.
+        server: the LFS server that the repository names, if it selects megalfs.
         mode: the permissions of objects in this clone.
         commits: the range that a push sends, as `git rev-list` takes it.
-        locked: why objects may not be pushed, by their names; all of them under an empty one.
-        user: whose settings count, also for requests to servers.
+        locked: the reasons why objects may not be pushed, by oid. The empty key applies to all objects.
+        user: the user whose settings apply, also to requests to servers.
     """
 
     oid: Oid
@@ -119,13 +119,13 @@ class Transfer(Struct, frozen=True):
 
     @classmethod
     def from_peers(cls, oid: Oid, size: int, storage: Path, peers: Sequence[HostPort]) -> Transfer:
-        """One that a node does for itself: the object comes from `peers`."""
+        """A transfer that the node starts itself, to pull the object from `peers`."""
         action = Action("", {PEERS_HEADER: ", ".join(map(str, peers))})
         return cls(oid, size, storage, None, action, session="", git={}, text="", where="")
 
     @classmethod
     def from_remote(cls, oid: Oid, size: int, storage: Path, url: str) -> Transfer:
-        """One that a node does for itself: the object comes from whoever holds the repository of a p2p:// URL."""
+        """A transfer that the node starts itself, to pull the object from the holders of a p2p:// repository."""
         return cls(oid, size, storage, None, None, session="", git={}, text="", where="", remote=url)
 
     @classmethod
@@ -133,7 +133,7 @@ class Transfer(Struct, frozen=True):
         """Reads an agent's request.
 
         Raises:
-            UsageError: it is none.
+            UsageError: the request is invalid.
         """
         try:
             found = msgspec.convert(body, _TransferBody)
@@ -175,12 +175,14 @@ class Transfer(Struct, frozen=True):
         )
 
     def remote_url(self, *, is_push: bool) -> str:
-        """The URL of the git remote: git-lfs tells its name, or the URL itself where it has none."""
+        """The URL of the git remote. git-lfs passes the remote's name, or the URL if it has no name."""
         return self.user.settings.remote_url(self.remote, is_push=is_push)
 
     def push_servers(self) -> list[str]:
-        """The LFS servers that a push reaches: those that the user chose, or the pushed remote's own, as of a fork, and
-        what the repository names.
+        """The LFS servers that a push goes to.
+
+        The user's choice wins. Otherwise they are the remote's own server, such as a fork's, and the server that the
+        repository names.
         """
         settings = self.user.settings
         chosen = settings.users("lfs.pushurl") or settings.users("lfs.url") or settings.get("lfs.pushurl")
@@ -198,7 +200,7 @@ class Transfer(Struct, frozen=True):
         return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
 
     def remotes(self, settings: Settings, told: Sequence[HostPort] = ()) -> LfsServers:
-        """Whom to ask for it; `told` are those of a p2p:// remote. Blocks; raises UsageError."""
+        """The sources of the object. `told` are peers that a p2p:// remote reported. Blocks; raises UsageError."""
         hints = self.action.hints if self.action is not None else []
         remote = self.remote_url(is_push=False)
         found = self.user.settings

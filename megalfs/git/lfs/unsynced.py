@@ -39,14 +39,14 @@ class Unsynced:
         self._pulls: Counter[Oid] = Counter()
 
     def add(self, oid: Oid, path: Path) -> None:
-        """An object will be at a path, and not be synced; raises StoreError."""
+        """Records that an object will be written to a path without a sync; raises StoreError."""
         with self._lock:
             self._paths[str(oid)] = str(path)
             self._write()
             self._pulls[oid] += 1
 
     def settle(self, oid: Oid) -> None:
-        """Syncs an object, or finds that it is not there; raises StoreError."""
+        """Syncs an object if it exists, and takes it off the list; raises StoreError."""
         with self._lock:
             self._pulls[oid] -= 1
             if self._pulls[oid]:  # a later pull of the object syncs it
@@ -66,7 +66,7 @@ class Unsynced:
                 self._write()
 
     def withdraw(self) -> list[Oid]:
-        """Stops offering what an earlier node left on the list, and returns it: hash it again."""
+        """Stops offering the objects that an earlier node left on the list, and returns them for `recheck`."""
         found = []
         with suppress(OSError, ValueError, UsageError):
             for name, path in json.loads(self._path.read_bytes()).items():
@@ -76,7 +76,7 @@ class Unsynced:
         return found
 
     def recheck(self, oids: list[Oid]) -> None:
-        """Hashes what `withdraw` returned; what is whole is offered again, the rest forgotten."""
+        """Hashes the objects that `withdraw` returned. Intact ones are offered again, and the rest are forgotten."""
         for oid in oids:
             if not self._store.recheck(oid):
                 log.warning("%s was damaged when this machine went down, and is forgotten", oid)

@@ -51,7 +51,7 @@ class _Push(Struct):
 
 
 class _Reached(Struct):
-    """How far one object is: on its way to a home once there is one, else hashed."""
+    """The progress of one object: the bytes sent to a home if there is one, else the bytes hashed."""
 
     has_home: bool
     hashed: int = 0
@@ -59,20 +59,20 @@ class _Reached(Struct):
 
     @property
     def bytes(self) -> int:
-        """What git-lfs is told; never more than what is behind us."""
+        """The progress reported to git-lfs. It never exceeds the work done."""
         return self.delivered if self.has_home else self.hashed
 
     def hash(self, count: int) -> None:
-        """So many more bytes are hashed. Called from a thread."""
+        """Adds to the hashed bytes. Called from a thread."""
         self.hashed += count
 
     def deliver(self, count: int) -> None:
-        """So many bytes are at a home; with several homes, at the one that is furthest."""
+        """Records how many bytes a home has. With several homes, the highest count wins."""
         self.delivered = max(self.delivered, count)
 
 
 class LfsUploads:
-    """What agents of this user push."""
+    """The uploads of all agents of this user."""
 
     def __init__(
         self,
@@ -92,20 +92,20 @@ class LfsUploads:
         self._client = client
         self._objects = objects
         self._sessions: dict[str, _Push] = {}
-        self._locks = [asyncio.Lock() for _ in range(LOCKS)]  # of objects: two agents may bring the same one
+        self._locks = [asyncio.Lock() for _ in range(LOCKS)]  # two agents may push the same object
 
     async def run(self, transfer: Transfer) -> AsyncGenerator[dict[str, object], None]:
-        """Progress, then `{"done": true}` once the node holds the object and has told about it.
+        """Yields progress, then `{"done": true}` once the node holds the object and has announced it.
 
         Raises:
-            MegalfsError: it could not be read, or its home did not take it.
+            MegalfsError: the object could not be read, or its home did not accept it.
         """
         if transfer.path is None:
             raise UsageError("git-lfs names no file to upload")
         if (why := transfer.locked.get("") or transfer.locked.get(str(transfer.oid))) is not None:
             raise PolicyError(why)
         if (path := await self._small.find(transfer)) is not None:
-            await asyncio.to_thread(path.unlink)  # as an agent does that finds it itself
+            await asyncio.to_thread(path.unlink)  # an agent that finds a ready file does the same
             yield {"done": True}
             return
         push = await self._push_of(transfer)

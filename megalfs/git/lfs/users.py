@@ -1,4 +1,4 @@
-"""Who may push to this node's LFS server: names with a token each; only the token's hash is kept."""
+"""The users that may push to this node's LFS server. Each has a token, and only its hash is stored."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ def basic_login(header: str) -> tuple[str, str]:
 
 
 class Users:
-    """The file `lfs/users.json` of a root, read anew each time: a token is revoked at once."""
+    """The file `lfs/users.json` of a root. It is read on every use, so a revocation takes effect at once."""
 
     def __init__(self, root: Root) -> None:
         self._path = _users_path(root)
 
     def add(self, name: str) -> str:
-        """A new token for a name; the one it had is no longer good.
+        """Creates a token for a name, and revokes the previous one.
 
         Raises:
-            UsageError: not a name.
+            UsageError: the name is invalid.
         """
         if not _NAME.match(name):
             raise UsageError(f"not a name of letters, digits, '.', '_', '@' and '-': {name[:80]!r}")
@@ -62,7 +62,7 @@ class Users:
         self._write(users)
 
     def names(self) -> list[str]:
-        """Who has a token."""
+        """The names that have a token."""
         return sorted(self._read())
 
     def is_token_of(self, name: str, token: str) -> bool:
@@ -89,5 +89,5 @@ def _users_path(root: Root) -> Path:
 
 
 def _hash(token: str) -> str:
-    # A token is random and long: no salt and no stretching make it harder to guess.
+    # A token is long and random, so salting or stretching would not make it harder to guess.
     return hashlib.sha256(b"megalfs:lfs-token:v1\0" + token.encode()).hexdigest()

@@ -74,7 +74,7 @@ class WorkTree(Struct, frozen=True):
 
     @property
     def settings(self) -> LfsSettings:
-        """What git-lfs finds here, and the agent."""
+        """The settings that git-lfs and the agent see in this work tree."""
         listed = committed = ""
         with suppress(StoreError):
             listed = git("config", "--null", "--get-regexp", WANTED_KEYS, cwd=self.top)
@@ -86,7 +86,7 @@ class WorkTree(Struct, frozen=True):
         return LfsSettings(parse_listed(listed), parse_listed(committed), own_environ())
 
     def remotes(self, settings: Settings) -> LfsServers:
-        """Whom to ask, as the agent finds it. Raises UsageError."""
+        """The repository's sources, as the agent finds them. Raises UsageError."""
         found = self.settings
         configured = found.server(is_push=False) or found.remote_server(remote_name(self.top), is_push=False)
         return find_sources(
@@ -120,7 +120,7 @@ class WorkTree(Struct, frozen=True):
         return RepositoryFile()
 
     def _committed(self, name: str) -> tuple[str, str]:
-        """What the repository itself says in a file, and where; the commit that is checked out may be older than it."""
+        """The text of a committed file, and where it was found. The checked-out commit may predate the file."""
         path = self.top / name
         if path.is_file() and not path.is_symlink():
             return decoded(path.read_bytes()), f"{name} in the work tree"
@@ -132,7 +132,7 @@ class WorkTree(Struct, frozen=True):
         return "", ""
 
     def keep_to_agent(self, settings: Settings, root: Path) -> None:
-        """What the first transfer does in any other clone (`settle_clone`); raises UsageError, StoreError.
+        """Runs `settle_clone`, as a clone's first transfer normally does; raises UsageError, StoreError.
 
         git-lfs itself sees only what is checked out, so it starts no agent in a clone that began at an old commit.
         """
@@ -142,7 +142,7 @@ class WorkTree(Struct, frozen=True):
             settle_clone(self.top / common / "config", self.remotes(settings).lock_server(server), root)
 
     def offer_agent(self, settings: Settings, root: Path) -> None:
-        """As `keep_to_agent`, unless the user has said whom git-lfs asks here; a clone does without it."""
+        """As `keep_to_agent`, unless the user has set `lfs.url`. Ignores errors, since the clone works anyway."""
         if not _config(self.top, "lfs.url"):
             with suppress(MegalfsError, OSError):
                 self.keep_to_agent(settings, root)
@@ -187,7 +187,7 @@ class WorkTree(Struct, frozen=True):
         return sorted(set(re.findall(r"\* ([0-9a-f]{64}) ", listed)))
 
     def take_in(self, store: Store, pointers: Iterable[Pointer]) -> None:
-        """Publishes what git-lfs has already, so that it is not fetched; what is damaged there is left alone."""
+        """Publishes the objects that git-lfs already has, so that they are not fetched. Skips damaged ones."""
         objects, pointers = Objects(store), list(pointers)
         expect_from(self.storage, store, (pointer.oid for pointer in pointers))
         for pointer in pointers:
@@ -198,7 +198,7 @@ class WorkTree(Struct, frozen=True):
 
 
 class WorkTreePull(Struct, frozen=True):
-    """Pointer files of one work tree that are to be replaced, and whom to ask."""
+    """The pointer files to replace in one work tree, and the sources of their objects."""
 
     tree: WorkTree
     files: tuple[PointerFile, ...]
@@ -210,10 +210,10 @@ class WorkTreePull(Struct, frozen=True):
     def plan(
         cls, targets: Sequence[str], *, include: Sequence[str], exclude: Sequence[str], settings: Settings
     ) -> WorkTreePull | None:
-        """What the targets mean when all are paths of one work tree; None for anything else.
+        """Plans the pull if all targets are paths in one work tree; else returns None.
 
         Raises:
-            UsageError: what the repository or git's configuration says is no peer or URL.
+            UsageError: the repository or git's configuration has an invalid peer or URL.
         """
         paths = [Path(target).absolute() for target in targets]
         if not paths or not all(path.exists() for path in paths):
