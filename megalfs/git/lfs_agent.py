@@ -591,8 +591,8 @@ class Agent:
         """Gives an object the permissions that it has in this repository."""
         if not os.path.isfile(path):
             raise FailedError(
-                f"the node laid it at {path!r}, where git finds nothing: it runs with other file systems mounted, "
-                "as of another job or container; type: megalfs node stop"
+                f"the node put the file at {path!r}, but git cannot see it: the node has different mounts, "
+                "such as those of another job or container; type: megalfs node stop"
             )
         if os.stat(path).st_mode & 0o777 != self._mode:
             os.chmod(path, self._mode)

@@ -90,6 +90,4 @@ def read(text: bytes, url: str, shape: type[Shape]) -> Shape:
     try:
         return msgspec.json.decode(text or b"{}", type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(
-            f"{shown_url(url)} answers with something else than it should: {error}"
-        ) from error
+        raise RemoteProtocolError(f"{shown_url(url)} sent an invalid response: {error}") from error

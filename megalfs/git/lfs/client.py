@@ -254,7 +254,7 @@ class LfsClient:
         name = str(oid)
         entry = next((each for each in answer.objects if each.oid == name), None)
         if entry is None or answer.hash_algo not in {None, "", "sha256"} or entry.size < 0:
-            raise RemoteProtocolError(f"{endpoint} answers with something else than {oid}")
+            raise RemoteProtocolError(f"{endpoint} sent no valid entry for {oid}")
         if entry.error is not None:
             raise _error_of(entry.error, endpoint)
         return answer, entry

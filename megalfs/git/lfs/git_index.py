@@ -49,7 +49,7 @@ def refresh(index: Path, files: Mapping[bytes, Path], *, oid_bytes: int) -> int:
             fd = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
         except FileExistsError as error:
             raise BusyError(
-                f"git is at work: {str(lock)!r} exists",
+                f"git is using the index: {str(lock)!r} exists",
                 hint="the files are complete; when git has ended: git add FILES",
             ) from error
         try:

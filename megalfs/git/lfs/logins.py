@@ -160,7 +160,7 @@ class Logins:
             if until <= now or is_over(None, login.expires_at):
                 login = read(await self._log_in(server, operation), server, Login)
                 if login.error:
-                    raise TemporaryError(f"{server} did not let us in: {login.error}")
+                    raise TemporaryError(f"{server} did not accept the ssh login: {login.error}")
                 life_s = login.expires_in / 2 if login.expires_in > 0 else SSH_LOGIN_S
                 self._by_ssh[server, operation] = (now + life_s, login)
         return login.href or server_of(server, Path("/")), login.header or {}

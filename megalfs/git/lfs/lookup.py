@@ -63,7 +63,7 @@ class RepositoryFile(Struct, frozen=True):
         except tomllib.TOMLDecodeError as error:
             raise ConfigError(f"{CONFIG_NAME}: {error}") from error
         for name in sorted(set(document) - {"peers", "trackers", "servers"}):
-            log.warning("%s: the key %r means nothing here and is ignored", CONFIG_NAME, name)
+            log.warning("%s: the key %r is not supported here and is ignored", CONFIG_NAME, name)
         try:
             peers = tuple(_stranger_peer(text) for text in _texts(document.get("peers", [])))
             trackers = tuple(_stranger_url(text) for text in _texts(document.get("trackers", [])))

@@ -62,7 +62,7 @@ def decode(frame: bytes) -> dict[str, object]:
     except JsonFault as error:
         raise RemoteProtocolError(f"a frame that is not JSON: {error}") from error
     if not isinstance(document, dict):
-        raise RemoteProtocolError("a frame that is no JSON object")
+        raise RemoteProtocolError("a frame that is not a JSON object")
     return {**document}
 
 
@@ -166,7 +166,7 @@ class Remotes:
         try:
             told = await self._ask(url, oid)
         except MegalfsError as error:
-            log.info("%s does not say who has %s: %s", url.peer.peer_id, oid, error)
+            log.info("%s did not list the holders of %s: %s", url.peer.peer_id, oid, error)
             told = ()
         return tuple(dict.fromkeys((*told, *heard)))
 

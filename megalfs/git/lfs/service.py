@@ -131,7 +131,7 @@ class LfsService:
                     await response.write(line_of(reply).encode())
                 del self._busy[response]
         except (ConnectionError, asyncio.CancelledError, msgspec.MsgspecError) as error:
-            log.info("an agent left, or has to: %s", type(error).__name__)
+            log.info("an agent disconnected or was dropped: %s", type(error).__name__)
         finally:
             self._busy.pop(response, None)
             session = self._agents.pop(task)
@@ -261,7 +261,7 @@ class LfsService:
                 peers = dict.fromkeys(str(peer) for each in found for peer in each)
                 return web.json_response({"peers": list(peers)})
             case _:
-                raise UsageError("not a question for holders")
+                raise UsageError("not a valid request for holders")
 
     async def _name_trackers(self, request: web.Request) -> web.Response:
         """Handles a command's report that a repository's trackers have changed."""
@@ -271,7 +271,7 @@ class LfsService:
                 await asyncio.to_thread(self._trackers.save)
                 return web.json_response({})
             case _:
-                raise UsageError("no URLs of a repository and trackers")
+                raise UsageError("the request must list a repository's URLs and trackers")
 
     async def _body(self, request: web.Request) -> dict[str, object]:
         self._check_local(request)
@@ -290,7 +290,7 @@ async def _lines(content: StreamReader) -> AsyncIterator[bytes]:
         for line in lines:
             yield line
         if len(received) > LINE_BYTES_MAX:
-            raise UsageError("an endless line")
+            raise UsageError("a line of the request is too long")
 
 
 def git_services() -> Sequence[ServiceFactory]:

@@ -57,7 +57,7 @@ class Users:
         """Takes the token of a name away; raises NotFoundError."""
         users = self._read()
         if name not in users:
-            raise NotFoundError(f"nobody has a token under {name[:80]!r}")
+            raise NotFoundError(f"there is no token for {name[:80]!r}")
         del users[name]
         self._write(users)
 

@@ -114,7 +114,7 @@ async def _save(oid: Oid, size: int, target: Path, response: ClientResponse) -> 
             if offset > size:
                 break
         if offset != size or hasher.digest() != oid.raw:
-            raise IntegrityError(f"the server has other bytes than {oid}")
+            raise IntegrityError(f"the server sent data that does not match {oid}")
         part.replace(target)
     except BaseException:
         part.unlink()
