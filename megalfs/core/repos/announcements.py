@@ -172,7 +172,7 @@ def parse_announcement(payload: bytes, signature: bytes) -> Announcement:
         case _:
             raise UsageError("not an announcement")
     if isinstance(time, bool) or not 0 <= time <= TIME_MAX or str(key) != text:
-        raise UsageError("an announcement with another spelling of its key or time")
+        raise UsageError("an announcement with a non-canonical key or time")
     body = _body(kind, fields)
     if isinstance(body, RepoBody) and body.repo != RepoId.of(body.root, key):
         raise PolicyError(f"{key} announces {body.repo}, which is not its own")
@@ -265,7 +265,7 @@ def _addresses(texts: list[JsonValue]) -> tuple[HostPort, ...]:
 
 def _word(text: str, chars_max: int) -> str:
     if len(text) > chars_max or not (text.isprintable() or not text):
-        raise UsageError(f"not a word for an announcement: {text[:80]!r}")
+        raise UsageError(f"overlong or unprintable text in an announcement: {text[:80]!r}")
     return text
 
 

@@ -88,7 +88,7 @@ def decode(frame: bytes) -> Message:
         return Chunk(_U32.unpack_from(body)[0], body[_U32.size :])
     if kind == _DONE and len(body) == DIGEST_BYTES:
         return Done(Oid(body))
-    raise RemoteProtocolError(f"no message of a bundle transfer: {frame[:16].hex()}, {len(frame)} bytes")
+    raise RemoteProtocolError(f"not a message of a bundle transfer: {frame[:16].hex()}, {len(frame)} bytes")
 
 
 class BundleReceiver:
@@ -135,11 +135,11 @@ class BundleReceiver:
                 return content
             case Done() if self._index is not None and self.received == self._size and not self.is_done:
                 if self._hash.digest() != self._oid.raw:
-                    raise IntegrityError(f"the bundle that came is not {self._oid}")
+                    raise IntegrityError(f"the received bundle is not {self._oid}")
                 self.is_done = True
                 return b""
             case _:
-                raise RemoteProtocolError(f"{type(message).__name__} does not come now")
+                raise RemoteProtocolError(f"{type(message).__name__} is unexpected in this bundle transfer")
 
     def _take(self, content: bytes) -> None:
         self._hash.update(content)

@@ -126,7 +126,7 @@ def sign(
 def _parts(message: str) -> tuple[str, str]:
     subject, _, text = message.strip().partition("\n")
     if not subject or len(subject) > SUBJECT_CHARS_MAX:
-        raise UsageError(f"the first line says what it is about, in 1 to {SUBJECT_CHARS_MAX} characters")
+        raise UsageError(f"the first line is the subject, and must have 1 to {SUBJECT_CHARS_MAX} characters")
     return subject.strip(), text.strip()
 
 

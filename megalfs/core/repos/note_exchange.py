@@ -165,7 +165,7 @@ def _batch(notes: Iterator[bytes]) -> Iterator[bytes]:
 
 def _split(ids: bytes) -> list[bytes]:
     if len(ids) % ID_BYTES:
-        raise RemoteProtocolError("half an id of a note")
+        raise RemoteProtocolError("a truncated note id")
     return [ids[at : at + ID_BYTES] for at in range(0, len(ids), ID_BYTES)]
 
 

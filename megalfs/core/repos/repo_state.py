@@ -142,7 +142,7 @@ class SignedState(Struct, frozen=True):
             raise UsageError("a state that is not UTF-8") from error
         state, signature = _read(_Lines(lines))
         if _sealed(state.encode(), signature) != text:
-            raise UsageError("a state that is not in its one encoding")
+            raise UsageError("a state that is not in its canonical encoding")
         if repo is not None and state.repo != repo:
             raise PolicyError(f"a state of {state.repo} instead of {repo}")
         verify(state.creator, _KIND, state.encode(), signature)

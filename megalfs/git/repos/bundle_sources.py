@@ -99,7 +99,7 @@ class BundleSources:
             may_replace=lambda: True,
             wait_peers_s=SWARM_WAIT_S,
         )
-        failure: MegalfsError = TemporaryError(f"nobody who has {path.name} is known")
+        failure: MegalfsError = TemporaryError(f"no known peer has {path.name}")
         if request.sources:
             try:
                 await Pull(self._node, request).run()

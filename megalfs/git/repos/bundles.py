@@ -83,12 +83,12 @@ def make_version(repos: Repos, work_tree: Path, upstreams: Sequence[str]) -> Pat
     """
     upstream = next((ref for ref in upstreams if commit_of(work_tree, ref)), None)
     if upstream is None:
-        raise UsageError("nothing here says what the repository has", hint="git fetch")
+        raise UsageError("no upstream branch to compare HEAD with", hint="git fetch")
     tip = run_git(work_tree, "rev-parse", "HEAD^{commit}", error=UsageError).decode().strip()
     base = run_git(work_tree, "merge-base", "HEAD", upstream, error=UsageError).decode().strip()
     path = repos.bundle_path(f"patch-{tip}")
     if not make_bundle(work_tree, path, ["HEAD"], [base]):
-        raise UsageError(f"HEAD has no commit that {upstream} has not", hint="git commit first")
+        raise UsageError(f"HEAD has no commit that {upstream} lacks", hint="git commit first")
     with map_os_errors(f"cannot read {str(path)!r}"):
         if (size := path.stat().st_size) > PATCH_BYTES_MAX:
             path.unlink()

@@ -56,7 +56,7 @@ def bundle_mails(git_dir: Path, mails: Sequence[Note], head: str, path: Path) ->
 def _commit(desk: Path, mail: Note, parent: str) -> str:
     """Commits a mail on top of `parent`, whose tree must be in the index."""
     if _DELTA.search(mail.content):
-        raise IntegrityError("it changes a binary file, which mails bring only whole")
+        raise IntegrityError("it changes a binary file, but mails may contain only whole binary files")
     text, patch = desk / "text", desk / "patch"
     said = run_git(
         desk, "mailinfo", "--encoding=UTF-8", text, patch, stdin=mail.content.encode(), error=IntegrityError

@@ -81,7 +81,7 @@ def _learn(repos: Repos, tree: CurrentRepo, url: RepoUrl) -> Repo:
         root = root_commit(tree.git_dir)
     except UsageError as error:
         raise NotFoundError(
-            f"no node has told of {tree.origin}: {error}", hint="megalfs node start"
+            f"no node has announced {tree.origin}: {error}", hint="megalfs node start"
         ) from error
     repo = Repo(id=RepoId.of(root, url.peer), name=url.repo, creator=url.peer, is_external=True, root=root)
     repos.add(repo)

@@ -133,7 +133,7 @@ def _bundle(
                 bundles = (*bundles, BundleRef(blob.oid, blob.size))
             return found, bundles
         found = after
-    raise BusyError(f"the refs of {repo.name!r} do not stand still")
+    raise BusyError(f"the refs of {repo.name!r} keep changing")
 
 
 def _still_shown(

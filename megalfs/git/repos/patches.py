@@ -178,7 +178,7 @@ class PatchKeeper:
             while not await self._transfer.take_bundle(offerer, row.id, bundle, path):
                 pass  # the resumed bytes were not of this bundle, so start again
             return
-        failure: MegalfsError = TemporaryError("nobody who has its bundle is known")
+        failure: MegalfsError = TemporaryError("no known peer has its bundle")
         authors = [item.author.node] if item.author.node else []
         for peer in dict.fromkeys([*authors, *self._sources.holders(row.id)]):
             try:

@@ -56,7 +56,7 @@ def read_pushes(root: Root) -> dict[RepoId, list[PushRecord]]:
     path, found = push_log(root), defaultdict[RepoId, list[PushRecord]](list)
     if not path.exists():
         return found
-    with map_os_errors("cannot read who pushed"), path.open("rb") as file:
+    with map_os_errors("cannot read the push log"), path.open("rb") as file:
         start = max(0, path.stat().st_size - READ_BYTES_MAX)
         file.seek(start)
         lines = file.read().decode(errors="replace").splitlines()[1 if start else 0 :]

@@ -150,7 +150,7 @@ class RelaySync:
             if repo.is_followed and commit and states and commit not in states[0].state.refs.values():
                 self._tasks.start(self._fetch(repo))
         except PolicyError as error:
-            log.warning("the relay %s gives what nobody signed: %s", relay.url, error)
+            log.warning("the relay %s sent a forged event: %s", relay.url, error)
 
     async def _fetch(self, repo: Repo) -> None:
         try:

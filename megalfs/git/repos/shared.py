@@ -119,7 +119,7 @@ def not_copied(git_dir: Path) -> str:
     refs, refused = _refs_of(git_dir)
     if not fit_in_state(refs):
         return (
-            f"{len(refs)} branches and tags are more than a copy has ({REFS_MAX}, with short names);"
+            f"{len(refs)} branches and tags are more than a copy can hold ({REFS_MAX}, with short names);"
             " others can clone it while this node runs"
         )
     if refused:

@@ -372,7 +372,9 @@ class RepoSync:
         wanted = [bundle for bundle in state.bundles if not self.sources.is_held(bundle)]
         size = sum(bundle.size for bundle in wanted)
         if size > self._node.settings.sync_bytes_max and not is_asked:
-            raise SpaceError(f"its bundles have {size} bytes, more than sync_bytes_max allows unasked")
+            raise SpaceError(
+                f"its bundles have {size} bytes, more than sync_bytes_max allows for an automatic sync"
+            )
         if state.readers:
             kept = await asyncio.to_thread(self._repos.large_files, row.id)  # it may have been open so far
             await asyncio.to_thread(self._repos.access.restrict_pending, row.id, kept)

@@ -300,7 +300,7 @@ class BundleTransfer:
     async def _send_bundle(self, stream: Stream, repo: RepoId, offered: set[Oid], frame: bytes) -> None:
         request = decode(frame)
         if not isinstance(request, BundleRequest) or request.oid not in offered:
-            raise RemoteProtocolError("asks for what is no bundle of this repository")
+            raise RemoteProtocolError("the request is not for a bundle of this repository")
         with await for_asker(self._open, repo, request.oid) as blob:
             size = os.fstat(blob.fileno()).st_size
             await stream.send(encode(Start(size, f"{request.oid}.bundle")))
@@ -335,5 +335,5 @@ async def read_states(stream: Stream, repo: RepoId | None) -> list[SignedState]:
 
 def _number(after: str) -> int:
     if not (after.isascii() and after.isdecimal() and len(after) < 19):
-        raise UsageError(f"not a state to begin at: {after[:32]!r}")
+        raise UsageError(f"not a state's sequence number: {after[:32]!r}")
     return int(after)

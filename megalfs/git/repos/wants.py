@@ -59,7 +59,7 @@ def _cut(said: bytes) -> tuple[list[bytes], bytes]:
     packets, start = [], 0
     while len(said) - start >= _MARKS:
         if not _LENGTH.match(said, start):
-            raise RemoteProtocolError("what a client of git says is no packet")
+            raise RemoteProtocolError("the git client sent a malformed packet")
         end = start + max(int(said[start : start + _MARKS], 16), _MARKS)
         if end > len(said):
             break
