@@ -180,7 +180,7 @@ def _drop(context: Context) -> int:
     answer = find_node(context)("/v1/local/drop", body=body)
     dropped, still = cast("list[str]", answer["dropped"]), cast("list[str]", answer["still"])
     for name in dropped:
-        others = "; others still wish it" if name in still else ""
+        others = "; other subscriptions still keep it" if name in still else ""
         context.ui.answer({"name": name, "dropped": True, "still": name in still}, f"{name}{others}")
     missing = [name for name in args.names if name not in dropped]
     if missing:

@@ -85,7 +85,7 @@ def verify(key: NodeKey, kind: str, payload: bytes, signature: bytes) -> None:
         PolicyError: it did not.
     """
     if is_anybodys(key):
-        raise PolicyError(f"{key} is nobody's key: a point of small order")
+        raise PolicyError(f"{key} is not a usable key: a point of small order")
     if not is_signed_by(key, _message(kind, payload), signature):
         raise PolicyError(f"the {kind} signature of {key} does not fit")
 

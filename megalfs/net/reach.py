@@ -118,7 +118,7 @@ def check_place(place: HostPort, address: str) -> None:
     if fault is not None and not is_ours:
         raise PolicyError(
             f"{place} is not called, since only others named it: {fault}",
-            hint=f"if you know who that is, name it yourself, such as with --peer {place}",
+            hint=f"if you trust that host, name it yourself, such as with --peer {place}",
         )
 
 

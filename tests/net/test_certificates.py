@@ -142,7 +142,7 @@ def test_the_format_is_the_one_that_all_nodes_know() -> None:
 @pytest.mark.parametrize("sign", [0, 1 << 255])
 @pytest.mark.parametrize("point", SMALL_ORDER)
 def test_a_key_that_anybody_can_sign_for_is_nobodys(point: int, sign: int) -> None:
-    with pytest.raises(RemoteProtocolError, match="nobody's key"):
+    with pytest.raises(RemoteProtocolError, match="not a usable key"):
         key_of(certificate_of(NodeKey((point | sign).to_bytes(32, "little"))))
 
 

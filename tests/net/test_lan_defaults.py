@@ -113,6 +113,6 @@ def test_a_node_is_asked_as_one_whatever_names_it(lan: Lan) -> None:
     assert (refused.code, "is a URL" in refused.err) == (2, True)
     refused = bob.run("megalfs pull weights")
     assert refused.code == 10
-    hint = refused.err.split("who that is: ")[1].partition(",")[0]
+    hint = refused.err.split("if you trust that key: ")[1].partition(",")[0]
     bob.ok(f"megalfs pull weights {hint}")
     assert (bob.home / "weights").read_bytes() == CONTENT

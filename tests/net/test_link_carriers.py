@@ -343,5 +343,5 @@ def test_hostile_first_frames_reach_no_handler(octets: bytes) -> None:
 def test_a_point_of_small_order_is_nobodys_key(key: str) -> None:
     """OpenSSL takes a signature of zeros for such a key, now and then: who may be anybody is nobody."""
     for number in range(16):
-        with pytest.raises(MegalfsError, match="nobody's key"):
+        with pytest.raises(MegalfsError, match="not a usable key"):
             signing.verify(NodeKey(bytes.fromhex(key)), "link", bytes([number]), bytes(64))

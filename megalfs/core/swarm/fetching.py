@@ -83,7 +83,7 @@ class Fetching:
             return True
         is_granted = not peer.has_cancelled(run)
         if is_granted and not self._use_credit(peer, run):
-            self._state.strike(peer, UNSOLICITED_WEIGHT, "sends what nobody asked for")
+            self._state.strike(peer, UNSOLICITED_WEIGHT, "sends unrequested data")
             return False
         if self._state.pieces.have.has_all(run.first, run.count):
             self.give_credit(peer)

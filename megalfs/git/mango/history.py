@@ -82,9 +82,8 @@ class MangoHistory:
         self._fetch_packs(local, [pack for pack in packs if pack.git_name not in known])
         if local.is_complete(tips):
             return
-        if any(
-            pack.git_name in known for pack in packs
-        ):  # `git gc` drops the objects of branches not fetched
+        # `git gc` drops the objects of branches that were not fetched.
+        if any(pack.git_name in known for pack in packs):
             del self.problems[earlier:]
             self._fetch_packs(local, packs)
             if local.is_complete(tips):

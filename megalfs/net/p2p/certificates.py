@@ -83,7 +83,7 @@ def key_of(certificate: bytes | None) -> NodeKey:
         raise RemoteProtocolError("no certificate of a node")
     key = NodeKey(certificate[start:stop])
     if is_anybodys(key):
-        raise RemoteProtocolError(f"{key} is nobody's key: a point of small order")
+        raise RemoteProtocolError(f"{key} is not a usable key: a point of small order")
     return key
 
 

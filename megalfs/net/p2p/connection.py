@@ -293,7 +293,7 @@ class Connection(asyncio.Protocol):
         if self._expected is not None and peer != self._expected:
             raise NotAuthorisedError(
                 f"the peer at this address is not {self._expected.peer_id}",
-                hint="its key changed, or somebody else answers there",
+                hint="its key changed, or another node answers there",
             )
         return peer
 

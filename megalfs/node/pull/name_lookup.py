@@ -278,7 +278,7 @@ class _Asked:
             found = [f"{key} at {place}" for key, place in self.unaccepted.items()]
             return PolicyError(
                 f"'{shown}' is published, but under no key that you accepted: {', '.join(found[:SHOWN_MAX])}",
-                hint=f"if you trust who that is: --key {next(iter(self.unaccepted))}, or trusted_keys in the settings",
+                hint=f"if you trust that key: --key {next(iter(self.unaccepted))}, or trusted_keys in the settings",
             )
         if not self._count:
             return NotFoundError(

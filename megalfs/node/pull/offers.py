@@ -172,7 +172,7 @@ class Offers:
             IntegrityError: every peer sent a manifest that does not match the id.
             TemporaryError: no peer answered.
         """
-        last: MegalfsError = TemporaryError(f"nobody offers manifest {manifest_id}")
+        last: MegalfsError = TemporaryError(f"no peer offers manifest {manifest_id}")
         peers = [offer.peer for offer in self.offers() if offer.manifest_id == manifest_id]
         asked: set[asyncio.Task[Manifest]] = set()
         try:

@@ -85,7 +85,7 @@ class Ranges:
         end, fruitless, errors = offset + size, 0, dict[str, MegalfsError]()
         while offset < end:
             if not self._sources and self._held is None:
-                raise worst(list(errors.values())) if errors else NotFoundError(f"nobody has {self._oid}")
+                raise worst(list(errors.values())) if errors else NotFoundError(f"no source has {self._oid}")
             before = offset
             try:
                 for block in self._from_disk(offset, end) if self._held else self._from_source(offset, end):

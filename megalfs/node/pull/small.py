@@ -236,7 +236,7 @@ class BulkPull:
                 if oids := self._plan.take(peer):
                     return oids
                 if not self._changed.wait(SILENCE_S_MAX):
-                    raise TemporaryError(f"nobody answered within {SILENCE_S_MAX:.0f} s")
+                    raise TemporaryError(f"no peer answered within {SILENCE_S_MAX:.0f} s")
         return []
 
     def _ask(self, peer: HostPort, connection: BulkConnection, oids: list[Oid]) -> int:

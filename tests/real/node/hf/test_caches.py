@@ -89,9 +89,8 @@ def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -
         assert (place / "model.safetensors").read_bytes() == WEIGHTS
         kept = (place / "model.safetensors").stat()
         assert upstream.bytes_sent - sent < 1000
-        assert (
-            kept.st_ino == blob.stat().st_ino or kept.st_dev == blob.stat().st_dev
-        )  # a hard link, or a reflink
+        # A hard link or a reflink.
+        assert kept.st_ino == blob.stat().st_ino or kept.st_dev == blob.stat().st_dev
         assert blob.stat().st_mode == mode
         hf_client(home, upstream.url).ok("hf", "cache", "rm", "model/acme/minilm", "--yes")
         assert (place / "model.safetensors").read_bytes() == WEIGHTS
