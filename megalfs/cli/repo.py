@@ -366,7 +366,8 @@ def _note_reach(context: Context, place: dict[str, Any]) -> None:
     """If the node is not publicly reachable, tells the user how to change that."""
     if not place["public"]:
         context.ui.note(
-            f"only this network reaches {' and '.join(place['addresses'])}; to be reachable from anywhere, join a node that has"
+            f"only this network reaches {' and '.join(place['addresses'])}; to be reachable from anywhere,"
+            " join a node that has"
             " relay = true: megalfs node start --bootstrap-node KEY@HOST:PORT"
         )
 
