@@ -38,7 +38,7 @@ HEAVY = [
 
 
 def assert_one_clear_line(done: Done, code: int) -> str:
-    """The exit code, no traceback, and on stderr one message and at most one hint."""
+    """Checks the exit code, and that stderr has one message, at most one hint and no traceback."""
     assert done.code == code, done.err
     assert "Traceback" not in done.err
     lines = done.err.splitlines()
@@ -71,7 +71,7 @@ print(sorted(set({HEAVY!r}) & set(sys.modules)))
 
 
 def test_a_pull_that_nobody_calls_needs_no_http_server(tmp_path: Path) -> None:
-    """aiohttp costs 0.15 s; what a pull imports before anybody dials in must not bring it."""
+    """Importing aiohttp costs 0.15 s, so a pull must not import it before a client connects."""
     code = "import sys, megalfs.cli.running, megalfs.node.api; print('aiohttp' in sys.modules)"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, env=environment(tmp_path), check=True
@@ -90,7 +90,7 @@ def commands_below(parser: argparse.ArgumentParser) -> Iterator[argparse.Argumen
 def test_help_of_every_command_has_an_example_that_can_be_typed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """In this process: there are some forty."""
+    """Runs in this process, since there are about forty cases."""
     for argv in (["--help"], ["help"]):
         with pytest.raises(SystemExit, match="0"):
             main(argv, {})
@@ -160,7 +160,7 @@ def test_did_you_mean(megalfs: Megalfs, typed: str, meant: str) -> None:
         ["tracker", "--limit-down", "1M"],  # it sends and receives no files
         ["publish", "a", "b", "--name", "n"],
         ["publish", "a", "--name", "../n"],
-        ["publish", ""],  # what "$FORGOTTEN" is to a shell must not be the directory here
+        ["publish", ""],  # an unset "$FORGOTTEN" must not mean the current directory
         ["rm", ""],
         ["pull", "x", "-o", ""],
     ],
@@ -414,7 +414,7 @@ def test_gc_forgets_what_is_gone_and_keeps_pins(megalfs: Megalfs, model: Path) -
 
 
 def test_gc_removes_a_partial_that_nobody_resumed(megalfs: Megalfs, new_node: NewNode, model: Path) -> None:
-    """What an interrupted pull left lies beside the target, outside the root: `gc` knows where."""
+    """An interrupted pull leaves files beside the target, outside the root. `gc` finds them."""
     seeder = megalfs.serve("seed", model, "--limit-up", "100k")
     leecher = new_node("leecher")
     pull = leecher.start("pull", hashlib.sha256(model.read_bytes()).hexdigest(), "--peer", seeder.address)
@@ -508,7 +508,7 @@ def test_an_address_that_is_not_ours(megalfs: Megalfs, flag: str, address: str) 
 
 
 def test_sigterm_does_not_wait_for_a_publish(megalfs: Megalfs) -> None:
-    """Hashing 1 TB takes a quarter of an hour; who stops a node meanwhile does not wait for it."""
+    """Hashing 1 TB takes a quarter of an hour. Stopping the node does not wait for it."""
     huge = megalfs.directory / "huge.bin"
     with huge.open("wb") as file:
         file.truncate(1 << 40)
@@ -584,7 +584,7 @@ def test_pull_ends_on_a_signal(new_node: NewNode, model: Path, number: signal.Si
 def test_a_pull_that_hashes_a_large_local_file_ends_on_a_signal(
     megalfs: Megalfs, number: signal.Signals
 ) -> None:
-    size = 1 << 40  # of holes: a quarter of an hour of hashing
+    size = 1 << 40  # sparse: a quarter of an hour of hashing
     stranger = megalfs.directory / "large.bin"
     with stranger.open("wb") as file:
         file.truncate(size)

@@ -1,4 +1,4 @@
-"""Issues as people type them, on machines that never meet: what travels is a directory of files in git."""
+"""Issue commands on machines that never connect. The notes travel as a directory of files in git."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_both_sides_write_and_git_merges_it(people: dict[str, P2pNode]) -> None:
     }
     assert fields[ann] == fields[bob]
     (record,) = fields[bob]
-    # Two that were written in the same second stand in any order, but in the same one everywhere.
+    # Two notes of the same second have an arbitrary order, which is the same on every machine.
     assert {each["text"] for each in record["comments"]} == {"Also on my other machine", "I see it"}
     assert (record["status"], record["labels"], record["author"]["key"]) == ("closed", ["bug"], bob.key)
     assert crash not in issue(bob, "list")
@@ -114,7 +114,7 @@ def test_the_editor_of_git(people: dict[str, P2pNode]) -> None:
 
 
 def test_they_are_quick_because_they_import_little(people: dict[str, P2pNode]) -> None:
-    """What takes long to import, and what nobody needs who writes a line into a table, whether or not a node runs."""
+    """Slow imports that writing a table row does not need, with or without a running node."""
     bob = people["bob"]
     work = bob.directory / "tiny"
     issue(bob, "new", "-m", "Quick")  # the first to name Ann's repository here
@@ -158,7 +158,7 @@ def test_who_has_an_identity_on_nostr_keeps_it(people: dict[str, P2pNode]) -> No
 
 
 def test_names_and_forks(people: dict[str, P2pNode]) -> None:
-    """A name stands for one key until the user says otherwise; what is said in a fork is said to the original."""
+    """A name stands for one key until the user changes it. Notes written in a fork go to the original."""
     ann, bob = people["ann"], people["bob"]
     work = bob.directory / "tiny"
     bob.megalfs.ok("name", "set", "ann", ann.key)

@@ -1,4 +1,4 @@
-"""What is published for some keys is theirs alone, by every way and wherever a copy is."""
+"""A file published for some keys is readable only by them, over every protocol and from every copy."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_link_works_for_its_readers_alone(new_node: New, size: int) -> None:
         assert ask(holder.address, f"/v1/peers/{oid}").status == 404
     assert "private" in owner.ok("ls").out
 
-    # What is published there later is for the same, until somebody says otherwise.
+    # Later publications there have the same readers, until the user changes them.
     (owner.directory / "plan.bin").write_bytes(os.urandom(size))
     again = owner.ok("publish", "plan.bin", "--json")
     assert "--reader all" in again.err

@@ -26,7 +26,7 @@ def give(machine: Machine, name: str, size: int, *, beginning: bytes | None = No
 
 
 def assert_whole(screen: Screen, lines: list[str], *, columns: int) -> None:
-    """Each line begins at the left, and nothing else stands in it."""
+    """Each line starts in the first column and has no other output in it."""
     shown = iter(screen.lines)
     for line in lines:
         rows = [line[at : at + columns] for at in range(0, len(line), columns)]
@@ -35,7 +35,7 @@ def assert_whole(screen: Screen, lines: list[str], *, columns: int) -> None:
 
 
 def sizes() -> Iterator[tuple[int, int]]:
-    """Columns and rows of terminals as they are, and as some consoles say."""
+    """Columns and rows of real terminals, and those that some consoles report."""
     yield from ((80, 24), (200, 0), (0, 0))
 
 
@@ -72,7 +72,7 @@ def test_a_pull_says_whom_it_looks_for_something_at(lan: Lan) -> None:
 
 
 def command_in(text: str) -> str:
-    """What somebody is told to type on the other machine."""
+    """The command that the output suggests for the other machine."""
     return text[text.rindex("megalfs pull ") :].splitlines()[0]
 
 

@@ -22,7 +22,7 @@ def draw(field: Bitfield) -> str:
     return "".join("x" if bit else " " for bit in field.bits.tolist())
 
 
-@settings(deadline=None)  # a busy machine is no failure
+@settings(deadline=None)  # a busy machine must not fail it
 @given(st.data(), SIZES)
 def test_a_bitfield_is_a_set_of_indexes(data: st.DataObject, size: int) -> None:
     field, model = Bitfield(size), set[int]()

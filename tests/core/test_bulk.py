@@ -130,7 +130,7 @@ def test_what_comes_from_a_peer_that_was_given_up_is_not_asked_for_again() -> No
 
 
 class Crowd:
-    """Peers of a plan on a virtual clock, each with two connections. Times are full seconds: much happens together."""
+    """Simulated peers with two connections each. Times are whole seconds, so many events coincide."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -147,7 +147,7 @@ class Crowd:
         self.mortal = {peer for peer in self.has if self.rng.random() < 0.2}
 
     def run(self) -> None:
-        """Until nothing is left to happen."""
+        """Runs until no event is left."""
         for peer in self.has:
             for _ in range(2):
                 self.clock.at(0, self.ask, peer)
@@ -155,7 +155,7 @@ class Crowd:
             pass
 
     def ask(self, peer: str) -> None:
-        """One connection asks, and again when its exchange has ended."""
+        """Sends a request on one connection, and the next when the exchange has ended."""
         if self.plan.is_done or peer not in self.plan.peers:
             return
         taken = self.plan.take(peer)
@@ -173,7 +173,7 @@ class Crowd:
         self.clock.at(now + self.rng.randint(0, 2), self.end, peer, taken)
 
     def hear(self, peer: str, blob: Oid) -> None:
-        """One blob of an answer, or that it is not there."""
+        """Delivers one blob of an answer, or reports it missing."""
         if self.asked.get(blob) == peer:
             del self.asked[blob]
         if blob in self.has[peer]:
@@ -191,7 +191,7 @@ class Crowd:
         self.clock.at(self.clock.now + 1, self.ask, peer)
 
     def leave(self, peer: str) -> None:
-        """No connection of a peer is used any more; what was on its way may come all the same."""
+        """Drops all connections of a peer. Blobs in transit may still arrive."""
         self.asked = {blob: asked for blob, asked in self.asked.items() if asked != peer}
         self.plan.gone(peer)
 

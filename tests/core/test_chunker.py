@@ -35,7 +35,7 @@ def safetensors_blob(lengths: list[int], seed: int = 1) -> bytes:
 
 
 def pushed(blob: bytes, region_ends: Sequence[int], profile: Profile, steps: list[int]) -> list[int]:
-    """Shows the blob in windows whose sizes are `steps`, over and over; keeps what is not decided."""
+    """Feeds the blob in windows whose sizes cycle through `steps`. Undecided bytes carry over."""
     chunker = RegionChunker(region_ends, profile)
     found: list[int] = []
     stop = turn = 0

@@ -132,7 +132,7 @@ def test_any_payload_of_any_type_is_a_message_or_a_remote_error(kind: int, paylo
         (message,) = Decoder().feed(frame)
     except RemoteProtocolError:
         return
-    if not isinstance(message, Hello):  # which may go on with what a later version says
+    if not isinstance(message, Hello):  # a later version may append fields to it
         assert encode(message) == frame  # canonical: one message has one encoding
 
 

@@ -1,4 +1,4 @@
-"""What a tracker makes of what machines say."""
+"""How a tracker sums up the reports of machines."""
 
 from __future__ import annotations
 

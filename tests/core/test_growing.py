@@ -1,4 +1,4 @@
-"""What is known of a blob whose bytes were wrong in the end."""
+"""What a node concludes when a growing blob turns out to have wrong bytes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ US, LIAR, OTHER = (SigningKey(bytes([number]) * 32) for number in range(3))
 
 
 def read_by(*keys: SigningKey, round_: int) -> Growing:
-    """A round in which they read the pieces in turn, and found the same."""
+    """A round in which the nodes read the pieces in turn and agreed."""
     growing = Growing.of(Oid(bytes(32)), SIZE_MIN, US, round=round_)
     for piece in range(len(growing.lengths)):
         reader = Growing.of(growing.oid, SIZE_MIN, keys[piece % len(keys)], round=round_)

@@ -1,4 +1,4 @@
-"""What follows from wishes and versions, on a clock of the test's own."""
+"""The actions that follow from subscriptions and versions, on a virtual clock."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_job_stays_on_its_version() -> None:
 
 
 def test_a_new_version_is_nothing_to_a_job() -> None:
-    """Or it would be noted and let go again at each look."""
+    """Otherwise each check would record the version and drop it again."""
     record = NameRecord(
         name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
     )

@@ -1,4 +1,4 @@
-"""Links and addresses: what is written is read, nothing unsafe passes."""
+"""Links and addresses survive a round trip, and unsafe ones are refused."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ def test_runs_without_proofs_end_with_chunks(have: str, run: Run, moved: Run) ->
 
 
 class MemorySink:
-    """The end of a pull that keeps its bytes in memory."""
+    """The receiving side of a pull. It keeps the bytes in memory."""
 
     def __init__(self, manifest: Manifest) -> None:
         self.manifest = manifest
@@ -190,7 +190,7 @@ class MemorySink:
         return False
 
     def receive(self, sent: bytes, first: int, count: int, *, has_proofs: bool = True) -> bool:
-        """One run comes as these bytes, all of which must be read when it is right."""
+        """Receives these bytes as one run. A valid run must consume all of them."""
         stream = memoryview(sent)
 
         def fill(view: memoryview, progressed: object) -> None:

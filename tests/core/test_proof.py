@@ -25,7 +25,7 @@ OTHER_PROFILE = publish(BLOB, Profile(min=32 << 10, avg=128 << 10, max=512 << 10
 
 
 def link_holds(manifest: Manifest, segments: tuple[Segment, ...], data: bytes) -> list[bool]:
-    """What the driver does with segments that were taken: one bool each, in the order taken (descending)."""
+    """Checks taken segments as the driver does. Returns one bool each, in the order taken (descending)."""
     states = Proof(manifest).states_of(segments)
     start = segments[-1].offset
     holds = [True] * len(segments)
@@ -181,7 +181,7 @@ def test_spliced_with_its_own_states_fails_at_a_link_too() -> None:
 
 
 def test_a_forged_id_is_a_piece_nobody_can_deliver() -> None:
-    """True bytes never fit it, so nothing is written: the manifest starves, and no link condemns anybody."""
+    """True bytes never match the manifest, so nothing is written. It starves, and no peer is blamed."""
     piece = TRUE.chunk_count // 2
     manifest = forged(blake3=changed(TRUE.blake3, piece))
     proof = run(manifest, BLOB)

@@ -1,4 +1,4 @@
-"""The tracker's table: who has what, for how long, and what liars cannot do to it."""
+"""The tracker's table: which node has which blob, expiry, and resistance to lying peers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def said(host: str = "", port: int = 7427, *, labels: Labels = Labels()) -> Trac
 
 
 def node(number: int, announcement: TrackerAnnouncement, *, remote: str) -> TrackedPeer:
-    """Who says so: each number is a key."""
+    """The announcing node. Each number stands for a key."""
     return announcement.peer(NodeKey(number.to_bytes(32, "big")), INSTANCE, source=remote)
 
 
@@ -82,7 +82,7 @@ def test_what_is_announced_again_replaces_what_was(table: TrackerTable) -> None:
 
 
 def test_who_leaves_is_forgotten_and_nobody_leaves_for_others(table: TrackerTable) -> None:
-    """Instances are no secret, keys are proven: what another key says of an instance is about its own."""
+    """Instances are public and keys are proven, so an announcement affects only instances of its own key."""
     announce(table, 1, remote="10.0.0.1", blobs={OID: True, OTHER: True})
     announce(table, 2, remote="10.0.0.1", is_leaving=True)
     announce(table, 2, remote="10.0.0.1", port=6666)

@@ -31,7 +31,7 @@ def needs(program: str) -> pytest.MarkDecorator:
 
 
 def run(*argv: object, cwd: Path | None = None) -> str:
-    """Runs a program that must succeed; what it said."""
+    """Runs a program that must succeed, and returns its output."""
     done = subprocess.run(list(map(str, argv)), cwd=cwd, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, f"{argv}: {done.stdout}{done.stderr}"
     return done.stdout + done.stderr
@@ -62,7 +62,7 @@ def test_wheels_are_whole_or_not_made(tmp_path: Path) -> None:
 
 @needs("systemd-socket-activate")
 def test_systemd_hands_over_the_port(megalfs: Megalfs) -> None:
-    """Who calls while the node starts waits, and is answered."""
+    """A client that connects while the node starts waits, and gets its answer."""
     port = free_port()
     megalfs.prefix = ["systemd-socket-activate", "--listen", f"127.0.0.1:{port}"]
     for name in ("HOME", "PYTHONPATH", "MEGALFS_DISCOVER"):

@@ -1,4 +1,4 @@
-"""The choice of a kernel: what can run, which is the default, and that a named one is a demand."""
+"""Kernel selection: which can run, which is the default, and that a named kernel has no fallback."""
 
 import re
 import subprocess
@@ -68,7 +68,7 @@ def test_unknown_kernel(call):
 
 @pytest.mark.parametrize("stage", STAGES)
 def test_every_known_kernel_runs_or_says_why_not(stage):
-    """Compiled out and refused by the CPU are two answers, neither of them another kernel."""
+    """A kernel that is compiled out and one that the CPU lacks give different errors. Neither falls back."""
     kernels = pytest.importorskip("megalfs_ext._kernels", reason="the compiled module is missing")
     states = kernels.kernel_states(stage)
     assert tuple(states) == megalfs_ext._COMPILED_NAMES[stage]

@@ -1,7 +1,7 @@
-"""BLAKE3 in groups of 64 KiB: every kernel and the reference against PyPI blake3, and each other where it has no word.
+"""BLAKE3 in groups of 64 KiB: every kernel and the reference, against PyPI blake3 or else each other.
 
-PyPI blake3 has no chaining values of subtrees. That those of a whole chunk are right follows from their join, which is
-its digest; those of parts are then slices of these.
+PyPI blake3 does not expose chaining values of subtrees. The values of a whole chunk are right if they join to its
+digest. The values of parts are slices of these.
 """
 
 import random

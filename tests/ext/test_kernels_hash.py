@@ -22,7 +22,7 @@ SHA256 = megalfs_ext.kernels("sha256")
 BLAKE3 = megalfs_ext.kernels("blake3")
 SHA256_COMPILED = [name for name in SHA256 if name != "reference"]
 BLAKE3_COMPILED = [name for name in BLAKE3 if name != "reference"]
-# One segment takes the reference some seconds, so it is asked about as few as a test can do with.
+# The reference takes seconds per segment, so tests give it as few as possible.
 RANDOM = np.random.default_rng(1).bytes(5 * SEGMENT_BYTES + 12345)
 SIZES = sorted(
     {
@@ -272,7 +272,7 @@ def test_segments_of_a_file_of_every_length(kernel, segments_of):
 @pytest.mark.parametrize("kernel", SHA256_COMPILED)
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 11, 12, 13, 15, 16, 17, 33])
 def test_segments_of_a_file_in_any_order(kernel, count, segments_of):
-    """Tampered ones are named, wherever they and the short last segment fall among the lanes."""
+    """Tampered segments are reported, wherever they and the short last segment fall among the lanes."""
     rng = random.Random(count)
     size = len(RANDOM)
     fd, offsets, links = segments_of(size)

@@ -1,4 +1,4 @@
-"""Encoded weights: every kernel writes and reads what the reference does, and nothing that comes can hurt one."""
+"""Encoded weights: every kernel encodes and decodes as the reference does, and is safe on any input."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def as_fp8(values: np.ndarray, mantissa: int) -> np.ndarray:
 
 
 def samples(count: int) -> dict[str, bytes]:
-    """All element types, numbers that are stored wider than they are, and what is no weight."""
+    """All element types, numbers stored in a wider type than they need, and data other than weights."""
     values = weights(count)
     return {
         "BF16": as_bf16(values).tobytes(),
@@ -102,7 +102,7 @@ def entropy(symbols: np.ndarray) -> float:
 
 
 def test_weights_take_what_the_entropy_of_their_exponents_allows():
-    """Within five thousandths; of fp8 a little more, since whole bits cost up to a tenth of a bit a number."""
+    """Within 0.005. fp8 gets a little more, since whole-bit codes cost up to 0.1 bit per number."""
     values = RNG.normal(0, 0.05, 500_000).astype("<f4")
     half = values.astype("<f2")
     exponents = as_bf16(values) >> 7 & 255
@@ -168,7 +168,7 @@ def test_every_kernel_gives_the_same_against_a_base(element):
 
 
 def test_weights_trained_further_take_a_part_of_their_bytes():
-    """Noise on bf16, as the changes of a night are; the most that each may take."""
+    """Noise on bf16, like a night of training, and the size limit for each case."""
     values = (as_bf16(RNG.normal(0, 0.059, 300_000).astype("<f4")).astype("<u4") << 16).view("<f4")
     base = as_bf16(values).tobytes()
     for deviation, share in ((1e-5, 0.05), (5e-5, 0.125), (2e-4, 0.25)):
@@ -177,7 +177,7 @@ def test_weights_trained_further_take_a_part_of_their_bytes():
 
 
 def test_a_base_that_is_missing_or_another_one():
-    """Without it nothing is read; from one with the same exponents other bytes come, else mostly none."""
+    """Decoding needs the base. A wrong base with equal exponents gives other bytes; others mostly fail."""
     base = as_bf16(weights(3000)).tobytes()
     other = bytes(byte ^ (i % 2 == 0) for i, byte in enumerate(base))
     encoded = encode_against(base, base)

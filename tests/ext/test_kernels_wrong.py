@@ -1,4 +1,4 @@
-"""A kernel that answers wrongly is found out by the self-measurement and not used: of a build with one that does."""
+"""The self-measurement detects and excludes a kernel with wrong results. Uses a build that has one."""
 
 from __future__ import annotations
 

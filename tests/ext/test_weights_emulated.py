@@ -1,4 +1,4 @@
-"""The kernel for AVX-512 VBMI2, whose instructions are made of plain C here: not every machine has them."""
+"""The AVX-512 VBMI2 kernel with its instructions emulated in plain C, since not every machine has them."""
 
 import shutil
 import subprocess

@@ -134,7 +134,7 @@ def test_a_dtype_from_the_future_and_unknown_fields_are_taken() -> None:
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_what_the_library_refuses_we_refuse(data: st.DataObject) -> None:
-    """Of mutated headers that we take as tensors, the library takes every one, and reads the same bytes."""
+    """The library accepts every mutated header that we accept, and reads the same bytes."""
     blob = bytearray(blob_of({"ab": U8, "c": {**U8, "data_offsets": [4, 8]}}, b"abcdefgh"))
     for _ in range(data.draw(st.integers(1, 3))):
         blob[data.draw(st.integers(8, len(blob) - 9))] = data.draw(st.sampled_from(b'{}[]",:0123456789 aU\\'))

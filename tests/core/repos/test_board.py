@@ -1,4 +1,4 @@
-"""What notes amount to: who may close, hide and label, whose last word counts, and what others keep back."""
+"""The board: permission to close, hide and label, which note wins, and withheld notes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FIRST = PatchVersion("2" * 40, "1" * 40, BundleRef(Oid(b"p" * 32), 100))
 
 
 class Talk:
-    """Notes as people write them, a minute apart unless the clock stands."""
+    """Writes notes a minute apart, unless the clock is stopped."""
 
     def __init__(self) -> None:
         self.notes: list[Note] = []
@@ -41,7 +41,7 @@ class Talk:
 
     @property
     def board(self) -> Board:
-        """Whatever the order in which notes came."""
+        """The result does not depend on the order in which notes arrive."""
         board = fold(self.notes, {KEYS["a"].public})
         assert fold(Random(1).sample(self.notes, len(self.notes)), {KEYS["a"].public}) == board
         return board
@@ -144,7 +144,7 @@ def test_only_its_author_updates_a_patch(talk: Talk) -> None:
 
 @pytest.mark.parametrize("size", ["", "-1", "0", "9" * 5000, "x"])
 def test_a_patch_that_makes_no_sense_is_none(talk: Talk, size: str) -> None:
-    """Whoever signs nonsense must not take the board away from everybody."""
+    """A signed but malformed note must not break the board."""
     good = drafts.patch("Check", FIRST, branch="fix", clone=CLONE)
     tags = tuple(("bundle", tag[1], size) if tag[0] == "bundle" else tag for tag in good.tags)
     talk.say("e", Draft(good.kind, good.content, (*tags, ("e",), ("l",), ("t",), ("prev",))))

@@ -1,4 +1,4 @@
-"""Gossip on a virtual clock: safety under whatever a neighbour sends, then that everybody learns everything."""
+"""Gossip on a virtual clock: it is safe against any message, and every node learns everything."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ def test_who_floods_us_with_keys_pushes_out_his_own(gossip: Gossip, monkeypatch:
 
 
 def test_who_floods_us_with_bytes_pushes_out_his_own(gossip: Gossip, monkeypatch: pytest.MonkeyPatch) -> None:
-    """States of repositories are kept for ever, and whoever likes invents repositories."""
+    """Repository states are kept for ever, and any peer can invent repositories."""
     monkeypatch.setattr(gossip_module, "KNOWN_BYTES_MAX", 200_000)
     honest = announce_state(state(1))
     gossip.receive(NOW, PEER.public, frame(honest))
@@ -312,7 +312,7 @@ def test_200_nodes_learn_every_repository(seed: int) -> None:
     before = [node.received for node in world.nodes]
     world.run(INTERVAL_S)
     for number, node in enumerate(world.nodes):
-        # One interval: 200 nodes say that they are there, over each link at most once, and digests.
+        # One interval carries digests and the liveness announcements of 200 nodes, each at most once per link.
         per_interval = node.received - before[number]
         assert per_interval <= (200 + 4) * len(node.links), f"seed {seed}: node {number}: {per_interval}"
         assert node.gossip.counters["learned"] <= 50 + 200 * 4
@@ -351,7 +351,7 @@ def test_loss_and_crashes_then_everybody_learns_all_the_same(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_ten_nodes_take_each_announcement_once(seed: int) -> None:
-    """Whatever the graph: learned once by every other node, sent over each link at most once each way."""
+    """In any graph, every other node learns the news once. It crosses each link at most once each way."""
     print(f"seed {seed}")
     world = GossipWorld(10, seed=seed)
     world.random_graph(4)
@@ -399,7 +399,7 @@ def test_an_hour_later_an_absent_owner_is_forgotten() -> None:
 
 
 def test_idle_neighbours_say_little_however_much_they_know() -> None:
-    """1,000 repositories: an interval costs a digest and the news of who is there."""
+    """With 1,000 repositories, an interval costs only a digest and the liveness announcements."""
     world = GossipWorld(2, seed=5)
     for number in range(1000):
         root = f"{number:040x}"

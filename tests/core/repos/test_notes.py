@@ -27,7 +27,7 @@ from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 
 BOB, EVE = SigningKey(b"b" * 32), SigningKey(b"e" * 32)
-# Written by nostr-sdk 0.45: keys 5555..., with what its encoder and ours could see in different ways.
+# Written by nostr-sdk 0.45 with keys 5555..., with content that its encoder and ours could treat differently.
 FOREIGN = (
     '{"id":"811edfcc00429864f5ba2baa2a61f50def4ab5f59259038748ae1c852154dfe1",'
     '"pubkey":"9ac20335eb38768d2052be1dbbc3c8f6178407458e51e6b4ad22f1d91758895b","created_at":1790000000,"kind":1621,'
@@ -42,7 +42,7 @@ def test_an_event_of_another_program() -> None:
     note = Note.parse(FOREIGN)
     assert note.encode() == FOREIGN
     assert (note.first("subject"), note.all("t"), note.node) == ("broken", ["bug"], None)
-    # Another spelling of the same event becomes the same bytes; what is not signed does not come along.
+    # Another encoding of the same event gives the same bytes. Unsigned fields are dropped.
     loose = FOREIGN.replace(b'"kind":1621', b'"junk": "' + b"x" * 99 + b'",\n "kind" : 1621')
     assert Note.parse(loose).encode() == FOREIGN
 

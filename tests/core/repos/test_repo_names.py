@@ -1,4 +1,4 @@
-"""Ids, names, URLs and refs: what a stranger may write, and what none may."""
+"""Valid and invalid ids, names, URLs and refs from untrusted peers."""
 
 from __future__ import annotations
 

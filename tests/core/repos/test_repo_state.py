@@ -1,4 +1,4 @@
-"""Signed states: one encoding, one voice, and what a client does with every other one it is shown."""
+"""Signed states have one encoding and one signer. Also covers how a client treats all other states."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_stranger_cannot_sign_for_the_creator() -> None:
 
 
 def test_a_stranger_cannot_take_the_id() -> None:
-    """His own signature makes another repository; the id of ours over his root and key is refused."""
+    """A forger's own signature makes another repository. Our id with the forger's root and key is refused."""
     theirs = SignedState.sign(STRANGER, replace(FIRST, creator=STRANGER.public))
     assert theirs.state.repo != FIRST.repo
     with pytest.raises(PolicyError, match="instead of"):
@@ -130,7 +130,7 @@ def test_equivocation_is_ended_only_by_a_record_that_names_both() -> None:
     one = SignedState.sign(OWNER, FIRST)
     left, right = after(one, name="left"), after(one, name="right")
     assert judge([left], right) is Verdict.FORK
-    # Found one record later too: the next one does not follow what we have.
+    # The fork is also detected one record later: the next state does not follow ours.
     assert judge([left], after(right)) is Verdict.FORK
     both = [left, right]
     assert judge(both, after(left)) is Verdict.OLDER

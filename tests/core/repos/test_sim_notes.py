@@ -1,6 +1,6 @@
-"""Nodes that write notes while they are cut off in turn end with equal sets and equal boards, whoever met whom.
+"""Nodes write notes while they are cut off in turn, and always end with equal sets and equal boards.
 
-The table and the exchange are those of a real node; what is simulated is who meets whom, when, and for how long.
+The table and the exchange are those of a real node. The simulation chooses which nodes meet, when, and for how long.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from megalfs.errors import BusyError, PolicyError
 from megalfs.store.notes import RepoNotes
 from megalfs.store.repo_db import RepoDb
 
-# How many notes each writes, by seed: a thousand of each take a minute.
+# Notes per node, by seed. A thousand per node take a minute.
 RUNS = [1000, *[200] * 20] if IS_LONG else [40]
 ROUNDS = 20
 KEYS = [SigningKey(bytes([number + 1]) * 32) for number in range(3)]
@@ -42,7 +42,7 @@ class World:
 
     def node(self, path: Path) -> RepoNotes:
         db = RepoDb(path)
-        db.rows("PRAGMA synchronous = OFF")  # what is simulated is no power cut
+        db.rows("PRAGMA synchronous = OFF")  # power cuts are not simulated
         return RepoNotes(
             db,
             REPO,
@@ -54,7 +54,7 @@ class World:
         )
 
     def write(self, number: int, count: int) -> None:
-        """What somebody does who sees only his own board."""
+        """One action of a user who sees only the local board."""
         notes = self.notes[number]
         author = NoteAuthor.of(KEYS[number])
         board = self.board(number)
@@ -121,7 +121,7 @@ def test_what_does_not_belong_here_is_not_taken(tmp_path: Path) -> None:
     assert owner.take([each.encode() for each in (other, tweet, early, good)]) == 1
     assert owner.take([good.encode()]) == 0
     assert owner.all() == [good]
-    # Of a forged one the sender is told; what came before it stays.
+    # A forged note is reported to its sender. The notes before it stay.
     second = stranger.write(kind=ISSUE, tags=[own], content="Two", now=now)
     forged = bytearray(stranger.write(kind=ISSUE, tags=[own], content="Three", now=now).encode())
     forged[forged.index(b"Three")] ^= 1
@@ -159,6 +159,6 @@ def test_quota_of_strangers(tmp_path: Path) -> None:
     assert str(AUTHOR_NOTES_MAX) not in {note.content for note in world.notes[OWNER].all()}
     with pytest.raises(BusyError, match="no more notes"):
         world.notes[OWNER].write(stranger, drafts.issue("One more", []))
-    # Once he may push he has no quota.
+    # A key that may push has no quota.
     world.notes[OWNER].maintainers = MAINTAINERS | {KEYS[STRANGER].public}
     world.notes[OWNER].write(stranger, drafts.issue("One more", []))

@@ -45,7 +45,7 @@ def test_the_whole_scenario(world: SyncWorld) -> None:
     assert len(second.requests) == 1
     assert repo in world.syncs[THIRD].repos, "who follows nobody lists it"
     assert world.seq(THIRD, repo) == 0, "and has no copy"
-    # Every minute it looks, and asks for nothing that it has.
+    # The node checks every minute, and requests nothing that it has.
     looked = len(second.looks)
     world.run(10 * SYNC_S)
     pauses = [after - before for before, after in pairwise(second.looks[looked:])]
@@ -56,7 +56,7 @@ def test_the_whole_scenario(world: SyncWorld) -> None:
         world.commit(OWNER)
         until(world, SYNC_S + FLOOD_S + BUNDLE_S, number=SECOND, repo=repo, seq=seq)
         assert len(second.requests) == seq
-    # The owner is gone: somebody who only hears of it now gets it from the copy, at exactly the signed refs.
+    # The owner is gone. A late node gets the repository from the copy, at exactly the signed refs.
     world.crash(OWNER)
     world.clone(LATE, repo)
     until(world, 8 * BUNDLE_S + 60, number=LATE, repo=repo, seq=4)
@@ -73,7 +73,7 @@ def test_what_fails_is_tried_ever_less_often_and_at_once_when_the_owner_is_back(
     second = world.syncs[SECOND]
     repo = world.commit(OWNER)
     until(world, SYNC_S + FLOOD_S + BUNDLE_S, number=SECOND, repo=repo, seq=1)
-    # The owner announces a state and is gone before its bundle is.
+    # The owner announces a state and leaves before its bundle is sent.
     world.commit(OWNER)
     while world.syncs[SECOND].repos[repo].states[0].state.seq < 2:
         world.run(0.05)
@@ -94,7 +94,7 @@ def test_what_fails_is_tried_ever_less_often_and_at_once_when_the_owner_is_back(
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_faults_first_then_everybody_is_at_the_newest_state(seed: int) -> None:
-    """Eight nodes, three owners, everybody follows them; loss, crashes, commits; then none, and all are alike."""
+    """Eight nodes follow three owners through loss, crashes and commits. They converge once these stop."""
     print(f"seed {seed}")
     count, owners = 8, (0, 1, 2)
     world = SyncWorld(count, seed=seed, follows=dict.fromkeys(range(count), owners))
@@ -114,7 +114,7 @@ def test_faults_first_then_everybody_is_at_the_newest_state(seed: int) -> None:
                 for peer in graph[other]:
                     if world.nodes[peer].is_up:
                         world.link(other, peer)
-        # safety: nobody is ahead of an owner, or at refs that he did not sign
+        # safety: no node is ahead of an owner, or at unsigned refs
         for owner, repo in repos.items():
             signed = [each.state.refs for each in world.syncs[owner].repos[repo].history]
             for sync in world.syncs:

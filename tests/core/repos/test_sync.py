@@ -24,7 +24,7 @@ HEAD = "refs/heads/main"
 
 
 def state(*known: SignedState, text: str = "") -> SignedState:
-    """What the owner signs next; `text` makes it another one."""
+    """The owner's next signed state. A different `text` gives a different state."""
     seq, previous, conflicts = succession(known)
     record = RepoState(
         name="tiny", root="a" * 40, creator=OWNER.public, seq=seq, previous=previous, conflicts=conflicts,

@@ -14,7 +14,7 @@ import megalfs_ext
 from megalfs.core.swarm import swarm
 
 TESTS = Path(__file__).parents[2]
-# When each node finished, to the last bit: one decision that differs moves it.
+# The exact finish time of each node. Any different decision changes it.
 SCRIPT = """
 import megalfs.core.swarm.swarm
 from sim.scenes import broadcast, measure
@@ -26,7 +26,7 @@ print(measure(world, seeder.host, nodes))
 
 
 def decide(path: list[Path]) -> tuple[str, str]:
-    """What the scheduler found along this path is (py or so), and how its swarm went."""
+    """The kind of scheduler found on this path (.py or .so), and the result of its swarm."""
     code = f"import sys; sys.path[:0] = {[str(each) for each in path]!r}\n{SCRIPT}"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd="/")
     kind, _, result = ran.stdout.partition(" ")

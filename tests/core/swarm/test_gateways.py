@@ -1,4 +1,4 @@
-"""Far pieces: one member of a rack asks, the others wait for its word, and nothing is lost when it fails."""
+"""Far pieces: one rack member requests them, the others wait for its have, and its failure loses nothing."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from megalfs.core.topology import Tier
 
 RATE = 100 * MBIT
 PIECES = 40
-# Single pieces, as many at a time as there are, and all the patience in the world.
+# Runs of one piece, all requested at once, with very long timeouts.
 ONE = {"run_bytes_initial": 1, "queue_s": 10.0, "depth_max": PIECES, "timeout_s_initial": 1000.0}
 GATEWAY_S = 0.1
 
@@ -25,7 +25,7 @@ def member(number: int, *, mates: int, **params: float) -> Solo:
     for other in range(mates):
         if other != number:
             solo.join(other, " " * PIECES, tier=Tier.RACK)
-    solo.join(98, " " * PIECES, tier=Tier.ZONE)  # somebody far lacks something: the order is random
+    solo.join(98, " " * PIECES, tier=Tier.ZONE)  # a far peer lacks pieces: the order is random
     solo.join(99, "x" * (PIECES - 1) + " ", tier=Tier.ZONE)
     return solo
 

@@ -1,4 +1,4 @@
-"""Which run is asked of whom, drawn: x is held, a space is not."""
+"""Which run is requested from which peer. In the drawings, x is a held piece and a space a missing one."""
 
 from __future__ import annotations
 

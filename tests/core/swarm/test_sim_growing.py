@@ -1,4 +1,4 @@
-"""A blob spreads while it arrives from its origin: one copy leaves that, whoever dies or hangs meanwhile."""
+"""A blob spreads while it arrives from its origin. The origin sends one copy, even if nodes die or hang."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_who_reads_the_origin_is_replaced_when_it_dies(nodes: int, seed: int) ->
     growing.world.run_until(0.4 * growing.bound_s)
     growing.kill_importer()
     growing.run()
-    assert growing.copies <= (1.05 if IS_LONG else 1.15)  # what was on its way comes again
+    assert growing.copies <= (1.05 if IS_LONG else 1.15)  # bytes in transit are sent again
     assert growing.slowest_s() <= 1.15 * growing.bound_s + 2 * BEGIN_S
 
 
@@ -112,7 +112,7 @@ def test_late_ones_get_the_beginning_from_the_others() -> None:
 
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
 def test_growing_swarms_end_well(first: int) -> None:
-    """With crashes, cuts, loss, and origins that hang: none stands still."""
+    """No swarm stalls under crashes, cuts, loss and hanging origins."""
     for seed in range(first, first + BATCH):
         try:
             check_ends_well(seed, growing_world)

@@ -1,4 +1,4 @@
-"""What `make sim` runs at scale, small: it ends well, a seed gives one swarm, and racks fetch far pieces once."""
+"""A small run of `make sim`: it completes, the seed determines it, and racks fetch far pieces once."""
 
 from __future__ import annotations
 

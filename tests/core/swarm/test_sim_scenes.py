@@ -1,4 +1,4 @@
-"""Issue 4 in simulated time: near the physical limit, and mixed worlds do not change that."""
+"""Swarms in simulated time finish near the physical limit, also under mixed conditions."""
 
 from __future__ import annotations
 
@@ -189,7 +189,7 @@ def test_a_stalled_seeder_of_three_costs_seconds() -> None:
 
 @pytest.mark.parametrize("is_read", [False, True])
 def test_newcomers_at_a_node_that_pulled_the_file_itself(*, is_read: bool) -> None:
-    """Whoever has everything grants: else all newcomers ask the one holder for the same pieces."""
+    """Every complete node grants. Otherwise all newcomers would request the same pieces from the one holder."""
     pieces = 800 if IS_LONG else 150
     world, rate = large_pieces(pieces, seed=1), 10 * RATE
     seeder, holder = world.add_seeder(up=rate, down=rate), world.add(up=rate, down=rate)
@@ -229,7 +229,7 @@ def test_late_clients_read_a_file_while_it_comes() -> None:
 
 @pytest.mark.parametrize("seeders", [1, 2])
 def test_clients_of_seeders_that_do_not_know_each_other(seeders: int) -> None:
-    """Both send the beginning, for those who read, and still hardly anything twice."""
+    """Both seeders send the beginning for streaming readers, and still send hardly anything twice."""
     world, rate = large_pieces(200, seed=2), 10 * RATE
     senders = [world.add_seeder(up=rate / seeders, down=rate) for _ in range(seeders)]
     clients = [world.add(up=rate, down=rate) for _ in range(6)]

@@ -1,4 +1,4 @@
-"""What a node does when told what happened: haves, grants, requests, silence, lies."""
+"""How the scheduler reacts to events: haves, grants, requests, silence, lies."""
 
 from __future__ import annotations
 
@@ -327,7 +327,7 @@ def test_a_grant_returns_when_its_leecher_leaves() -> None:
 
 
 def take_all(solo: Solo, *takers: PeerId) -> list[int]:
-    """The pieces granted until none is left; the takers hold what they get and take more, others say nothing."""
+    """Grants until no piece is left, and returns the pieces. Takers ask for more; other peers stay silent."""
     pieces: list[int] = []
     while (serves := solo.effects(Serve)) or solo.swarm.is_granting:
         for serve in serves:
@@ -470,7 +470,7 @@ def test_bytes_that_come_after_a_cancel_are_still_taken() -> None:
     assert solo.effects(Ban) == []
 
 
-# -- taking back what waits
+# -- cancelling queued requests
 
 
 def waiting() -> tuple[Solo, PeerId, PeerId]:
