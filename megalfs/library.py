@@ -119,7 +119,10 @@ def _post(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
 async def _stoppable(
     work: Callable[[asyncio.Event, Progress], Coroutine[Any, Any, T]], on_progress: Progress | None
 ) -> T:
-    """Runs `work`. Cancellation or an exception from `on_progress` sets its event, and it stops gracefully."""
+    """Runs `work`, which stops gracefully when its event is set.
+
+    Cancellation or an exception from `on_progress` sets the event.
+    """
     stop = asyncio.Event()
     raised: list[BaseException] = []
 

@@ -66,7 +66,7 @@ class Tensors:
         """One tensor, in the framework that was chosen.
 
         Raises:
-            KeyError: there is none of this name.
+            KeyError: no tensor has this name.
             MegalfsError: no source delivers it.
         """
         return self._read(name, self._tensor(name))

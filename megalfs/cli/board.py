@@ -134,7 +134,7 @@ class Desk:
         return {key: name for name, key in self.repos.nodes.names().items()}
 
     def who(self, author: Author) -> str:
-        """The user's name for the author's key, or else the author's own name and a distinguishing key prefix."""
+        """The local petname of an author. Falls back to the author's own name and a distinguishing key prefix."""
         if author.node is not None and author.node in self._petnames:
             return self._petnames[author.node]
         key = author.node.did.removeprefix("did:key:") if author.node else author.pubkey

@@ -86,7 +86,10 @@ def _fleet(context: Context) -> int:
 
 
 def _wait(context: Context, names: set[str]) -> tuple[dict[str, Any], list[str]]:
-    """Waits until nothing is missing or the time is over. Returns the fleet's document and `_lacking` of it."""
+    """Waits until nothing is missing or the time is over.
+
+    Returns the fleet's document, and the machines and names that `_lacking` finds in it.
+    """
     lacking: list[str] = []
     for document in watch_fleet(context):
         lacking = _lacking(document, names)

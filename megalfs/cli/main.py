@@ -97,7 +97,8 @@ def entry() -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    # numpy's OpenBLAS would start one thread per core, each with 30 MB of address space. megalfs never uses it.
+    # numpy's OpenBLAS would start one thread per core, each with 30 MB of address space. megalfs does no linear
+    # algebra.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Imported objects stay alive. At the default threshold of 700 the collector scans them hundreds of times.
     gc.set_threshold(GC_THRESHOLD, 10, 10)

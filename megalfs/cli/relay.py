@@ -124,7 +124,10 @@ def _read_token() -> str:
 
 
 def _shared_here(context: Context, desk: Desk) -> Repo:
-    """The repository to publish in the DHT. In a fork it is the fork, while issues and patches go to its origin."""
+    """The repository to publish in the DHT.
+
+    A fork publishes itself, although its issues and patches go to its origin.
+    """
     is_named = bool(getattr(context.args, "repo", None))
     return (desk.repos.at(desk.tree.git_dir) if desk.tree and not is_named else None) or desk.repo
 

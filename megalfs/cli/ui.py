@@ -123,7 +123,10 @@ class Ui:
         self._message(line, "warning")
 
     def event(self, event: str, text: str, facts: Facts, *, is_warning: bool = False) -> None:
-        """Reports a server event: `facts` in a log, else `text` if any. `--quiet` leaves only a log's warnings."""
+        """Reports a server event. A log gets `facts`; without a log, `text` is printed if it is not empty.
+
+        With `--quiet`, only warnings are reported, and only to a log.
+        """
         if self.lines is not None and (is_warning or not self.is_quiet):
             with suppress(OSError):
                 self._write(self.err, self.lines.line("warning" if is_warning else "info", event, facts))

@@ -74,7 +74,7 @@ class Push:
         return named if self._specs else ["HEAD"]
 
     def commits(self) -> list[str]:
-        """The pushed tips, and with `^` those that the remote has. Empty if they are too many to pass on."""
+        """The pushed tips, and the remote's tips prefixed with `^`. Empty if there are too many to pass on."""
         found = (
             self._git("rev-parse", "--revs-only", *self._sources(), "--not", f"--remotes={self._remote}")
             or ""
@@ -92,7 +92,7 @@ class Push:
         return set(filter(None, listed.replace("\n", "").split("\0")))
 
     def refusal(self, settings: LfsSettings) -> str:
-        """A message that names the pushed files that other users have locked; empty if the push may proceed."""
+        """A message that lists the pushed files locked by other users; empty if the push may proceed."""
         servers = {settings.server(is_push=True), settings.remote_server(self._remote, is_push=True)}
         if not any(map(settings.is_verifying_locks, servers)):
             return ""

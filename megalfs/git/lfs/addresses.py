@@ -33,7 +33,7 @@ class MovedServers:
         return self._newer.get(server, server)
 
     async def look(self, server: str) -> bool:
-        """Whether a repository that the server did not find was renamed. Records the new URL."""
+        """Checks whether the server has a missing repository under a new name. Records the new URL."""
         if not server.startswith("http"):
             return False
         url = f"{repository_of(server)}{_REFS}?service=git-upload-pack"

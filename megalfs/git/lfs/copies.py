@@ -96,7 +96,10 @@ class CopyLfs:
     def _check_room(
         self, row: Repo, wanted: list[Pointer], missing: list[Pointer], *, is_asked: bool
     ) -> None:
-        """Checks size limit and free space for an automatic sync. A requested one may fill the disk like any pull."""
+        """Checks the size limit and the free space for an automatic sync.
+
+        A sync that the user requested may fill the disk, like any pull.
+        """
         size, more = sum(each.size for each in wanted), sum(each.size for each in missing)
         if is_asked or not more:
             return

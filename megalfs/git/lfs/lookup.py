@@ -224,7 +224,7 @@ def find_sources(
 
 
 def _for_remote(servers: Sequence[str], remote: str) -> list[str]:
-    """The servers as this clone reaches them, and those of its fork."""
+    """The servers' URLs in this clone's protocol. If the remote is a fork, its servers are added."""
     beside = (server_beside(server, remote) for server in servers)
     reached = [as_reached(server, remote) for server in servers]
     return list(dict.fromkeys((*reached, *(each for each in beside if each.startswith(("http", "ssh"))))))

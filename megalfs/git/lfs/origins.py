@@ -35,7 +35,8 @@ async def ask_servers(
     """
     origins: dict[str, Mapping[str, str]] = {}
     manifests, troubles = [], []
-    # A node that gave us hints is itself a peer, but one in allow-list mode knows our token and not our key.
+    # A server that sends hints is a node, so it is normally asked as a peer. In allow-list mode it accepts our token
+    # but not our key, so its link is used too.
     if action is not None and action.href and (not action.hints or "Authorization" in action.headers):
         origins[action.href] = action.headers
         reach.name([action.href])

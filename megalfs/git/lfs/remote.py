@@ -266,7 +266,10 @@ class Remotes:
                 asking.closing = loop.call_later(IDLE_S_MAX, self._close_soon, url, asking)
 
     async def _question(self, asking: _Asking, url: RepoUrl, oid: Oid) -> tuple[HostPort, ...]:
-        """Makes one request. Closes the stream if interrupted, or the next request would read this one's reply."""
+        """Makes one request.
+
+        An interruption closes the stream. Otherwise the next request would read this request's reply.
+        """
         try:
             found, is_private = await _holders(asking.remote, oid)
             if not is_private:

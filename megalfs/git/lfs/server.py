@@ -284,7 +284,10 @@ class LfsServer:
         return answer
 
     def _is_here(self, repo: str, oid: Oid, operation: str) -> bool:
-        """Whether the node has an object. A download needs it only now, but a skipped upload needs it kept."""
+        """Whether the node has an object.
+
+        For an upload the node must also keep the object, because the client will skip sending it.
+        """
         if operation == "upload":
             return self._objects.keep(oid, may_copy=False)
         with suppress(MegalfsError):

@@ -107,7 +107,7 @@ def as_reached(server: str, remote: str) -> str:
 
 
 def without_ssh(server: str, configured: str) -> str:
-    """The ssh server's repository at the configured HTTP server, if both are on one host; else empty."""
+    """Converts an ssh server's URL to a URL at the configured HTTP server; empty if the hosts differ."""
     (host, name), parts = _repository(server), urlsplit(plain_url(configured))
     is_beside = parts.scheme.startswith("http") and parts.hostname == host
     return _with_suffix(f"{parts.scheme}://{parts.netloc}/{name}") if is_beside else ""

@@ -176,10 +176,10 @@ class SmallObjects:
         return await self.find(transfer)
 
     def pushed(self, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]) -> None:
-        """Records that git-lfs pushed an object that goes to no server, and imports the next objects early.
+        """Records the push of an object that goes to no server, and imports the next objects early.
 
         Args:
-            bring: a blocking function that is called for each of those objects.
+            bring: a blocking function that is called for each of those objects, in addition to the import.
         """
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
@@ -345,7 +345,10 @@ class SmallObjects:
 
 
 def _small_objects(git_dir: Path, asked: Iterable[Oid]) -> dict[Oid, int]:
-    """The sizes of the small objects in the first commit that has any of `asked`; else empty. Blocks."""
+    """The sizes of the small objects in the commit that git-lfs works on. Blocks.
+
+    That is the first candidate commit with an object of `asked`. The result is empty if there is none.
+    """
     wanted = set(asked)
     for revision in _revisions(git_dir):
         try:

@@ -33,7 +33,7 @@ class RepositoryTrackers:
     def __init__(self, node: PeerNode, directory: Path) -> None:
         self._node = node
         self._path = directory / FILE
-        # By the last part of a repository's name, which is all that its URLs have in common.
+        # The key is the last part of a repository's name, since its URLs have nothing else in common.
         self._repositories: dict[str, list[str]] = {}
 
     def holds(self, transfer: Transfer, remotes: LfsServers, oids: Iterable[Oid] | None = None) -> None:
@@ -91,6 +91,6 @@ class RepositoryTrackers:
 
 
 def _last_part(url: str) -> str:
-    """`model` of `https://host/team/model.git/info/lfs`, of `git@host:team/model.git` and of `team/model`."""
+    """Returns `model` for `https://host/team/model.git/info/lfs`, `git@host:team/model.git` or `team/model`."""
     path = urlsplit(url).path.rstrip("/").removesuffix("/info/lfs").rstrip("/")
     return path.rpartition("/")[2].rpartition(":")[2].removesuffix(".git")

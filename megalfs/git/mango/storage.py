@@ -25,7 +25,7 @@ from megalfs.store.files import nonce, sync
 if TYPE_CHECKING:
     from megalfs.git.mango.account import MangoAccount
 
-FAILURES_MAX = 3  # of one network; each may have cost half a minute
+FAILURES_MAX = 3  # per network; each may have cost half a minute
 
 
 class MangoStorage:

@@ -42,7 +42,7 @@ class HeldRepo(Struct, frozen=True):
 
 
 class HeldRepos(Struct, frozen=True):
-    """The answer. `waiting` has the keys for which the node, as their relay, announced the target."""
+    """The answer. `waiting` lists the keys on whose behalf the node announced the target as a relay."""
 
     repos: Annotated[tuple[HeldRepo, ...], Meta(max_length=REPOS_MAX)] = ()
     waiting: Annotated[tuple[Digest32, ...], Meta(max_length=WAITING_MAX)] = ()

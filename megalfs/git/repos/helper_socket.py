@@ -203,7 +203,7 @@ class LocalApi:
         try:
             return await self._p2p.open(url.peer, service, url.repo, addresses=url.addresses, via=url.via)
         except (TemporaryError, NotAuthorisedError) as error:
-            # Whether the peer with that key refused us itself.
+            # True if the refusal came from the peer with that key.
             is_refused = isinstance(error, NotAuthorisedError) and error.__cause__ is None
             if is_refused or not (may_have_moved and self._finder.is_on):
                 raise
@@ -315,7 +315,9 @@ class LocalApi:
         writer: asyncio.StreamWriter,
         reason: MegalfsError,
     ) -> None:
-        """Serves a copy from other nodes while the owner is offline. It has exactly the signed refs.
+        """Serves a copy fetched from peers while the owner is offline.
+
+        The copy has exactly the refs that the owner signed.
 
         Raises:
             MegalfsError: `reason`, if no node has a copy, or for a push.

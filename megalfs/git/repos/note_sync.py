@@ -39,7 +39,7 @@ OTHERS_MAX = 3  # peers asked besides the owner
 ASKERS_MAX = 8  # recent clients remembered per repository
 EXCHANGE_S_MAX = 120.0
 EXCHANGES_MAX = 32  # at once; a peer accepts 256 streams of all kinds
-EACH_S_MIN = 0.25  # per repository: a node with many repositories polls unchanged ones less often
+EACH_S_MIN = 0.25  # average per repository: with many repositories, unchanged ones are polled less often
 RETRY_S_MIN = 1.0
 
 

@@ -163,7 +163,7 @@ class PatchKeeper:
         return path
 
     def _hold(self, row: Repo, oid: Oid) -> bool:
-        """Serves a bundle to the repository's readers if its file exists. Returns whether it does."""
+        """Serves a bundle to the repository's readers. Returns False if its file does not exist."""
         if self._repos.access.readers(row.id):
             self._repos.access.restrict(row.id, [oid])
         path = self._repos.bundle_path(str(oid))
@@ -212,7 +212,10 @@ class PatchKeeper:
         return {oid for oid in ours if row and self._hold(row, oid)}
 
     async def _accept_bundles(self, stream: Stream) -> None:
-        """Fetches missing bundles that a peer offers, but only of its own patches: it could stall the others."""
+        """Fetches the missing bundles that a peer offers.
+
+        Only the peer's own patches are accepted, because it could stall the transfer of other authors' patches.
+        """
         try:
             repo = RepoId.parse(stream.subject)
             row = await for_asker(self._repos.find, repo)

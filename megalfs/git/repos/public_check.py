@@ -34,7 +34,10 @@ class PublicRepo(Struct, frozen=True):
     ca_file: str
 
     def has(self, commits: Sequence[str]) -> set[str]:
-        """The commits that the server acknowledges (protocol 2); empty if it does not. Reads no pack. Blocks."""
+        """The commits that the server acknowledges (protocol 2). Reads no pack. Blocks.
+
+        The result is empty if the server sends no acknowledgments.
+        """
         if not (commits and self.refs):
             return set()
         want = next(iter(self.refs.values()))

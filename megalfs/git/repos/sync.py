@@ -105,7 +105,10 @@ class RepoSync:
             wake.set()
 
     async def _look_for_ever(self, wake: asyncio.Event, *, is_external: bool) -> None:
-        """Syncs either own or external repositories, so that a long download never delays our own commits."""
+        """The sync loop for either our own repositories or external ones.
+
+        The two loops are separate, so that a long download never delays our own commits.
+        """
         while True:
             wake.clear()
             try:
@@ -298,7 +301,7 @@ class RepoSync:
         return row, signed.state.seq
 
     def holders_of(self, creator: NodeKey, name: str) -> tuple[HostPort, ...]:
-        """The swarm addresses of a repository's holders, or of its creator if no other holder is known."""
+        """The swarm addresses of a repository's holders, or of its creator if the repository is unknown."""
         repo = self._repos.copy_named(creator, name)
         return self.sources.swarm_of(repo.id) if repo else self.sources.addresses([creator])
 
