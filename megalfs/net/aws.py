@@ -94,7 +94,7 @@ def _client(session: boto3.session.Session, region: str | None, *, is_signed: bo
         read_timeout=READ_S_MAX,
         retries={"total_max_attempts": TRIES_MAX, "mode": "standard"},
         max_pool_connections=CONNECTIONS_MAX,
-        parameter_validation=False,  # a third of the time of a request
+        parameter_validation=False,  # validation takes a third of a request's time
         # By default URLs would use signature version 2, which newer regions refuse.
         signature_version="s3v4" if is_signed else UNSIGNED,
     )

@@ -36,11 +36,11 @@ _ROOM = _HEAD.size + _BASE.size  # for both headers, before the payload
 # A multiple of the encoding's block size, and the size of a part. With its header it fits a sealed block.
 FILE_BYTES_MAX = 192 << 10
 assert _ROOM + FILE_BYTES_MAX <= BLOCK_BYTES_MAX
-SAVED_SHARE_MIN = 1 / 32  # less is not worth the receiver's time
+SAVED_SHARE_MIN = 1 / 32  # a smaller saving is not worth the receiver's time
 
 TRIAL_BYTES = 32 << 20
 ALWAYS_BYTES_S = 2.5e9 / 8
-TRIALS_OF_BETTER = 15  # before the other way is tried again
+TRIALS_OF_BETTER = 15  # periods in the faster mode before the other is tried again
 # One core computes differences at 0.5 GB/s, while 1 Gbit/s delivers 0.19 GB/s without them. So trials can be rare.
 DIFFERENCES_OF_BETTER = 63
 DIFFERENCES_FIRST = 8

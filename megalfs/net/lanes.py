@@ -300,7 +300,7 @@ class ReceiveLane(threading.Thread):
         if message.size != parts.extent(message.first, message.count)[1] + proof_bytes:
             raise RemoteProtocolError("the length of the data does not match its pieces")
         self._lane.bases = self._bases_of(message.manifest)
-        # Report even small runs at once: the scheduler may reassign a run that has not begun to another peer.
+        # Report even small runs at once. Until a run has begun, the scheduler may give it to another peer.
         self._arriving(message.manifest, message.first, message.count)
         return receiver.receive(partial(self._fill, message.manifest), sink, message.first, message.count)
 

@@ -1,8 +1,9 @@
 """The source of an address decides whether we may dial it, and whether we reveal our identity to it.
 
 An address that the user typed or configured is always allowed. Any other address is checked at dial time, after name
-resolution, by the rule in `core/places.py`. On this machine such an address may lead only to the user's own nodes,
-since people try out several nodes on one machine. Each listening node marks its port with a locked file while it runs.
+resolution, by the rule in `core/places.py`. Such an address may lead to this machine only if one of the user's own
+nodes listens there. This exception lets people try out several nodes on one machine. Each listening node marks its port
+with a locked file while it runs.
 """
 
 from __future__ import annotations
@@ -141,7 +142,7 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
     if socks.is_used_for(host):
         check_unresolved(HostPort(host, port))
         return socks.open_socket(host, port, timeout_s)
-    # As bytes: for a str, Python loads IDNA's tables first, even for an IP address, which takes 10 ms.
+    # Passes the host as bytes. For a str, even an IP address, Python spends 10 ms loading IDNA's tables.
     resolved = socket.getaddrinfo(
         host.encode("ascii") if host.isascii() else host, port, type=socket.SOCK_STREAM
     )

@@ -46,7 +46,10 @@ class BaseReader(Protocol):
     """Other versions of a blob, which both ends of a link have."""
 
     def find(self, offset: int, size: int) -> tuple[int, tuple[Oid, int] | None]:
-        """Matches the blob at `offset` to a base. Returns the bytes covered (up to `size`), and base and offset."""
+        """Finds a base that resembles the blob at `offset`.
+
+        Returns the number of bytes covered (at most `size`), and the base with the offset in it.
+        """
 
     def read(self, oid: Oid, offset: int, view: memoryview) -> bool:
         """Fills `view` from a base. Returns False if the base is missing or has changed."""

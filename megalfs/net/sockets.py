@@ -198,7 +198,7 @@ def receive_exactly(
     """Fills `view` from a blocking socket.
 
     Args:
-        progressed: told how many bytes came whenever the receive time-out cut a wait short.
+        progressed: called with the number of bytes received, whenever the receive timeout interrupts a wait.
 
     Raises:
         TemporaryError: the connection ended first.

@@ -381,7 +381,7 @@ class Announcer:
             return [each for table in tables for each in table.find(name, keys=keys, is_any=is_any, now=now)]
 
     def peers_of(self, oid: Oid, asker: NodeKey | None = None) -> list[tuple[TrackedPeer, bool]]:
-        """Some nodes that announced a blob and that `asker` may see, and whether each has the whole blob."""
+        """Lists some nodes that announced a blob, and whether each has all of it. Omits nodes hidden from `asker`."""
         self.request_count += 1
         now = self._loop.time()
         tables = [

@@ -177,7 +177,7 @@ class SwarmDriver:
         return end
 
     def joined(self, session: Session, piece_count: int) -> None:
-        """Adds a peer that has joined to the core's swarm.
+        """Adds a peer to the core's swarm, once the peer has joined.
 
         A peer with a different piece count is declined, although it may have the file. Its piece numbers would not
         match ours.

@@ -143,7 +143,7 @@ class FleetService:
         self._tasks.start(self._tell())
 
     async def close(self) -> None:
-        """Reports this node as stopped, so that a client that waits for all machines waits for it too."""
+        """Reports this node as stopped. Clients that wait for all machines then keep waiting for it."""
         await self._tasks.close()
         if self._last is not None:
             gone = [replace(each, state="failed", why=STOPPED) for each in self._last.kept]

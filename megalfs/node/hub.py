@@ -72,11 +72,12 @@ SESSIONS_MAX = 256
 # A node that sent wrong bytes stays out for this long; after a restart of either side it may try again.
 BAN_S = 600.0
 LANES_PER_SESSION_MAX = 4
-# The limit on lanes that end without a piece crossing any lane in between. The retry delay doubles: 1.4 s in all.
+# A session ends after this many lane failures with no piece transferred in between. The retry delay doubles each time,
+# and adds up to 1.4 s.
 LANES_FAILED_MAX = 5
 LANE_RETRY_S = 0.05
-# When two nodes learn of each other, one dials. The other waits a second, or a multiple of its recent dial time.
-# Without this, 16 nodes that started together on two cores dialled every third pair twice, which added to the load.
+# When two nodes learn of each other, one dials. The other waits a second, or a multiple of its recent dial time. A
+# short wait adds load: 16 nodes that started together on two cores dialled every third pair twice.
 DIAL_GRACE_S = 1.0
 DIAL_GRACE_FACTOR = 4
 KEYS_MET_MAX = 10_000
@@ -348,8 +349,8 @@ class PeerHub:
     def _register(self, session: Session) -> Session:
         """Registers a session, and returns the one to use for that process.
 
-        If both sides dialled at once, the session that the lower instance id dialled stays. A peer that dialled us
-        twice, such as at two addresses, closes one session itself. We might close the one that it keeps.
+        If both sides dialled at once, both keep the session dialled by the lower instance id. A peer that dialled us
+        twice, such as at two addresses, closes one session itself. If we chose, we might close the one that it keeps.
         """
         for other in list(self.sessions.values()):
             if (other.key, other.hello.instance) == (session.key, session.hello.instance):
@@ -693,7 +694,7 @@ class PeerHub:
         self._reports.put(partial(function, *arguments))
 
     def catch_up(self) -> None:
-        """Processes the lane reports that did not wake the loop. Code that runs anyway calls this regularly."""
+        """Processes the lane reports that did not wake the loop. Called when the loop is awake anyway."""
         self._reports.catch_up()
 
     # --- messages ------------------------------------------------------------------------------------

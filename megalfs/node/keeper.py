@@ -80,8 +80,8 @@ REST_SHARE = 10  # pause as a multiple of a plan's CPU time; 2,000 names take 50
 CHECK_S = 60.0  # interval for checking the files of complete versions
 CHECK_SHARE = 20  # minimum pause as a multiple of the check's duration
 RETRY_S = 10.0
-# A fetch counts as starting for this long, which is enough for a small model. Starting fetches are limited, since each
-# has connections and threads: 2,000 at once ran out of memory.
+# A fetch counts as new for this long, which is enough to finish a small model. The number of new fetches is limited,
+# since each has connections and threads: 2,000 at once ran out of memory.
 BEGINNING_S = 20.0
 BEGINNING_MAX = 8
 PATHS = ("/v1/local/keep", "/v1/local/drop")
@@ -358,7 +358,7 @@ class Keeper:
 
     @contextlib.contextmanager
     def _reporting(self, topic: str) -> Iterator[None]:
-        """Shows an error of the block in log, status, metrics and fleet, until the block succeeds."""
+        """Shows an error from the `with` block in log, status, metrics and fleet, until the block succeeds."""
         try:
             yield
         except MegalfsError as error:

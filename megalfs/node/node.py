@@ -290,7 +290,7 @@ class PeerNode:
         return self.repos.access.readers_of(oids) if self._has_repos else None
 
     def restrict(self, oid: Oid) -> None:
-        """Restricts a blob that needs a password to us and `allow_keys`. Call before its first byte. Blocks."""
+        """Lets only us and `allow_keys` read a password-protected blob. Call before its first byte. Blocks."""
         self.repos.access.set_readers(oid, {self.key.public, *self.settings.allow_keys})
 
     def open_up(self, oid: Oid) -> None:
@@ -299,7 +299,7 @@ class PeerNode:
             self.repos.access.set_readers(oid, ())
 
     def give_out(self, oids: Iterable[Oid]) -> None:
-        """Makes the local files of a public Hub model public when the user loads it. Blocks."""
+        """Lets all peers read the local files of a public Hub model, once the user loads it. Blocks."""
         if self.found is not None and (fresh := self.found.share(oids)):
             for oid in fresh:
                 self.open_up(oid)

@@ -33,7 +33,7 @@ class HeldManifest(Struct):
 
 
 class Held(Struct):
-    """All offered manifests. `ready_s` is the delay after which a blob being hashed may have some.
+    """All offered manifests. If the blob is still being hashed, `ready_s` gives the seconds until a retry.
 
     `readers` is the access list of a restricted blob. The caller is a reader, and serves the blob only to readers.
     """

@@ -114,7 +114,7 @@ class Reached:
         return [best, *also], is_good and self.is_missed_by is None
 
     async def settle(self) -> None:
-        """Waits some seconds at most for the first reachability result."""
+        """Waits up to a few seconds for the first reachability result."""
         await wait_at_most(SETTLE_S_MAX, self._settled)
 
     async def settle_with(self, place: HostPort) -> None:

@@ -186,7 +186,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def remote(self) -> tuple[str, int]:
-        """The peer's host and port on a direct TCP connection. The host is empty through a relay or proxy."""
+        """The peer's host and port on a direct TCP connection. With a relay or proxy, the host is empty."""
         if self.way.is_relayed or self.way.is_proxied:
             return "", 0
         host, port = (self.transport.get_extra_info("peername") or ("", 0))[:2]

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from aioquic.quic.configuration import QuicConfiguration
     from aioquic.quic.connection import QuicConnection
 
-# 1200 bytes fit every path, and a tunnel may need that. Loopback and most Ethernets carry this size unfragmented.
+# 1200 bytes would fit every path, and a tunnel may need that. Loopback and most Ethernets carry 1350 unfragmented.
 DATAGRAM_BYTES = 1350
 WINDOW_BYTES = 4 << 20
 IDLE_S_MAX = 60.0

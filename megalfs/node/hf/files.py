@@ -231,7 +231,7 @@ class HubFiles:
                     return
             unstored: list[
                 tuple[int, int, bytes]
-            ] = []  # offset, size and SHA-256 of bytes sent past the disk
+            ] = []  # offset, size and SHA-256 of sent bytes that bypassed the disk
             began_at, stored_to = self._node.now(), 0
             async with self._reading(wanted) as reading:
                 while offset < stop:

@@ -358,7 +358,7 @@ async def _signs_of_life(request: web.Request) -> AsyncIterator[None]:
 
 
 async def _has_no_such_version(_: web.Request) -> web.StreamResponse:
-    """Clients of the Hub's store ask for version 2 first, and at a 404 for version 1."""
+    """Xet clients request version 2 first, and fall back to version 1 after a 404."""
     return _refusal(404, "only /v1/reconstructions is here")
 
 

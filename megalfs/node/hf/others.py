@@ -289,7 +289,7 @@ class Others:
         )
 
     def keep_small(self, wanted: WantedFile, content: bytes) -> None:
-        """Keeps a small file that is in no cache beside the answers, where other nodes get it."""
+        """Stores a small file next to the answers if no cache has it, so that other nodes can fetch it."""
         if (
             wanted.commit.is_restricted
             or self._found.read_blob(wanted.repo, wanted.file.etag, bytes_max=FILE_BYTES_MAX) is not None

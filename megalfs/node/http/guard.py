@@ -99,7 +99,7 @@ class Guard(Struct, frozen=True):
             await asyncio.shield(self._full_name[0])
 
     def may_look(self, request: web.Request) -> bool:
-        """Whether a client may see the node's status. It needs the read token, or else must be local."""
+        """Whether a client may see the status. Needs the read token, or a local client and no `allow_keys`."""
         if self.read_token:
             scheme, _, given = request.headers.get("Authorization", "").partition(" ")
             if scheme.lower() == "basic":
@@ -138,9 +138,9 @@ class Guard(Struct, frozen=True):
 
 
 def _is_for_another_page(request: web.Request) -> bool:
-    """Whether a browser sent the request for a foreign page. Such a request, as for an image, has no Origin.
+    """Whether a browser sent the request for a foreign page, for example to load an image.
 
-    Following a link to this node is allowed if the route only displays something.
+    Such a request has no Origin header. Following a link to this node is allowed if the route only displays something.
     """
     is_shown = request.path in LOOK_PATHS or request.path.startswith(NODE_PATHS)
     if is_shown and request.headers.get("Sec-Fetch-Mode") == "navigate":

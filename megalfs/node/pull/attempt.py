@@ -51,7 +51,7 @@ FLUSH_SHARE = 0.02
 # A pull that takes longer than this stores its manifest. A resumed pull can then recognise its chunks even if only a
 # plain HTTP server is left.
 NOTE_MANIFEST_S = 0.5
-# How long peers have to announce their pieces before an origin is asked.
+# The time allowed for peers to announce their pieces, before an origin is asked.
 ORIGIN_PATIENCE_S = 1.0
 # Nodes must find each other before one of them can read the origin for all. The wait grows with the file's size, as
 # does the cost of reading it twice at a few hundred MB/s.

@@ -205,7 +205,7 @@ class Pull:
             manifests.rounds.failed(manifest, self._tally)
         elif outcome is Outcome.REFUTED:
             await manifests.refute(manifest.id)
-            manifests.starved.clear()  # the pull may have left them for the false one
+            manifests.starved.clear()  # the pull may have abandoned them for the false manifest
         elif outcome is Outcome.STARVED:
             log.info("manifest %s: no source has the missing pieces", manifest.id)
             manifests.starved.add(manifest.id)

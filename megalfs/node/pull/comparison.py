@@ -74,7 +74,7 @@ def _compare(a: Manifest, b: Manifest, peers: Sequence[HostPort], http: HttpClie
 
 
 def fits(manifest: Manifest, segment: Segment, body: bytes, base: int) -> bool:
-    """Whether these bytes (`body[0]` is byte `base` of the blob) fit the segment's link and its chunk ids."""
+    """Whether these bytes match the segment's SHA-256 states and chunk ids. `body` starts at offset `base`."""
     view = memoryview(body)
     start = segment.offset - base
     if start < 0 or start + segment.length > len(body):

@@ -228,9 +228,9 @@ async def ask_offers(calls: Calls, peer: HostPort, oid: Oid) -> list[Offer]:
     """Asks one peer which manifests of a blob it has.
 
     Raises:
-        NotFoundError: it does not have the blob.
-        NotYetError: it may have it once it has hashed it.
-        TemporaryError, RemoteProtocolError: it did not answer, or with nonsense.
+        NotFoundError: the peer does not have the blob.
+        NotYetError: the peer is still hashing, and may have the blob afterwards.
+        TemporaryError, RemoteProtocolError: the peer did not answer, or its response is invalid.
     """
     return _offers_of(peer, *await _ask_held(calls, peer, oid))
 

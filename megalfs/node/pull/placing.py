@@ -133,7 +133,7 @@ class Placement:
         return partial.commit(replace=True, executable=request.is_executable, durable=durable)
 
     def _same_there(self) -> Stamp | None:
-        """The stamp of the target, when it is this blob already; a file that is known to be another is not read."""
+        """The target's stamp, if it already holds this blob. A file that is known to differ is not read."""
         request = self._request
         known = self._node.store.at(request.target)
         if known is not None and known.oid != request.oid:
@@ -146,7 +146,7 @@ class Placement:
             return
         fullest = None if self._is_done else self.fullest()
         if partial.manifest is not None and fullest is not None and fullest.id != partial.manifest.id:
-            partial.go_back(fullest, self._verified[fullest.id][1])  # later attempts got less
+            partial.go_back(fullest, self._verified[fullest.id][1])  # later attempts had fewer bytes
         is_refuted = partial.manifest is not None and partial.manifest.id in self._refuted
         kept = 0 if self._is_done or is_refuted else partial.bytes_kept
         if not kept or (partial.manifest is None and fullest is not None):

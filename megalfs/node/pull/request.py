@@ -79,7 +79,7 @@ class PullSummary(Struct, frozen=True):
 
 
 class PullRequest(Struct, frozen=True, kw_only=True):
-    """One blob and its target. `may_replace` is called at the end, and decides about an existing file there."""
+    """One blob and its target. At the end, `may_replace` decides whether an existing file may be replaced."""
 
     oid: Oid
     target: Path

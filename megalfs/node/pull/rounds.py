@@ -57,7 +57,9 @@ class Rounds:
         return Growing.named(candidate.manifest_id, oid, candidate.size, self._key, liars=self._liars)
 
     def failed(self, growing: Growing, tally: Tally) -> None:
-        """Starts the next round. A node that signed all pieces lied; among several, the next round finds the liar.
+        """Starts the next round.
+
+        If one node signed all pieces, that node lied. If several signed, the next round finds the liar.
 
         Raises:
             IntegrityError: two nodes read the same wrong bytes, so the origin has them.

@@ -54,7 +54,7 @@ GROUP_FILES_MIN = 512
 GROUP_BYTES_MIN = 8 << 20
 GATHER_S = 0.3
 RECORDED_LATE_MAX = 8192  # files written but not indexed; after a kill they are hashed again
-# share of time for indexing; a large index has slower transactions, so each gets more files
+# The share of time spent on indexing. Transactions are slower in a large index, so each then covers more files.
 RECORDING_SHARE = 0.1
 # The backoff for a peer that had none of the requested blobs, or did not answer.
 REST_S_MIN = 0.25
@@ -387,7 +387,7 @@ class SmallJobs:
             )
             wanted.setdefault(job.wanted.oid, []).append(target)
         sizes = {job.wanted.oid: job.wanted.size for job in jobs if job.wanted.size is not None}
-        # Each puller takes another order, so they have files for each other. A run lies in few directories.
+        # Each node pulls in a different order, so nodes can trade files. A run spans few directories.
         oids, step = list(sizes), min(OIDS_MAX, 1 + len(sizes) // RUNS_MIN)
         runs = [oids[start : start + step] for start in range(0, len(oids), step)]
         self._node.swarms.make_rng().shuffle(runs)
@@ -403,7 +403,10 @@ class SmallJobs:
 async def find_peers(
     node: PeerNode, sources: Sources, asked: Iterable[Oid], *, uses_lan: bool
 ) -> list[HostPort]:
-    """The peers that may have small blobs: named peers, LAN neighbours, and trackers' peers for a sample."""
+    """The peers that may have small blobs: named peers, LAN neighbours, and those that trackers list.
+
+    Trackers are asked about a sample of the blobs.
+    """
     peers = dict.fromkeys(sources.peers)
     if uses_lan:
         peers |= dict.fromkeys(await node.neighbours.wait())

@@ -89,7 +89,7 @@ def read_target(text: str, *, cwd: Path) -> Target:
     path = one_spelling(cwd / text)
     if text.lower().startswith(LINK_SCHEME) or _URL.match(text):
         return _read_link(text, path)
-    # A directory that was pulled by a bare oid is named after it. That text still means the oid.
+    # A directory pulled by a bare oid has that oid as its name. The text still means the oid.
     if path.is_dir() and not _OID.match(text):
         pointers = tuple(_pointers_below(path))
         kind: Literal["directory", "name"] = "directory" if pointers or _PATH.match(text) else "name"

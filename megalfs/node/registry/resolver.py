@@ -44,7 +44,7 @@ RECHECK_S_MAX = 8.0
 _NAMED_URL = re.compile(rf"(?:[a-z0-9]+:(?://|:))*(?:[^/@]*@)?({NAME.pattern})/")
 
 KeyOf = Callable[[bytes], Awaitable[NodeKey]]
-"""Finds the key with a SHA-1. Raises MegalfsError."""
+"""Finds the key that has a given SHA-1. Raises MegalfsError."""
 
 
 class UnknownKeyError(NotFoundError):
@@ -150,7 +150,7 @@ class NameResolver:
         return self._key.public if self._key.public.sha1 == key_hash else self._repos.nodes.key_with(key_hash)
 
     async def _key_at(self, addresses: Sequence[HostPort], key_hash: bytes) -> NodeKey | None:
-        """The key with a hash, if the node at one of the URL's addresses proves it."""
+        """The key that has a given hash, if a node at one of the URL's addresses proves that key."""
         reach.name(addresses)
         for address in addresses:
             with suppress(MegalfsError):
