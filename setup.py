@@ -1,12 +1,13 @@
-"""Builds the C: megalfs_ext._kernels with nothing but a C compiler, and the scheduler with mypyc where it is.
+"""Builds megalfs_ext._kernels with just a C compiler, and compiles the scheduler if mypyc is available.
 
-Kernels need no per-file flags: each C file raises its own instruction set with `__attribute__((target(...)))`, so
-the same command builds on every machine and the choice is made at run time. MEGALFS_SANITIZE=1 builds with ASan and
-UBSan. The scheduler is Python all the same, and runs as such where mypyc is missing, where its C cannot be
-compiled, and with MEGALFS_PURE=1: slower, with the same decisions. Without a C compiler everything is Python.
+Kernels need no per-file flags: each C file enables its instruction set with `__attribute__((target(...)))`. So the same
+command builds on every machine, and the kernel is chosen at run time. MEGALFS_SANITIZE=1 builds with ASan and UBSan.
 
-MEGALFS_RELEASE=1 is for wheels that others install: what cannot be built is an error there, and the C asks for no newer
-glibc than it needs. Every wheel brings a manual page and the completion of four shells, made from the command's parser.
+The scheduler runs as plain Python if mypyc is missing, if its C does not compile, or with MEGALFS_PURE=1. It is then
+slower, but makes the same decisions. Without a C compiler everything runs as Python.
+
+MEGALFS_RELEASE=1 is for distributed wheels: any build failure is an error, and the C requires no newer glibc than
+necessary. Every wheel includes a manual page and completions for four shells, generated from the command's parser.
 """
 
 import argparse
@@ -22,7 +23,7 @@ from setuptools.errors import BaseError, CompileError
 SANITIZE = ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-g"]
 sanitize = SANITIZE if os.environ.get("MEGALFS_SANITIZE") else []
 
-# What a node does for every message and every piece. Types of the messages stay Python: msgspec makes them in C.
+# Modules that run for every message and piece. Message types stay Python: msgspec implements them in C.
 SCHEDULER = [
     f"megalfs/core/{module}.py"
     for module in (
@@ -43,7 +44,7 @@ COMPLETIONS = {
 
 
 def compiled_scheduler() -> list[Extension]:
-    """The scheduler's modules as extensions; none where they stay Python."""
+    """Returns the scheduler's modules as extensions, or none if they stay Python."""
     if METADATA_ONLY & set(sys.argv):
         return []
     if os.environ.get("MEGALFS_PURE") or sanitize:
@@ -55,8 +56,9 @@ def compiled_scheduler() -> list[Extension]:
     try:
         from mypyc.build import mypycify
 
-        # No configuration: `make check` is the judge of types, not the mypy of a later year. Where a wheel is built,
-        # what other modules import is not installed, or the system's Python has it in another version: silent.
+        # Use no configuration: `make check` checks types, and a newer mypy should not fail the build. Imports are
+        # silent, because a wheel build lacks the dependencies of other modules, or finds other versions in the system's
+        # Python.
         flags = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
         extensions: list[Extension] = mypycify([*flags, *SCHEDULER], opt_level="2", group_name=LIBRARY)
     except (ImportError, SystemExit):  # it has printed what was wrong
@@ -68,9 +70,10 @@ def compiled_scheduler() -> list[Extension]:
 
 
 class Build(build_ext):
-    """Builds the kernels, then all of the scheduler or none of it: its modules need the library that they share.
+    """Builds the kernels, then all scheduler modules or none, because they need one shared library.
 
-    What cannot be built is left to Python, with a warning; but not the kernels by `make`, whose tests want them.
+    A part that fails to build falls back to Python with a warning. Under `make` the kernels must build, because the
+    tests need them.
     """
 
     def build_extensions(self) -> None:
@@ -92,7 +95,7 @@ class Build(build_ext):
 
 
 def shared_files() -> list[tuple[str, list[str]]]:
-    """The manual page and the completions, as `data_files` of a wheel; none where their makers are not installed."""
+    """The manual page and completions as a wheel's `data_files`; none if their generators are not installed."""
     if "bdist_wheel" not in sys.argv:
         return []
     sys.path.insert(0, str(Path(__file__).parent))

@@ -1,9 +1,9 @@
-"""A first clone of a big history from an owner whose uplink is thin, with and without others who keep its bundles.
+"""Times a first clone of a big history over the owner's slow uplink, with and without other seeders.
 
     .venv/bin/python bench/bench_bundles.py [--mbit 50] [--keepers 2] [--rounds 2]
 
-Every node is a host of its own behind a shaped link; needs root. `connect` is a clone of the single branch, which
-never takes bundles; the other one takes history from the swarm and the rest from the owner.
+Every node is a separate host behind a shaped link, so this needs root. `connect` is a single-branch clone, which never
+uses bundles. The other clone gets the history as bundles from the swarm, and the rest from the owner.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class HostNode(P2pNode):
         return f"{self.key}@{self.host.address}:9000"
 
     def run_node(self, *argv: object) -> HostNode:
-        """Starts it and does not wait: whatever needs it waits."""
+        """Starts the node and returns at once. Commands that need the node wait for it."""
         addresses = ("--listen", f"{self.host.address}:7427", "--addr", f"{self.host.address}:9000")
         command = [
             sys.executable,

@@ -1,8 +1,8 @@
-"""Weights in fewer bytes: what is left of a real model in each element type, and how fast, beside ZipNN and zstd.
+"""Compares weight compression with ZipNN and zstd: size and speed for a real model in each element type.
 
-Method: all-MiniLM-L6-v2 (fp32), and the same weights rounded; calls of a MiB, as links make them; CPU time of
-all threads, best of several rounds, all contenders interleaved. The floor is the entropy of the exponents of the whole
-model, with sign and mantissa as they are.
+The input is all-MiniLM-L6-v2 (fp32), and the same weights rounded. Each call takes 1 MiB, as on a connection. The time
+is CPU time of all threads, best of several rounds, with all contenders interleaved. The floor is the entropy of the
+whole model's exponents, with sign and mantissa uncompressed.
 
     python bench/bench_codec.py [--mib 32] [--rounds 3]
 """
@@ -60,7 +60,7 @@ def to_fp8(values: np.ndarray, exponent: int, mantissa: int, largest: float) -> 
 
 @dataclass
 class Sample:
-    """Bytes of one element type, and the least that they can take with exponents coded alone."""
+    """Weights of one element type, and their minimum size if only exponents are compressed."""
 
     name: str
     raw: bytes
@@ -97,7 +97,7 @@ def samples(size: int) -> list[Sample]:
 
 @dataclass
 class Contender:
-    """One codec: what a call gives for bytes, and what gives them back."""
+    """One codec: its encode and decode functions."""
 
     name: str
     encode: Encode
@@ -107,7 +107,7 @@ class Contender:
     size: int = 0
 
     def play(self, raw: bytes) -> None:
-        """One round; what comes back is compared."""
+        """Runs one round and checks the decoded bytes."""
         parts = [memoryview(raw)[i : i + CALL_BYTES] for i in range(0, len(raw), CALL_BYTES)]
         encode_s = decode_s = 0.0
         self.size = 0
@@ -125,7 +125,7 @@ class Contender:
 
 
 def megalfs(kernel: str) -> Contender:
-    """Buffers are there already, as a connection has them."""
+    """Buffers are allocated in advance, as on a connection."""
     out = bytearray(megalfs_ext.encoded_size_max(CALL_BYTES))
     back = bytearray(CALL_BYTES)
 
@@ -140,7 +140,7 @@ def megalfs(kernel: str) -> Contender:
 
 
 def rivals(element: str) -> list[Contender]:
-    """Those that are installed; a line for each that is not."""
+    """Returns the installed rivals, and prints a line for each missing one."""
     found = []
     try:
         import zstandard
@@ -165,7 +165,7 @@ def rivals(element: str) -> list[Contender]:
 
 
 def tuned_rows(size: int) -> list[list[str]]:
-    """bf16 weights with noise added, as differences to what they were."""
+    """bf16 weights with added noise, encoded as deltas from the originals."""
     words = np.concatenate(tensors()).view("<u4")[: size // 2]
     base = (words + 0x8000 >> 16).astype("<u2")
     rng, rows = np.random.default_rng(1), []

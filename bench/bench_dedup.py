@@ -1,12 +1,13 @@
-"""What version 2 of a model costs when version 1 is on disk: megalfs beside plain FastCDC and hf_xet.
+"""Compares the bytes that megalfs, FastCDC and hf_xet fetch for version 2 of a model, given version 1.
 
     python bench/bench_dedup.py [--mib 178] [--seed 1] [--case NAME ...]
 
-Every case makes two versions of a model of bf16 noise, chunks both in every way and adds up the chunks of
-version 2 that version 1 lacks, the files of a version taken together. Nothing is sent. hf_xet exposes no cut
-points, so it is asked for what it would upload: version 1, then version 2, to a CAS of its own in a temporary
-directory (new bytes by its own report, less known ones that it sends again to keep files in few pieces; no
-network). Where it is not installed, FastCDC 16/64/256 KiB alone stands in for its chunks of 64 KiB.
+Every case makes two versions of a model of bf16 noise and runs each chunker on both. It adds up the chunks of version 2
+that version 1 lacks, over all files of a version. Nothing is sent over the network.
+
+hf_xet exposes no cut points, so it uploads version 1 and then version 2 to its own CAS in a temporary directory. Its
+figure is the new bytes that it reports, minus the known bytes that it resends to limit fragmentation. If hf_xet is not
+installed, FastCDC 16/64/256 KiB alone stands in for its 64 KiB chunks.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class Case:
     after: Files
     ideal: int
     limit: int | None = None
-    cuts: int = 0  # rows inserted at so many places: at most one average chunk each above hf_xet
+    cuts: int = 0  # number of insertions; each may cost one average chunk more than with hf_xet
 
 
 # Models.
@@ -146,7 +147,7 @@ def shards(model: Model, count: int) -> Files:
 
 
 def replaced(name: str, model: Model, names: list[str], rng: np.random.Generator) -> Case:
-    """Whole tensors get other weights: exactly those are to be fetched, since the header says nothing new."""
+    """Replaces whole tensors. The header is unchanged, so only those tensors should be fetched."""
     changed = sum(model[each].nbytes for each in names)
     after = model | {each: noise(rng, *model[each].shape) for each in names}
     return Case(name, [safetensors(model)], [safetensors(after)], changed, limit=changed)
@@ -189,7 +190,7 @@ def rows_inserted(name: str, model: Model, rng: np.random.Generator, *, places: 
 
 
 def byte_inserted(name: str, model: Model, *, places: int) -> Case:
-    """A byte at each of some places of a file without a header that says anything."""
+    """Inserts one byte at each of several places in a file without a recognized header."""
     plain = b"\x93" + b"".join(tensor.tobytes() for tensor in model.values())
     starts = [len(plain) * place // (places + 1) for place in range(places + 2)]
     after = b"\xa5".join(plain[start:end] for start, end in pairwise(starts))
@@ -203,7 +204,7 @@ def reordered(model: Model, rng: np.random.Generator) -> Model:
 
 
 def experts(rng: np.random.Generator, mib: int) -> Model:
-    """A third of `mib` in 32 experts, a tensor each; none under the 256 KiB from which a fused one is cut out."""
+    """A third of `mib` in 32 expert tensors. Each has at least the 256 KiB needed to cut out a fused expert."""
     hidden = max(320, round(768 * math.sqrt(mib / FULL_MIB) / 64) * 64)
     return {
         f"experts.{index}.down_proj.weight": noise(rng, hidden, hidden * 19 // 12) for index in range(EXPERTS)
@@ -322,7 +323,7 @@ class HfXet:
 
     directory: str
     version: str
-    refused: int = 0  # bytes that it knew and sent all the same, to keep its files in few pieces
+    refused: int = 0  # known bytes that it resent to limit fragmentation
 
     def new_bytes(self, before: Files, after: Files) -> int:
         """Bytes of version 2 in chunks that version 1 lacks; what it refused to reuse is counted apart."""
@@ -342,7 +343,7 @@ class HfXet:
 
 
 def find_hf_xet(directory: str) -> HfXet | str:
-    """hf_xet with every cache of its own in `directory`; or why it cannot be asked."""
+    """Returns hf_xet with all its caches in `directory`, or the reason why it is unavailable."""
     os.environ |= {"HF_HOME": directory, "HF_XET_CACHE": directory, "HF_HUB_DISABLE_TELEMETRY": "1"}
     os.environ["HF_XET_TELEMETRY_ENABLED"] = "0"
     try:
@@ -357,7 +358,7 @@ def find_hf_xet(directory: str) -> HfXet | str:
 
 
 def verdict(case: Case, cost: int, rival: int) -> str:
-    """Whether megalfs keeps what issue 3 promises of the case; rows by the average chunk that was measured."""
+    """Whether megalfs meets the case's goal. For inserted rows, the goal uses the measured average chunk."""
     if case.limit is not None:
         return f"≤ {mb(case.limit)}: {'met' if cost <= case.limit else 'MISSED'}"
     if not case.cuts:

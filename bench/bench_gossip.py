@@ -1,9 +1,9 @@
-"""What gossip of 1,000 repositories costs nodes that are at rest: CPU seconds of whole processes.
+"""Measures the CPU seconds of idle node processes that gossip about 1,000 repositories.
 
     .venv/bin/python bench/bench_gossip.py [--repos 1000] [--seconds 60]
 
-Three real nodes with the default intervals: an owner of so many real repositories, one in the middle that only
-passes on, and one that listens. All know all of them before the clock starts.
+Three real nodes run with the default intervals. The first owns the real repositories, the second only forwards, and the
+third listens. Every node knows all repositories before the clock starts.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ COMMIT = "commit refs/heads/main\ncommitter A <a@example.org> 1700000000 +0000\n
 
 
 def share_many(owner: P2pNode, count: int) -> None:
-    """So many repositories of one commit each, added as `repo add` adds them."""
+    """Creates repositories of one commit each, and adds them as `repo add` does."""
     template = owner.directory / "template"
     subprocess.run(["git", "init", "-q", "--bare", "-b", "main", template], check=True)
     with closing(Repos(Root.open(owner.megalfs.root, create=True))) as repos:

@@ -141,7 +141,7 @@ class Machines:
 
 @contextmanager
 def machines(model: Path, count: int, mbit: float) -> Iterator[Machines]:
-    """So many machines beside that of the Hub, with nothing on their disks."""
+    """Creates the Hub's machine, and client machines with empty disks."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-hub-")))
         (directory / "model").symlink_to(model)

@@ -93,7 +93,7 @@ def cut_rows(buffer: bytes, rounds: int, skipped: list[str]) -> list[Row]:
         rows += measure("cdc {}/{}/{}K".format(*profile), contenders, rounds=rounds)
     sizes = tuple(KIB * size for size in PROFILES[1])
     default = megalfs_ext.kernels("cdc").default
-    # Joining two parts costs up to two chunks: nothing of a file, 5 % of 16 MiB.
+    # Joining two parts costs up to two chunks: negligible for a real file, but 5 % of 16 MiB.
     file = np.random.default_rng(1).bytes(FILE_BYTES)
     contenders = [
         Contender(
@@ -104,7 +104,7 @@ def cut_rows(buffer: bytes, rounds: int, skipped: list[str]) -> list[Row]:
         for threads in (1, 2)
     ]  # fmt: skip
     rows += measure("cdc threads (wall)", contenders, rounds=rounds, clock=time.perf_counter)
-    # What joining the parts costs, which a busy machine cannot hide: 1.00 would be nothing.
+    # The overhead of joining the parts, visible even on a busy machine. 1.00 means no overhead.
     whole = [replace(contender, goal=None) for contender in contenders]
     return rows + measure("cdc threads (CPU of all)", whole, rounds=rounds, clock=time.process_time)
 

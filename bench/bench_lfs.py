@@ -1,12 +1,14 @@
-"""`git lfs pull` of a model in 4 files: stock git-lfs from nginx, and the same git-lfs through megalfs.
+"""Times `git lfs pull` of a model in 4 files: stock git-lfs from nginx, and git-lfs through megalfs.
 
     python bench/bench_lfs.py [loopback] [thin] [second] [small] [forge] [forge-small] [--runs 3]
 
-`loopback`: page cache warm, a fresh clone for every run, the variants interleaved. `handed over` is the floor of any
-agent: the object lies on this disk already, so all that is left is git-lfs's own hash of it and the copy into the work
-tree. `thin`: one LFS server behind a thin link beside three peers behind such links each, in network namespaces; needs
-root. `second`: what a version with small edits costs a clone that has the first one. `small`: 600 small files from a
-server in memory. `forge` and `forge-small`: push and clone with Gitea, of 20 x 5 MB and of 500 x 10 kB.
+`loopback` uses a warm page cache and a fresh clone for every run, with the variants interleaved. Its variant `handed
+over` is the floor for any agent: the object is already on this disk, so git-lfs only hashes it and copies it into the
+work tree.
+
+`thin` compares one LFS server with three peers, each behind a slow link in a network namespace. It needs root. `second`
+measures what a version with small edits costs a clone that has the first version. `small` pulls 600 small files from an
+in-memory server. `forge` (20 x 5 MB) and `forge-small` (500 x 10 kB) push and clone with Gitea.
 """
 
 from __future__ import annotations
@@ -249,7 +251,7 @@ def forge(directory: Path, count: int, size: int, runs: int) -> str:
 
 @contextmanager
 def people(directory: Path, *names: str) -> Iterator[list[Person]]:
-    """Persons with megalfs installed; what they started is ended."""
+    """Users with megalfs installed. Their processes are stopped at the end."""
     made = [Person(directory / name).install() for name in names]
     for each in made:
         each.prefix = ["env"]  # commands start cold, as a user's do
@@ -372,7 +374,7 @@ def interleaved(variants: Mapping[str, Callable[[], float]], runs: int) -> dict[
 
 
 def timetable(times: Mapping[str, Sequence[float]], mib: float, base: float, against: str) -> str:
-    """Median and best, beside the median of one of them."""
+    """Each variant's median and best time, compared with the median of a reference variant."""
     rows = []
     for name, each in times.items():
         median = statistics.median(each)
@@ -392,7 +394,7 @@ def clone(bob: Person, ann: Person, settings: Sequence[str]) -> Path:
 
 
 def lfs_pull(bob: Person, ann: Person, settings: Sequence[str], *, is_fresh: bool = False) -> float:
-    """Seconds of `git lfs pull`; `is_fresh` with a root that has nothing, its node running."""
+    """Times `git lfs pull`. With `is_fresh`, the root is empty and its node is already running."""
     target = clone(bob, ann, settings)
     if is_fresh:
         start_fresh(bob)

@@ -1,12 +1,13 @@
-"""Many small files: publish, the seeder's start, and a pull of the directory, beside what else moves a directory.
+"""Times publish, seeder start and pull for many small files, and compares other tools that copy directories.
 
     .venv/bin/python bench/bench_many.py [--files 10000] [--rounds 3] [--few]
 
-Files of 1 to 20 KiB of noise, 250 to a directory; one seeder, everything on loopback and one disk. Each round
-runs every contender once, interleaved; whole processes, best and median. CPU and memory are those of the client.
-A round that is not counted comes first: it writes the bytecode, which an installed package has. `durable` is the
-default of megalfs: nothing has its name before it is on the disk; no rival waits for the disk. Run it with two
-numbers of files to see how the costs grow.
+Files hold 1 to 20 KiB of noise, 250 to a directory. There is one seeder, and everything uses loopback and one disk.
+Each round runs every contender once, interleaved. Times are the best and median of whole processes. CPU and memory are
+the client's. An uncounted first round writes the bytecode, which an installed package already has.
+
+`durable` is the default of megalfs: a file gets its final name only after it is synced to disk. No rival waits for the
+disk. Run with two file counts to see how the costs grow.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ FILES_PER_DIRECTORY = 250
 
 @dataclass
 class Contender:
-    """One way; `prepare` is not timed."""
+    """One contender; `prepare` is not timed."""
 
     name: str
     argv: list[str]
@@ -105,7 +106,7 @@ class Megalfs:
         return [sys.executable, "-m", "megalfs", "--root", str(self.directory / root), *map(str, argv)]
 
     def contenders(self, out: Path) -> list[Contender]:
-        """Pulls, durable and not; a pull of what is there; publish, new and known; status and ls."""
+        """Durable and non-durable pulls, a pull of existing files, first and repeated publish, status and ls."""
 
         def fresh() -> None:
             clear(out)
@@ -133,7 +134,7 @@ def clear(directory: Path) -> None:
 
 
 def rivals(directory: Path, tree: Path, out: Path) -> tuple[list[Contender], Callable[[], None]]:
-    """Copies on this disk, and HTTP from nginx; and how to end the server."""
+    """Returns the rivals (local copies, HTTP from nginx) and a way to stop the server."""
     found = [Contender("cp -r", ["cp", "-r", str(tree), str(out)], lambda: clear(out))]
     if shutil.which("rsync"):
         argv = ["rsync", "-a", f"{tree}/", str(out)]

@@ -1,13 +1,14 @@
-"""Peak memory: what a pull of a 140 GB blob from 64 peers holds, and what a publish holds as files grow.
+"""Measures the peak memory of a pull of a 140 GB blob from 64 peers, and of publishing ever larger files.
 
     .venv/bin/python bench/bench_memory.py [--seconds 5] [--mib 256,1024,4096]
 
-The pull is a process of its own with everything that `megalfs pull` imports: the encoded manifest of real size
-(560,000 chunks; synthetic digests) read from its file, the books of the SHA-256 proof, the scheduler with 64 peers
-of which 8 have everything and 56 announce as they get, at 3 GB/s for some seconds of virtual time
-(bench_scheduler.py plays the driver), and a receive buffer, written to, for each of the 64 peers and for the proof.
-No bytes move and no sockets are open, so what asyncio keeps for a session is not in it. The publish is the
-library's, of files with holes: they are read and hashed like any other.
+The pull is a separate process with all imports of `megalfs pull`. It reads an encoded manifest of real size from a file
+(560,000 chunks, synthetic digests). It holds the state of the SHA-256 proof, and writes to one receive buffer for each
+peer and one for the proof. Its scheduler runs at 3 GB/s for some seconds of virtual time, driven by bench_scheduler.py.
+8 peers have everything, and 56 announce pieces as they get them. No bytes move and no sockets are open, so asyncio's
+memory per session is not included.
+
+The publish calls the library on sparse files, which are read and hashed like any other.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def make_manifest(path: Path) -> None:
 
 
 def hold_a_pull(path: Path, seconds: float) -> None:
-    """Does what a pull does but for its bytes and sockets; prints the peak of this process."""
+    """Simulates a pull without payload or sockets, and prints the peak memory of this process."""
     import bench_scheduler
 
     for module in ("megalfs.cli.pull", "megalfs.node.pull.command"):
@@ -84,7 +85,7 @@ def hold_a_pull(path: Path, seconds: float) -> None:
 
 
 def peak_mb() -> float:
-    """The most that this process has held so far."""
+    """The peak memory of this process so far."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000
 
 

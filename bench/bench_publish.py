@@ -85,7 +85,7 @@ def run(code: str, *arguments: str, bytecode: Path) -> Run:
 
 
 def oid_of(output: str) -> str:
-    """What was hashed: the first word, or what the link names."""
+    """The hash in the output: the first word, or the oid of the link."""
     return output.split()[0].removeprefix("megalfs:").partition(",")[0]
 
 
@@ -134,7 +134,7 @@ def main() -> None:
 
 
 def report(found: dict[str, list[Run]], size: int) -> None:
-    """One row for each way."""
+    """One row for each contender."""
     limit = best(found["hashlib, mmap"]).seconds
     runs, cores = len(found["publish"]), os.cpu_count()
     print(f"{size / 1e6:.0f} MB, best of {runs}, {cores} cores, {sys.version.split()[0]}")

@@ -53,14 +53,14 @@ class Timing:
 
 @dataclass
 class Contender:
-    """Something that gets the file from here to there."""
+    """One tool that transfers the file."""
 
     name: str
     run: Callable[[Path], Timing]
     timings: list[Timing] = field(default_factory=list)
 
     def median(self, figure: str) -> float:
-        """The middle of one figure over all rounds."""
+        """The median of one figure over all rounds."""
         return statistics.median(getattr(timing, figure) for timing in self.timings)
 
     @property
@@ -255,7 +255,7 @@ def enter_namespace(congestion: str) -> None:
 
 
 def make_small(path: Path) -> Path:
-    """What is pulled to see what a pull costs beside its bytes."""
+    """The file used to measure the fixed overhead of a pull."""
     path.write_bytes(os.urandom(SMALL_BYTES))
     return path
 
@@ -270,7 +270,7 @@ def rival_contender(rival: Rival) -> Contender:
 
 
 def run_rounds(contenders: list[Contender], out: Path, rounds: int, *, size: int) -> None:
-    """Everybody once a round, and once before that is not counted; each finds memory for `size` bytes."""
+    """Runs each contender once a round, after a warm-up round. Prefaults `size` bytes for each run."""
     for number in range(-1, rounds):
         for contender in contenders:
             touch_free_memory(out.parent, size + size // 2)

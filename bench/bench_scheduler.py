@@ -58,7 +58,7 @@ class Bench:
         self.calls: Counter[str] = Counter()
         self.now = 0.0
         self.moved = 0
-        self.granules: list[tuple[float, PeerId, Run]] = []  # on their way: a heap by when they have come
+        self.granules: list[tuple[float, PeerId, Run]] = []  # in transit: a heap by arrival time
         self.lanes: dict[PeerId, deque[Run]] = {}
         self.report: list[tuple[PeerId, int, int]] = []
         self.report_due = 0.0
@@ -137,7 +137,7 @@ class Bench:
                 self.timed("timeout", self.swarm.timeout, now=self.now)
 
     def arrive(self, at: float, peer: PeerId, part: Run) -> None:
-        """A lane has a granule more, and goes on."""
+        """A lane finishes one granule and continues."""
         self.now = at
         self.report.append((peer, *part))
         self.moved += part.count * PIECE_BYTES

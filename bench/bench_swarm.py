@@ -1,20 +1,25 @@
-"""One seeder and N receivers on shaped links in network namespaces: time of the last finisher against the bound.
+"""Times one seeder and N receivers on shaped links in network namespaces: last finisher against the bound.
 
     sudo .venv/bin/python bench/bench_swarm.py [--nodes 8] [--mbit 100] [--size-mib 256] [--rounds 1]
          [--scenario equal,slow,kill,late,leave,origin,racks,thin,tuned] [--rivals libtorrent,aria2] [--as-it-is]
 
-Scenarios run one after another in every round, with rivals `equal` and `thin`; "x equal" is the time against the
-median of `equal` in the same command. --as-it-is: megalfs runs again with receivers that cannot decode weights.
-equal: nothing happens. slow: one receiver has a fifth of the bandwidth. kill: one is killed in the middle. late: one
-joins then. leave: the seeder is killed once one copy is out (its link counts 1.04). origin: the first host is a plain
-HTTP origin to all. racks: two racks joined by one link of one host's rate. thin: receivers have a fifth of the
-bandwidth up, the seeder has five times as much. tuned: everybody has the model from before it was trained further,
-which changed its weights by noise of a deviation of 1e-4.
+Each round runs the scenarios in turn. Rivals run only `equal` and `thin`. "x equal" is the time relative to the median
+of `equal` in the same command. With --as-it-is, megalfs runs again with receivers that cannot decode weights.
 
-The bound is the fluid one (Kumar & Ross 2006) on goodput = 0.957 x link rate (Ethernet, IP and TCP headers):
-max(F/u_s, F/min d_i, N F/(u_s + sum u_i)). Beside it, `floor(log2 N)/M` more, stands the bound with store and
-forward of pieces (Mundinger 2008). Copies are payload bytes that left the seeder, in units of the file. On links: what
-all interfaces sent until the last had finished, headers included, in units of the file and receiver.
+    equal: no faults.
+    slow: one receiver has a fifth of the bandwidth.
+    kill: one receiver is killed halfway.
+    late: one receiver joins halfway.
+    leave: the seeder is killed once it has sent one copy (its link counts 1.04).
+    origin: the first host is a plain HTTP origin for all receivers.
+    racks: two racks are joined by one link with the rate of one host.
+    thin: receivers have a fifth of the upload bandwidth, and the seeder has five times as much.
+    tuned: every host has the model from before fine-tuning, which added noise with a deviation of 1e-4.
+
+The bound is the fluid one (Kumar & Ross 2006) on goodput = 0.957 x link rate (Ethernet, IP and TCP headers): max(F/u_s,
+F/min d_i, N F/(u_s + sum u_i)). The bound with store and forward of pieces (Mundinger 2008) is shown beside it, and is
+`floor(log2 N)/M` higher. "Copies" is the payload that the seeder sent, in file sizes. "On links" is what all interfaces
+sent until the last receiver finished, headers included, in file sizes per receiver.
 """
 
 from __future__ import annotations
@@ -53,7 +58,7 @@ DEVIATION, NOISE = 0.05, 1e-4  # of weights, and of what further training does t
 
 @dataclass
 class Figures:
-    """What one run of one client gave."""
+    """The result of one run of one client."""
 
     client: str
     last_s: float
@@ -65,11 +70,11 @@ class Figures:
     on_links: float = 0.0
 
     def shown_s(self, scenario: str) -> float:
-        """When the last one had finished; beside a slow one, the last of the others."""
+        """When the last receiver finished, not counting a deliberately slow one."""
         return self.others_s if scenario == "slow" else self.last_s
 
 
-Run = tuple[str, float, Figures]  # scenario, bound in seconds, what came of it
+Run = tuple[str, float, Figures]  # scenario, bound in seconds, result
 
 
 def wait_for(check: Callable[[], bool], what: str, timeout_s: float) -> None:
@@ -82,7 +87,7 @@ def wait_for(check: Callable[[], bool], what: str, timeout_s: float) -> None:
 
 
 class Megalfs:
-    """One seeder and pullers of ours."""
+    """One megalfs seeder and its pullers."""
 
     def __init__(self, name: str, network: Network, directory: Path, model: Path, scenario: str) -> None:
         self.name = name
@@ -97,7 +102,7 @@ class Megalfs:
         self.processes: dict[int, subprocess.Popen[str]] = {}
 
     def start(self) -> None:
-        """Everybody imports; the seeder publishes."""
+        """Lets all processes finish their imports, and the seeder publish."""
         seeder = self.network.hosts[0]
         command = [sys.executable, "-m", "megalfs", "--root", str(self.directory / "r0")]
         if self.name.endswith(AS_IT_IS):
@@ -119,14 +124,14 @@ class Megalfs:
             self.prepare(index)
 
     def _share_base(self) -> None:
-        """Everybody has published the model from before."""
+        """Publishes the previous version of the model on every host."""
         for index in range(len(self.network.hosts)):
             command = [sys.executable, "-m", "megalfs", "--root", str(self.directory / f"r{index}")]
             base = str(self.model.with_name(BASE_NAME))
             subprocess.run([*command, "publish", base], env=self.env, check=True, capture_output=True)
 
     def prepare(self, index: int) -> None:
-        """Starts one puller up to the point where it waits for the word."""
+        """Starts one puller, which then waits for the start signal."""
         host = self.network.hosts[index]
         argv = [
             sys.executable,
@@ -148,7 +153,7 @@ class Megalfs:
         return f"http://{self.network.hosts[0].address}:{PORT}/v1/file/{self.oid}"
 
     def sources(self, index: int) -> list[str]:
-        """What a puller is told: the seeder; or an origin and the other pullers."""
+        """A puller's sources: either the seeder, or an origin and the other pullers."""
         if self.scenario != "origin":
             return [f"{self.network.hosts[0].address}:{PORT}"]
         others = [host for number, host in enumerate(self.network.hosts) if number not in (0, index)]
@@ -175,7 +180,7 @@ class Megalfs:
         )
 
     def go(self, index: int) -> None:
-        """Gives one puller the word."""
+        """Sends one puller the start signal."""
         self._say(index, "go")
 
     def _say(self, index: int, word: str) -> None:
@@ -189,11 +194,11 @@ class Megalfs:
         (self.processes.pop(index) if index else self.seeder).kill()
 
     def is_done(self, index: int) -> bool:
-        """Whether one puller's file stands at its target."""
+        """Whether one puller's target file exists."""
         return self.out(index).exists()
 
     def figures(self, finished: dict[int, float], started: float) -> Figures:
-        """Asks everybody for its summary and adds up."""
+        """Collects the summaries of all processes and adds them up."""
         size = self.model.stat().st_size
         first = self.origin if self.scenario == "origin" else f"{self.network.hosts[0].address}:{PORT}"
         records = []
@@ -251,7 +256,7 @@ print(h.status().all_time_upload, h.status().total_download, flush=True)
 
 
 class Rival:
-    """libtorrent or aria2, with the same life as `Megalfs`; equal links only."""
+    """libtorrent or aria2, with the same life cycle as `Megalfs`; equal links only."""
 
     def __init__(self, name: str, network: Network, directory: Path, model: Path) -> None:
         self.name, self.network, self.directory, self.model = name, network, directory / name, model
@@ -260,7 +265,7 @@ class Rival:
         self.tracker: ThreadingHTTPServer | None = None
 
     def start(self) -> None:
-        """Makes the torrent and starts everybody."""
+        """Makes the torrent and starts all clients."""
         self.torrent = self.directory / "model.torrent"
         make_torrent(self.torrent, self.model, f"http://{self.network.hosts[0].address}:6969/announce")
         if self.name == "aria2":
@@ -274,7 +279,7 @@ class Rival:
             self.prepare(index)
 
     def prepare(self, index: int) -> None:
-        """Starts one client; libtorrent waits for the word, aria2 is started by it."""
+        """Starts one client. libtorrent waits for the start signal; aria2 is launched at that signal."""
         host = self.network.hosts[index]
         where = self.directory / f"d{index}"
         where.mkdir()
@@ -335,7 +340,7 @@ class Rival:
         return process
 
     def go(self, index: int) -> None:
-        """Gives one leecher the word."""
+        """Sends one leecher the start signal."""
         if self.name == "aria2":
             self._aria2(index)
         else:
@@ -361,7 +366,7 @@ class Rival:
         )
 
     def close(self) -> None:
-        """Ends everybody."""
+        """Stops all clients."""
         for process in self.processes.values():
             if process.poll() is None:
                 process.terminate()
@@ -410,7 +415,7 @@ def bencode(value: object) -> bytes:
 
 
 def run_tracker() -> None:
-    """A BitTorrent tracker for aria2: everybody hears of everybody (BEP 3, BEP 23)."""
+    """A BitTorrent tracker for aria2 that gives every client all peers (BEP 3, BEP 23)."""
     peers: set[bytes] = set()
 
     class Handler(BaseHTTPRequestHandler):
@@ -433,7 +438,7 @@ def run_tracker() -> None:
 
 
 def run_once(client: Megalfs | Rival, network: Network, scenario: str, bound_s: float) -> Figures:
-    """Starts everybody at once, plays the scenario, waits for the last one."""
+    """Starts all receivers at once, runs the scenario, and waits for the last receiver."""
     count = len(network.hosts) - 1
     client.start()
     late = {count} if scenario == "late" else set()
@@ -531,14 +536,14 @@ def scenarios_of(text: str) -> list[str]:
 
 
 def bound_of(scenario: str, nodes: int, mbit: float, size: int) -> float:
-    """The least time in which all can have `size` bytes: Kumar and Ross. Of `slow`, the others' time."""
+    """The minimum time to give all receivers `size` bytes (Kumar and Ross). Omits the `slow` receiver."""
     rate = mbit * 1e6 / 8 * GOODPUT
     seeder, up = (THIN_SEEDER * rate, rate / THIN) if scenario == "thin" else (rate, rate)
     return max(size / seeder, size / rate, nodes * size / (seeder + nodes * up))
 
 
 def row(scenario: str, bound: float, figures: Figures, runs: list[Run]) -> list[str]:
-    """One line of the table; of a slow receiver's world, the others' time."""
+    """One line of the table. In `slow`, the time is that of the other receivers."""
     shown = figures.shown_s(scenario)
     undisturbed = [one.last_s for name, _, one in runs if name == "equal" and one.client == figures.client]
     return [

@@ -39,7 +39,7 @@ def make_model(
 
 
 def tuned(path: Path, before: Path, noise: float) -> Path:
-    """Writes a model of `make_model` again, with noise of so much deviation on its weights: as if trained further."""
+    """Rewrites a model from `make_model` with noise of the given deviation, to imitate fine-tuning."""
     content = bytearray(before.read_bytes())
     start = 8 + int.from_bytes(content[:8], "little")
     weights = np.frombuffer(content, "<u2", offset=start)
@@ -60,10 +60,10 @@ def free_port() -> int:
 
 
 def touch_free_memory(directory: Path, size: int) -> None:
-    """Has the kernel write `size` bytes of page cache and free them, so that the next writer gets memory that is there.
+    """Writes and frees `size` bytes of page cache, so that the next writer gets resident memory.
 
-    A virtual machine that reports free pages to its host pays a fault in the host for each page that it takes
-    back: a GiB of `pwrite` costs 0.6 to 1.4 s then, and 0.2 s otherwise, whoever happens to come second.
+    A virtual machine that reports free pages to its host causes a host page fault for each page that it takes back. A
+    GiB of `pwrite` then takes 0.6 to 1.4 s instead of 0.2 s, so results would depend on the order of contenders.
     """
     path = directory / "touched"
     block = bytes(1 << 20)

@@ -1,9 +1,9 @@
-"""Hosts in network namespaces with shaped links, for benches that need real links: made here, removed here.
+"""Creates and removes hosts in network namespaces with shaped links, for benchmarks that need real links.
 
-Each host is a namespace with one veth into a bridge; tbf shapes its upload inside and its download on the bridge's
-side. The bridges are in a namespace of their own, whose frames no firewall of this machine looks at (br_netfilter does,
-where Docker was: 3 % of the CPU). Needs root and iproute2. Names carry the process id, so two runs do not meet, and
-everything is removed on exit.
+Each host is a namespace with one veth into a bridge. tbf shapes its upload inside the namespace, and its download on
+the bridge's side. The bridges have their own namespace, so this machine's firewall does not inspect their frames. (On a
+machine that has run Docker, br_netfilter would, at 3 % of the CPU.) Needs root and iproute2. Names contain the process
+id, so two runs do not collide. Everything is removed on exit.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Host:
         return ["ip", "netns", "exec", self.name, *argv]
 
     def bytes_sent(self) -> int:
-        """What left through its link, headers included."""
+        """Bytes sent through the host's link, headers included."""
         text = subprocess.run(
             self.command(["cat", "/sys/class/net/eth0/statistics/tx_bytes"]),
             capture_output=True,
@@ -72,7 +72,7 @@ class Host:
             run("tc", "-n", name, "qdisc", "replace", "dev", device, "root", "tbf", *shaping)
 
     def cut(self) -> None:
-        """Takes the link down: a silent death."""
+        """Takes the link down without notice to peers."""
         run("ip", "-n", self.switch, "link", "set", self.outside, "down")
 
 
@@ -119,7 +119,7 @@ class Network:
         return 0 if self._racks == 1 or index <= (self._count - 1) // 2 else 1
 
     def bytes_sent(self) -> int:
-        """What left through the links of all hosts, headers included."""
+        """Bytes sent through the links of all hosts, headers included."""
         return sum(host.bytes_sent() for host in self.hosts)
 
     def thin_bytes(self) -> int:
@@ -167,7 +167,7 @@ class Network:
                 run("tc", "-n", self._switch, "qdisc", "add", "dev", end, "root", "tbf", *shaping)
 
     def _remove(self) -> None:
-        # The links by themselves: a namespace takes its own along some time later, when the next round makes them.
+        # Delete the links explicitly. A deleted namespace removes its links late, when the next round is creating them.
         for index in range(self._count):
             self._try("ip", "-n", self._switch, "link", "del", f"n{index}")
             self._try("ip", "netns", "del", f"mh{self._tag}n{index}")

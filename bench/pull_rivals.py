@@ -58,7 +58,7 @@ else:
 
 @dataclass
 class Rival:
-    """One way to get the file: `argv` downloads it to a path, `made` is what appears for it."""
+    """One way to get the file: `argv` downloads it to a path, and `made` is the resulting output."""
 
     name: str
     argv: Callable[[Path], list[str]]
@@ -67,7 +67,7 @@ class Rival:
 
 
 def rivals(directory: Path, model: Path) -> Iterator[Rival]:
-    """Everybody who can run here, with their servers started; curl is the first."""
+    """Returns the rivals that can run here, with their servers started. curl is first."""
     yield from _over_http(directory, model)
     for make, package in ((_libtorrent, "libtorrent"), (_hf_xet, "hf_xet")):
         try:

@@ -1,16 +1,16 @@
-"""Whole swarms of the real scheduler and tracker in virtual time, from a printed seed.
+"""Simulates whole swarms with the real scheduler and tracker in virtual time, from a printed seed.
 
-Links carry 1 Gbit/s each way, round trips take 1 ms; every node dials peers that the tracker names until it
-has 20 (12 in the last table), and is dialled by others; parameters are those of a real node. With faults one
-node in ten comes late, one in fifty has a fifth of the bandwidth, one in a hundred is killed, one block or
-message in 2,000 is lost and comes 0.2 s later. In racks, 32 nodes share one trunk that carries an eighth of
-what they could take.
+Links carry 1 Gbit/s each way, and round trips take 1 ms. Every node dials peers from the tracker until it has 20 (12 in
+the last table), and also accepts connections. Parameters are those of a real node. With faults, one node in ten joins
+late, one in fifty has a fifth of the bandwidth, and one in a hundred is killed. Also, one block or message in 2,000 is
+lost and arrives 0.2 s later. In racks, 32 nodes share one trunk with an eighth of their total bandwidth.
 
-Efficiency is the bound over the time of the last node with a whole link, from its own start: the fluid bound
-(size over the seeder's link), and that with pieces stored before they are forwarded (Kumar and Ross). Seconds
-are CPU time of one process; the scheduler's are those of calls into megalfs/core, an event being such a call.
-Checked are all effects (nothing unverified is announced or served, nothing held is fetched), the books of a
-node after one step in 200, and at the end that every live node is complete.
+Efficiency is the bound divided by the time of the last full-bandwidth node, from its own start. There are two bounds:
+the fluid one (size over the seeder's link rate), and one with store and forward of pieces (Kumar and Ross). Seconds are
+CPU time of one process. The scheduler's seconds are spent in calls into megalfs/core, and each such call is an event.
+
+The simulation checks all effects: nothing unverified is announced or served, and nothing held is fetched. It checks a
+node's state after one step in 200. At the end, every live node must be complete.
 
     python bench/sim.py [--seed 1] [--only 1,4] [--processes 2]
 """
@@ -27,7 +27,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-# In place of this directory, where this very file would hide the package `sim` of the tests.
+# Replaces this directory in the path, because this file would shadow the tests' package `sim`.
 sys.path[0] = str(Path(__file__).parent.parent / "tests")
 
 from sim.large import RATE, Large, LargeWorld  # noqa: E402 - the path comes first
@@ -35,8 +35,8 @@ from sim.large import RATE, Large, LargeWorld  # noqa: E402 - the path comes fir
 MIB = 1 << 20
 SMALL = Large(nodes=64, pieces=800, piece_bytes=MIB, block_bytes=MIB // 4, peers=20)
 THOUSAND = Large(nodes=1000, pieces=1200, piece_bytes=4 * MIB, block_bytes=MIB, peers=20)
-# Equal but for N, so that the cost of one node can be compared. Ten thousand cannot afford more pieces; with
-# so few of them the start and the end of a broadcast weigh much, and efficiency is low at every N.
+# These swarms differ only in N, so the cost per node can be compared. More pieces would be too expensive with 10,000
+# nodes. With so few pieces, the start and end of a broadcast dominate, so efficiency is low at every N.
 SCALED = Large(nodes=64, pieces=24, piece_bytes=4 * MIB, block_bytes=MIB, peers=12, faults=True)
 SWARMS = [
     *(SMALL, replace(SMALL, faults=True), replace(SMALL, racks=True)),
@@ -47,7 +47,7 @@ SWARMS = [
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What one swarm showed; times in seconds, of virtual time unless CPU is said."""
+    """The results of one swarm. Times are virtual seconds unless marked as CPU."""
 
     large: Large
     last_s: float
@@ -122,7 +122,7 @@ def simulate(large: Large, seed: int) -> Result:
 
 
 def scaling(results: list[Result]) -> str:
-    """Cost of a node against N: what grows no faster than log N stays below 1 in the last column."""
+    """Cost per node against N. The last column stays below 1 if the cost grows no faster than log N."""
     first = results[0]
     lines = [
         f"cost of a node against N, {first.large.nodes} nodes = 1; each per node and piece",
@@ -152,7 +152,7 @@ def main() -> None:
     )
     started = time.perf_counter()
     print(f"seed {arguments.seed}, links of {RATE * 8 / 1e9:.3f} Gbit/s payload", flush=True)
-    # A process a swarm, the longest first: memory is given back, and its peak is the swarm's own.
+    # One process per swarm, longest first. This frees memory, and gives each swarm its own peak.
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(arguments.processes, context, max_tasks_per_child=1) as pool:
         order = sorted(numbers, key=lambda number: -SWARMS[number - 1].nodes * SWARMS[number - 1].pieces)

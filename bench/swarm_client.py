@@ -1,8 +1,8 @@
-"""One puller of bench_swarm: imports everything, says so, waits for the word, pulls, shares on until told to stop.
+"""One puller of bench_swarm: imports, reports ready, awaits the start signal, pulls, seeds until stopped.
 
 swarm_client.py ROOT OUT LISTEN OID SOURCE...    (run by bench_swarm.py, inside a namespace)
 
-A SOURCE is a peer, HOST:PORT, or an origin, http://...
+A SOURCE is a peer (HOST:PORT) or an origin (http://...).
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ data:
     keep_quota = "1TB"
     log = "json"
 ---
-# Headless: behind one translated address a tracker would take all nodes for one machine's.
+# Headless: behind one translated address, the tracker would see all nodes as one machine.
 apiVersion: v1
 kind: Service
 metadata: {name: megalfs-tracker, namespace: megalfs}

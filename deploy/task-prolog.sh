@@ -2,7 +2,7 @@
 # Slurm, TaskProlog=: waits inside the job, as its user, for the models that prolog.sh asked for.
 #
 # The job gets MEGALFS_MODEL, the path of its first model, and MEGALFS_MODELS, all paths separated by colons. These
-# paths stay on one version while the job runs. If a model cannot be had, the job fails and its output says why.
+# paths stay on one version while the job runs. If a model is unavailable, the job fails and its output says why.
 # slurm.conf(5), TaskProlog: "print ..." goes to the task's output, and "export NAME=value" to its environment.
 PATH="/usr/local/bin:/usr/bin:/bin:/opt/megalfs/bin"
 [ ! -r /etc/default/megalfs ] || . /etc/default/megalfs

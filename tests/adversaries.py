@@ -1,7 +1,7 @@
-"""What megalfs must survive: odd HTTP servers, forged manifests, roots that lie, a node that withholds.
+"""Adversaries for tests: odd HTTP servers, forged manifests, false indexes, a node that withholds data.
 
-A liar here is a real node on a root whose index says what is not so; only the `ODDITIES` are changed ones, run by
-this file as a program.
+A liar is an unmodified node on a root with a false index. Only the `ODDITIES` are modified nodes. They run with this
+file as their program.
 """
 
 from __future__ import annotations
@@ -74,19 +74,19 @@ class Stage:
 
 
 def pull(node: Megalfs, *argv: object, target: str = "got.bin") -> Done:
-    """Pulls to `target` in the node's directory, from whom is named only."""
+    """Pulls to `target` in the node's directory, only from the given sources."""
     return node.run("pull", *argv, "-o", target, "--no-discover", "--json", "--wait-peers", "3")
 
 
 def pulled(node: Megalfs, *argv: object, target: str = "got.bin") -> dict[str, Any]:
-    """As `pull`, for one that must succeed; its summary."""
+    """Like `pull`, but requires success and returns the summary."""
     done = pull(node, *argv, target=target)
     assert done.code == 0, done.err
     return dict(done.records[-1])
 
 
 def error_of(done: Done, code: int) -> dict[str, Any]:
-    """The error object of a pull that had to fail so: one message, no traceback."""
+    """Checks that a pull failed as expected, with one message and no traceback. Returns the error object."""
     assert done.code == code, (done.code, done.err, done.out)
     assert "Traceback" not in done.err
     lines = [line for line in done.err.splitlines() if not line.startswith("megalfs: hint: ")]
@@ -118,7 +118,7 @@ def manifest_of(path: Path) -> Manifest:
 
 
 def adopt(root: Path, path: Path, manifest: Manifest) -> None:
-    """Makes a root believe that a file holds a blob under a manifest, whatever is in it."""
+    """Records in a root that a file holds a blob under a manifest, regardless of the file's content."""
     with Store(Root.open(root, create=True)) as store:
         store.adopt(path, manifest)
 
@@ -147,14 +147,14 @@ class Forgery:
 
 
 def forge_id(true: Manifest, content: bytes) -> Forgery:
-    """One chunk id is another."""
+    """Changes one chunk id."""
     blake3 = true.blake3.copy()
     blake3[true.chunk_count // 2] ^= 0xFF
     return Forgery(replace(true, blake3=blake3), content)
 
 
 def forge_cut(true: Manifest, content: bytes) -> Forgery:
-    """One cut lies 64 bytes further, the ids are the old ones."""
+    """Moves one cut by 64 bytes and keeps the old ids."""
     lengths = true.lengths.copy()
     index = true.chunk_count // 2
     lengths[index] -= 64
@@ -167,19 +167,19 @@ def forge_cut(true: Manifest, content: bytes) -> Forgery:
 
 
 def forge_state(true: Manifest, content: bytes) -> Forgery:
-    """One SHA-256 state is another."""
+    """Changes one SHA-256 state."""
     states = true.states.copy()
     states[len(states) // 2] ^= 0xFF
     return Forgery(replace(true, states=states), content)
 
 
 def forge_splice(true: Manifest, content: bytes) -> Forgery:
-    """One segment holds other bytes; chunk ids fit them, states are the true ones."""
+    """Changes one segment's bytes. Chunk ids match the new bytes, and states stay unchanged."""
     return _splice(true, content, is_recomputed=False)
 
 
 def forge_splice_and_states(true: Manifest, content: bytes) -> Forgery:
-    """One segment holds other bytes; chunk ids and states fit them, but the end does not give the oid."""
+    """Changes one segment's bytes. Chunk ids and states match them, but the final hash is not the oid."""
     return _splice(true, content, is_recomputed=True)
 
 
@@ -211,13 +211,13 @@ FORGERIES: dict[str, Callable[[Manifest, bytes], Forgery]] = {
 
 
 def serve_forgery(node: Megalfs, forgery: Forgery) -> Running:
-    """A node that insists on a forged manifest and the bytes that its forger has."""
+    """A node that serves a forged manifest and the forger's bytes."""
     path = node.directory / "forged.bin"
     path.write_bytes(forgery.content)
     return serve_odd(node, path, forgery.manifest, "insist")
 
 
-# A node whose program is a changed one.
+# A node that runs modified code.
 
 
 def serve_odd(node: Megalfs, path: Path, manifest: Manifest, oddity: str, argument: object = "") -> Running:
@@ -246,7 +246,7 @@ def serve_odd(node: Megalfs, path: Path, manifest: Manifest, oddity: str, argume
 
 
 def serve_liar(node: Megalfs, path: Path, manifest: Manifest, *, flipped: int = 0) -> Running:
-    """A node that sends the proofs of a true file and the bytes of a damaged one: all, or `flipped` MiB are."""
+    """A node that sends true proofs with damaged bytes. The damage covers the whole file, or `flipped` MiB."""
     damaged = node.directory / "damaged.bin"
     damaged.write_bytes(path.read_bytes())
     flip(damaged, *range(0, flipped * MIB or manifest.size, 4096))
@@ -254,7 +254,7 @@ def serve_liar(node: Megalfs, path: Path, manifest: Manifest, *, flipped: int = 
 
 
 def serve_bad_disk(node: Megalfs, path: Path, manifest: Manifest) -> Running:
-    """A real node whose copy of a file was damaged, which it does not know."""
+    """A real node whose copy of a file has undetected damage."""
     damaged = node.directory / "damaged.bin"
     damaged.write_bytes(path.read_bytes())
     flip(damaged, *range(0, manifest.size, 4096))
@@ -263,7 +263,7 @@ def serve_bad_disk(node: Megalfs, path: Path, manifest: Manifest) -> Running:
 
 
 def withhold(chunk: str) -> None:
-    """Takes part in everything and stays silent when asked for one chunk, or for any part of it."""
+    """Behaves normally, but ignores requests for one chunk or any part of it."""
     from megalfs.core.bitfield import Run
     from megalfs.core.swarm.effects import PeerId
     from megalfs.node import swarms
@@ -284,7 +284,7 @@ def withhold(chunk: str) -> None:
 
 
 def send_false_proofs(_: str) -> None:
-    """Sends right bytes, and before parts of a chunk a proof that is not its."""
+    """Sends correct bytes, but a wrong proof before the parts of a chunk."""
     from megalfs.net.lanes import proof_of_run
     from megalfs.node import driver
 
@@ -295,7 +295,7 @@ def send_false_proofs(_: str) -> None:
 
 
 def send_false_parts(true_path: str) -> None:
-    """Sends the proofs of the true file before the bytes of its own."""
+    """Sends the proofs of the true file, followed by the bytes of its own copy."""
     from megalfs.net.lanes import proof_of_run
     from megalfs.node import driver
 
@@ -318,7 +318,7 @@ def insist(_: str) -> None:
 
 
 def count_chunks(_: str) -> None:
-    """Counts in chunks, as nodes did before there were parts, and does not look what others count."""
+    """Numbers pieces by chunk, as nodes did before parts existed, and ignores how peers number them."""
     from megalfs.core import parts
     from megalfs.net.session import Session
     from megalfs.node.driver import SwarmDriver
@@ -333,7 +333,7 @@ def count_chunks(_: str) -> None:
 
 
 def decline(_: str) -> None:
-    """Offers the manifest, and takes no part when asked to."""
+    """Offers the manifest, but does not join the swarm on request."""
     from megalfs.node.swarms import Swarms
 
     def open_swarm(self: Swarms, join: Join) -> None:
@@ -343,7 +343,7 @@ def decline(_: str) -> None:
 
 
 def send_false_differences(_: str) -> None:
-    """Sends differences to a version that both ends have, but wrong ones, and goes on when it is asked to stop."""
+    """Sends wrong deltas against a version that both ends have, and ignores requests to stop."""
     from megalfs.net.session import Session
     from megalfs.node.bases import SwarmBases
     from megalfs.store.bases import Bases
@@ -412,14 +412,14 @@ class Asked:
 
 @dataclass
 class Origin:
-    """What a plain HTTP server has and how it misbehaves; change the fields while it runs.
+    """The files and faults of a plain HTTP server. Tests may change the fields while it runs.
 
     Attributes:
         oddity: one of the names that `_Handler.do_GET` knows, or "".
         asked: every request, in order.
-        sent: bytes of bodies.
-        called: connections, whatever was said on them.
-        limiter: how fast it sends, to all together.
+        sent: body bytes sent.
+        called: connections, regardless of their content.
+        limiter: limits the total send rate over all clients.
         headers: sent with each file.
     """
 

@@ -27,7 +27,7 @@ SEEN = """({
 
 @dataclass(frozen=True)
 class Look:
-    """What was there; `faults` are errors that the browser's console shows."""
+    """The rendered page. `faults` are the errors in the browser's console."""
 
     text: str
     markup: str

@@ -22,7 +22,7 @@ settings.load_profile("seeded")
 
 
 def pytest_sessionstart() -> None:
-    """A compiled module hides its source: one that was changed since would be tested as it was before."""
+    """A compiled module shadows its source, so tests would miss changes made since the build."""
     for compiled in Path(core.__file__).parent.rglob("*.so"):
         source = compiled.with_name(compiled.name.partition(".")[0] + ".py")
         if source.exists() and source.stat().st_mtime > compiled.stat().st_mtime:

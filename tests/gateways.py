@@ -1,4 +1,4 @@
-"""Machines behind a gateway that lets nobody in, as at home: what they open goes out under the gateway's address."""
+"""Machines behind a home NAT gateway: it blocks inbound connections, and outbound ones use its address."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def behind_gateway(lan: Lan, name: str, number: int, *, ports: str = "", more: s
     """A machine on another network, whose gateway is one more machine of the LAN.
 
     Args:
-        number: of the network; who has the same one is a neighbour.
-        ports, more: as `change_gateway`.
+        number: identifies the network. Machines with the same number are neighbours.
+        ports, more: as in `change_gateway`.
     """
     if shutil.which("nft") is None:
         pytest.skip("nftables is not installed (apt-get install nftables)")
@@ -64,11 +64,11 @@ def behind_gateway(lan: Lan, name: str, number: int, *, ports: str = "", more: s
 
 
 def change_gateway(lan: Lan, number: int, *, ports: str = "", more: str = "") -> None:
-    """Sets what a gateway does.
+    """Sets a gateway's rules.
 
     Args:
-        ports: "" keeps the port that a machine sends from, where it is free; "fully-random" does not.
-        more: further rules for what passes.
+        ports: "" keeps a machine's source port if it is free; "fully-random" does not.
+        more: further rules for forwarded traffic.
     """
     rules = _RULES.format(ports=ports, more=more)
     command = lan[f"gate{number}"].host.command(["nft", "-f", "-"])
@@ -77,7 +77,7 @@ def change_gateway(lan: Lan, number: int, *, ports: str = "", more: str = "") ->
 
 @contextmanager
 def capture(machine: Machine) -> Iterator[list[bytes]]:
-    """What passes the machine, once the block has ended."""
+    """Captures the traffic through the machine. The result is available after the block ends."""
     (machine.home / "capture.py").write_text(_CAPTURE)
     running, heard = machine.start("python3 capture.py", until="listens"), list[bytes]()
     yield heard

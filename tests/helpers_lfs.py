@@ -39,7 +39,7 @@ GIT_CONFIG = """
     clean = git-lfs clean -- %f
     smudge = git-lfs smudge -- %f
 """
-# what `megalfs lfs install` made of it, which is the same for all of a machine
+# The result of `megalfs lfs install`, which is the same for all users of a machine.
 _installed: dict[str, bytes] = {}
 
 
@@ -74,7 +74,7 @@ class Person(Megalfs):
     def try_git(
         self, *argv: object, cwd: Path | None = None, environ: Mapping[str, str] | None = None
     ) -> Done:
-        """Runs git to its end, whatever that is."""
+        """Runs git and accepts any exit code."""
         done = subprocess.run(
             [*self.prefix, "git", *map(str, argv)],
             cwd=cwd or self.directory,
@@ -87,7 +87,7 @@ class Person(Megalfs):
         return Done(done.returncode, done.stdout.decode(), done.stderr.decode())
 
     def git(self, *argv: object, cwd: Path | None = None, environ: Mapping[str, str] | None = None) -> str:
-        """Runs git, which must succeed; what it prints."""
+        """Runs git, requires success, and returns its output."""
         done = self.try_git(*argv, cwd=cwd, environ=environ)
         assert done.code == 0, f"git {argv}: exit {done.code}\n{done.out}{done.err}"
         return done.out + done.err
@@ -96,7 +96,7 @@ class Person(Megalfs):
     def git_running(
         self, *argv: object, cwd: Path, environ: Mapping[str, str]
     ) -> Iterator[subprocess.Popen[bytes]]:
-        """A git of its own process group that may still run."""
+        """Starts git in its own process group, without waiting."""
         log = self.directory / "git-running.log"
         with (
             log.open("wb") as out,
@@ -118,7 +118,7 @@ class Person(Megalfs):
 
     @property
     def node(self) -> dict[str, object] | None:
-        """What the node of this root says of itself."""
+        """The contents of this root's `node.json`."""
         try:
             document = json.loads((self.root / "node.json").read_bytes())
         except (OSError, ValueError):
@@ -188,7 +188,7 @@ def is_running(pid: int) -> bool:
 
 @pytest.fixture
 def new_person(tmp_path: Path) -> Iterator[Callable[..., Person]]:
-    """Makes people by name; ends what they started."""
+    """Creates users by name, and stops their processes at the end."""
     made: list[Person] = []
 
     def make(name: str, **environ: str) -> Person:
@@ -210,7 +210,7 @@ def ask(
     repo: str = "team/model",
     headers: Mapping[str, str] | None = None,
 ) -> tuple[int, dict[str, object]]:
-    """One request to the LFS server of a node; the status, and what was said."""
+    """Sends one request to a node's LFS server. Returns the status and the body."""
     url = f"http://{server.address}/{repo}.git/info/lfs{path}"
     request = urllib.request.Request(url, method=method, headers=dict(headers or {}))
     request.add_header("Accept", LFS_TYPE)
@@ -231,7 +231,7 @@ def content(seed: int, size: int) -> bytes:
 
 
 def oid_of(data: bytes) -> str:
-    """As a pointer names it."""
+    """The oid, as in a pointer file."""
     return sha256(data).hexdigest()
 
 

@@ -1,4 +1,4 @@
-"""Nodes with links and git clients beside them, as real processes; and a peer of our own making that lies."""
+"""Connected nodes and their git clients as real processes, and a fake peer that sends false data."""
 
 from __future__ import annotations
 
@@ -62,11 +62,11 @@ class TlsPeer(TlsCarrier):
             raise cannot_listen(address, error, flag="--addr") from error
 
         place = HostPort(*server.sockets[0].getsockname()[:2])
-        forget = reach.listening(place.port)  # so that nodes call it on loopback when others name it
+        forget = reach.listening(place.port)  # so that nodes dial it on loopback when peers name it
 
         async def close() -> None:
             forget()
-            for sock in server.sockets:  # or asyncio may forget whom it is just letting in
+            for sock in server.sockets:  # or asyncio may leak a connection that it is accepting
                 asyncio.get_running_loop().remove_reader(sock)
             await asyncio.sleep(0)
             server.close()
@@ -178,7 +178,7 @@ class P2pNode:
         return str(self.megalfs.ok("repo", "add", "--path", path, *argv, "--json").records[0]["repo"])
 
     def repos(self) -> dict[str, dict[str, object]]:
-        """What `repo list --json` says, by name; looked up here, since tests ask again and again while they wait."""
+        """The entries of `repo list --json` by name. Read in this process, because tests poll them."""
         try:
             root = Root.open(self.megalfs.root, create=False)
             with closing(Repos(root)) as repos:
@@ -189,7 +189,7 @@ class P2pNode:
         return {str(fields["name"]): json.loads(json.dumps(fields)) for fields in found}
 
     def until(self, name: str, **fields: object) -> dict[str, object]:
-        """Waits until a repository is listed so."""
+        """Waits until a repository is listed with the given values."""
         record: dict[str, object] = {}
 
         def is_so() -> bool:

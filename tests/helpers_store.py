@@ -1,4 +1,4 @@
-"""What the store's tests share: roots, files, and other processes that do something and can be killed."""
+"""Helpers for the store's tests: roots, files, and subprocesses that can be killed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def make_store(directory: Path, name: str = "root") -> Store:
 
 
 def published(store: Store, path: Path, content: bytes) -> Manifest:
-    """Writes and publishes a file; its manifest."""
+    """Writes and publishes a file, and returns its manifest."""
     path.write_bytes(content)
     found = publish(store, path)
     assert found.manifest_id is not None
@@ -55,7 +55,7 @@ def safetensors_bytes(tensors: dict[str, bytes]) -> bytes:
 
 
 def wait_until(question: Callable[[], bool]) -> None:
-    """Asks until the answer is yes; fails after 20 s."""
+    """Polls until the condition holds; fails after 20 s."""
     deadline = time.monotonic() + DEADLINE_S
     while not question():
         assert time.monotonic() < deadline, "it did not happen within 20 s"
@@ -78,7 +78,7 @@ def read_line(process: subprocess.Popen[str]) -> str:
 
 
 def end(process: subprocess.Popen[str], *, kill: bool = False) -> int:
-    """Waits for a process, or ends it with SIGKILL; its exit code."""
+    """Waits for a process, or ends it with SIGKILL. Returns its exit code."""
     if kill:
         process.kill()
     if process.stdin is not None and process.stdin.closed:

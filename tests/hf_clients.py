@@ -26,7 +26,7 @@ class HfClient:
 
     @property
     def cache(self) -> Path:
-        """Where they keep what they have."""
+        """The clients' cache directory."""
         return self.home / ".cache" / "huggingface" / "hub"
 
     def start(self, *argv: object, **environ: str) -> subprocess.Popen[bytes]:
@@ -46,14 +46,14 @@ class HfClient:
             )
 
     def run(self, *argv: object, **environ: str) -> Done:
-        """As `start`, to the end; stdout and stderr are one."""
+        """Like `start`, but waits for the exit. stdout and stderr are merged."""
         logs = len(list(self.home.glob("client-*")))
         code = self.start(*argv, **environ).wait(RUN_S_MAX)
         text = (self.home / f"client-{logs}").read_text()
         return Done(code, text, text)
 
     def ok(self, *argv: object, **environ: str) -> str:
-        """As `run`, for what must succeed."""
+        """Like `run`, but requires success."""
         done = self.run(*argv, **environ)
         assert done.code == 0, done.out
         return done.out
@@ -62,7 +62,7 @@ class HfClient:
 def hf_client(
     home: Path, endpoint: str, version: str = "2.x", *, environ: Mapping[str, str] | None = None
 ) -> HfClient:
-    """The clients of a version for who lives in `home`, sent to an endpoint; skips the test where it cannot be had."""
+    """The clients of one version, set up for `home` and an endpoint. Skips the test if they are unavailable."""
     home.mkdir(parents=True, exist_ok=True)
     settings = {
         "HF_ENDPOINT": endpoint,

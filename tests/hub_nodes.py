@@ -47,7 +47,7 @@ async def hub_node(directory: Path, upstream: str = "", **settings: object) -> A
 
 
 async def get(node: PeerNode, path: str, *, token: str = "", method: str = "GET", **headers: str) -> Reply:
-    """What a client of this machine is told."""
+    """Sends a request as a client on this machine, and returns the reply."""
     more = {"Authorization": f"Bearer {token}"} if token else {}
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     return await asyncio.to_thread(ask, f"127.0.0.1:{node.port}", path, {**more, **named}, method=method)
@@ -99,6 +99,6 @@ def oid_of(content: bytes) -> Oid:
 
 
 def state_of(cache: Path) -> Mapping[str, tuple[int, int, int]]:
-    """Inode, mode and time of everything in a cache: equal when nobody touched it."""
+    """Inode, mode and time of every entry in a cache, to detect changes."""
     found = {str(path): path.lstat() for path in sorted(cache.rglob("*")) if not path.is_dir()}
     return {path: (each.st_ino, each.st_mode, each.st_mtime_ns) for path, each in found.items()}

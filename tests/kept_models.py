@@ -10,7 +10,7 @@ from machines import Machine
 
 __all__ = ["HOLDER", "READER", "configure", "leads_to", "publish", "versions", "write_model"]
 
-# Reads a model as a loader does: where the name leads is asked once. Says so when files of two versions meet.
+# Reads a model as a loader does, resolving the name once. Reports if it sees files of two versions.
 READER = """
 import os, pathlib, sys
 while not os.path.exists("stop"):
@@ -46,7 +46,7 @@ def configure(machine: Machine, **keys: object) -> None:
 
 
 def publish(machine: Machine, version: int, name: str = "m", *, bytes_changed: int = 2_000_000) -> str:
-    """Publishes a version under a name; returns the directory's name that it has where it is kept."""
+    """Publishes a version under a name. Returns the version's directory name on machines that keep it."""
     write_model(machine.home / name, version, bytes_changed=bytes_changed)
     return str(json.loads(machine.ok(f"megalfs publish {name} --name {name} --json").out)["oid"])[:12]
 

@@ -59,7 +59,7 @@ class Screen:
 
 
 class Terminal:
-    """A command on a terminal of its own. A thread reads it, since a command stops when nobody does."""
+    """A command on its own terminal. A thread reads the output, or the command would block."""
 
     def __init__(
         self, command: list[str], *, cwd: Path, environ: Mapping[str, str], columns: int, rows: int
@@ -86,7 +86,7 @@ class Terminal:
 
     @property
     def lines(self) -> list[str]:
-        """What stands there now."""
+        """The current screen."""
         columns, rows = self._size
         screen = pyte.HistoryScreen(columns, rows, history=10_000)
         pyte.ByteStream(screen).feed(self._raw)
@@ -146,11 +146,11 @@ class Machine:
         return done
 
     def tty(self, line: str, *, columns: int = 80, rows: int = 24, cwd: Path | None = None) -> Screen:
-        """Types a line on a terminal of that size; 0 rows is what some consoles say."""
+        """Types a line on a terminal of that size. Some consoles report 0 rows."""
         return self.terminal(line, columns=columns, rows=rows, cwd=cwd).wait()
 
     def terminal(self, line: str, *, columns: int = 80, rows: int = 24, cwd: Path | None = None) -> Terminal:
-        """As `tty`, for a line that goes on: it has a terminal of its own, and is ended with the machine."""
+        """Like `tty`, for a long-running command. It has its own terminal, and is stopped with the machine."""
         opened = Terminal(
             self._command(line),
             cwd=cwd or self.home,
@@ -196,7 +196,7 @@ class Machine:
             if terminal.process.poll() is None:
                 terminal.process.kill()
                 terminal.wait()
-        # What detached itself, such as a node that git started, is found by its namespace.
+        # Detached processes, such as a node that git started, are found by their namespace.
         listed = subprocess.run(
             ["ip", "netns", "pids", self.host.name], capture_output=True, text=True, check=False
         )
@@ -275,7 +275,7 @@ def lan(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lan]:
     for directory in itertools.takewhile(
         lambda each: each != Path(gettempdir()), [tmp_path, *tmp_path.parents[:3]]
     ):
-        directory.chmod(0o755)  # other users have to pass
+        directory.chmod(0o755)  # other users must traverse it
     with Network(getattr(request, "param", 6), MBIT) as network:
         made = Lan(tmp_path, network)
         try:

@@ -13,7 +13,7 @@ from megalfs.formats.profile import DEFAULT_PROFILE, Profile
 
 
 def publish(blob: bytes, profile: Profile = DEFAULT_PROFILE) -> Manifest:
-    """What a publisher does, in one go."""
+    """Builds a manifest as a publisher does, in one call."""
     ends, layout = chunk_buffer(blob, profile)
     hasher = megalfs_ext.ChainHasher()
     sha256 = hasher.update(blob, ends)

@@ -49,12 +49,12 @@ def place(node: PeerNode, host: str = "127.0.0.1") -> HostPort:
 
 
 def url(node: PeerNode, host: str = "127.0.0.1") -> str:
-    """The same as a tracker is written."""
+    """The node's address in the format for trackers."""
     return f"http://{place(node, host)}"
 
 
 def keeper(cache: Path) -> ServiceFactory:
-    """What keeps names; the cache is that of the Hub's clients."""
+    """A factory for the service that keeps names. The cache is the one that the Hub's clients use."""
     return lambda node: Keeper(node, HubNames(node, HfAccess(hub=Hub("", "", {}), cache=HfCache(cache))))
 
 
@@ -80,5 +80,5 @@ async def until(check: Callable[[], bool], *, within_s: float = 60.0) -> None:
 
 
 def states(keeping: Keeping) -> dict[str, str]:
-    """How each name is."""
+    """The state of each name."""
     return {each.name: each.state for each in keeping.kept}

@@ -34,7 +34,7 @@ POLL_S = 0.02
 
 
 def wait_until(check: Callable[[], bool], what: str, *, timeout_s: float = READY_S_MAX) -> None:
-    """Polls until `check` holds; the only place where tests wait. Half of the time is left to who is waited for."""
+    """Polls until `check` holds; the only place where tests wait. Leaves half the time to the awaited process."""
     deadline_s = time.monotonic() + timeout_s
     pause = threading.Event()
     asked_at = time.monotonic()
@@ -45,7 +45,7 @@ def wait_until(check: Callable[[], bool], what: str, *, timeout_s: float = READY
 
 
 def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, str]:
-    """This process's environment without megalfs settings, at home in `home`."""
+    """This process's environment without megalfs settings, with `home` as the home directory."""
     kept = {
         name: value for name, value in os.environ.items() if not name.startswith(("MEGALFS", "MEGAENGINE"))
     }

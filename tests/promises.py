@@ -1,8 +1,7 @@
-"""What other programs read of megalfs: the answer of each route, and the objects of each command with `--json`.
+"""The output that other programs read: each route's response, and each command's `--json` objects.
 
-A scene takes every promised route and command once, over the same files for whatever version it runs. Of what it saw
-the fields and their types are kept. `released.json` has those of the released version; `python tests/promises.py`
-writes it anew.
+A scene calls every promised route and command once, with the same files for every version. It records the fields and
+their types. `released.json` holds those of the released version; `python tests/promises.py` regenerates it.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ Fields = dict[str, dict[str, list[str]]]
 
 
 def lost(before: Fields, now: Fields) -> list[str]:
-    """What was there before, and is not there now or has another type."""
+    """The fields that were removed or changed their type."""
     found = []
     for name, fields in before.items():
         for field, types in fields.items():
@@ -46,7 +45,7 @@ def lost(before: Fields, now: Fields) -> list[str]:
 
 
 def observe(directory: Path, **environ: str) -> Fields:
-    """What a version gives; the environment says which one."""
+    """The fields of one version, which the environment selects."""
     with StandInHub().running() as hub:
         hub.add("acme/tiny", {"config.json": b"{}", "model.safetensors": WEIGHTS})
         scene = _Scene(directory, hub, environ)
@@ -228,7 +227,7 @@ class _Scene:
 
 
 def _fields(value: Any, path: str) -> Iterator[tuple[str, str]]:
-    """Each field with its type. Keys that are no words of ours, such as an address, are all `*`."""
+    """Each field with its type. Keys that are data, such as an address, all become `*`."""
     if isinstance(value, dict):
         yield path, "object"
         for key, inner in value.items():

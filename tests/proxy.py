@@ -52,7 +52,7 @@ class Proxy:
             self.open()
 
     def open(self) -> None:
-        """Until now who dialled was refused."""
+        """Connections are refused until this is called."""
         self._listener.listen()
         self._start(self._accept)
 
@@ -108,7 +108,7 @@ class Proxy:
         return self.cut_after is not None and self.passed >= self.cut_after
 
     def _allowance(self) -> int:
-        """How many bytes of the server may pass now; waits where only one a second may."""
+        """How many bytes from the server may pass now. Waits if stalled to one byte a second."""
         if self.stall_after is None:
             return BLOCK_BYTES
         left = self.stall_after - self.passed

@@ -27,7 +27,7 @@ from megalfs.net.limiter import RateLimiter
 
 LARGE = (".safetensors", ".bin", ".gguf")
 OWNER, READER = "hf_owner", "hf_reader"
-"""Tokens: the owner may read everything, the reader what is gated."""
+"""Tokens: the owner may read everything, and the reader may read gated repositories."""
 BLOCK_BYTES = 64 << 10
 
 
@@ -37,7 +37,7 @@ class StoredFile:
 
     content: bytes
     is_large: bool
-    missing: int = 0  # bytes that it is said to have more
+    missing: int = 0  # bytes added to its reported size
 
     @property
     def size(self) -> int:
@@ -105,9 +105,9 @@ class StandInHub:
     cdn: str = "localhost"
     storage: str = ""  # where large files are, if not at the CDN
     port: int = 0
-    refuses: int = 0  # so many requests are refused
-    refusal: int | None = 429  # the status; None: the connection is closed without a word
-    flips: int | None = None  # the byte at this place of large files is sent wrong, once
+    refuses: int = 0  # number of requests to refuse
+    refusal: int | None = 429  # the status; None closes the connection without a response
+    flips: int | None = None  # the byte at this offset of large files is corrupted once
     is_down: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -130,7 +130,7 @@ class StandInHub:
 
     @contextmanager
     def running(self) -> Iterator[StandInHub]:
-        """Listens meanwhile."""
+        """Serves for the duration of the block."""
         hub = self
 
         class Handler(_Handler):
@@ -141,7 +141,7 @@ class StandInHub:
             self.port = server.server_address[1]
             thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
             thread.start()
-            unmark = reach.listening(self.port)  # or nobody would follow its redirects to this machine
+            unmark = reach.listening(self.port)  # or redirects to this machine would not be followed
             try:
                 yield self
             finally:
@@ -212,7 +212,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._fail(404, "", "not found")
 
     def _repository(self, kind: str, name: str, revision: str) -> Repository | None:
-        """What may be listed; None when the refusal has been sent."""
+        """Returns the repository if the client may list it. Otherwise sends a refusal and returns None."""
         repository = self.owner.repositories.get(f"{kind}/{name}")
         if repository is None or (repository.is_private and self._token != OWNER):
             self._fail(404 if self._token else 401, "RepoNotFound", "Repository not found")
@@ -290,7 +290,7 @@ class _Handler(BaseHTTPRequestHandler):
         self._send(302 if file.is_large else 307, headers)
 
     def _send_signed(self, path: str, query: str) -> None:
-        """The signature is the right to read; who sends a token as well has given it away."""
+        """The signature authorizes the read. A client that also sends a token has leaked it."""
         wanted = path.rpartition("/")[2]
         files = [file for each in self.owner.repositories.values() for file in each.files.values()]
         if query != "sig=ok" or self._token:
@@ -371,7 +371,7 @@ def _info(name: str, repository: Repository, *, with_sizes: bool) -> dict[str, o
 
 
 def _paths(body: bytes, kind: str) -> list[str]:
-    """What a client wants to know of, as JSON or as a form."""
+    """The paths that a client asks about, sent as JSON or as a form."""
     if "json" in kind:
         found = json.loads(body)["paths"]
         return [found] if isinstance(found, str) else list(found)

@@ -1,4 +1,4 @@
-"""Somebody with a key of his own who speaks the nodes' language, and says in it what he likes."""
+"""An untrusted peer with its own key, which sends arbitrary messages in the node protocol."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Found = TypeVar("Found", bound=Struct)
 def as_stranger(
     work: Callable[[PeerNode], Awaitable[T]], *, key: SigningKey = EVIL, instance: bytes = b""
 ) -> T:
-    """Runs `work` with a node that does not listen; `instance` is whose process it claims to be."""
+    """Runs `work` with a node that does not listen. `instance` is the instance id that it claims."""
 
     async def run() -> T:
         with TemporaryDirectory() as directory, Store(Root.open(Path(directory), create=True)) as store:

@@ -1,4 +1,4 @@
-"""The law of DESIGN.md section 2: who may import whom; a few habits that were cheap to make checks; true documents."""
+"""Checks the import rules of DESIGN.md section 2, a few conventions, and that documents match the code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PACKAGE = REPOSITORY / "megalfs"
 MODULES = sorted(PACKAGE.rglob("*.py"))
 FUNCTION_LINES_MAX = 70
 
-# For each layer, the other parts of megalfs it may import. What is not here may import nothing of megalfs.
+# For each layer, the other parts of megalfs it may import. Unlisted modules may import nothing from megalfs.
 ALLOWED = {
     "core": {"core", "formats", "errors"},
     "formats": {"formats", "errors"},
@@ -35,7 +35,7 @@ ALLOWED = {
 }
 # Layers below `node` that know the kernels.
 KERNELS = {"core", "formats", "store", "net", "node", "cli", "git"}
-# I/O, clocks, threads, randomness, logs: nothing of these in what a simulation must be able to run.
+# I/O, clocks, threads, randomness and logging are forbidden in code that a simulation must run.
 IMPURE = {
     "asyncio", "concurrent", "ctypes", "fcntl", "http", "io", "logging", "multiprocessing", "mmap", "os", "pathlib",
     "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "sqlite3", "ssl", "subprocess", "sys",
@@ -91,7 +91,7 @@ def test_imports_point_inward() -> None:
 
 
 def test_no_circle_of_imports() -> None:
-    """Neither at the top of a file, nor inside a function, nor for types only: of two nouns one is told first."""
+    """Covers top-level, function-level and type-only imports: one of two modules must come first."""
     names = {
         ".".join(each.path.relative_to(REPOSITORY).with_suffix("").parts).removesuffix(".__init__"): each
         for each in modules()
@@ -113,7 +113,7 @@ def test_no_circle_of_imports() -> None:
 
 
 def reach(module: str, imported: dict[str, set[str]]) -> set[str]:
-    """Every module that this one imports, however many others lie between."""
+    """Every module that this one imports, directly or indirectly."""
     reached: set[str] = set()
     ahead = [module]
     while ahead:
@@ -151,7 +151,7 @@ def test_core_is_pure() -> None:
 
 
 def is_only_random_class(tree: ast.Module) -> bool:
-    """The class `Random`, handed in seeded, is the one thing of `random` that a pure layer may name."""
+    """A pure layer may use only the class `Random` from `random`, and receives a seeded instance."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import) and any(alias.name == "random" for alias in node.names):
             return False
@@ -312,7 +312,7 @@ def test_files_named_in_design_exist() -> None:
 
 
 def test_design_lists_the_routes() -> None:
-    """Section 4 of DESIGN.md: what is promised is there, and nothing that is there is missing."""
+    """Section 4 of DESIGN.md: everything listed exists, and everything that exists is listed."""
     promised = set(re.findall(r"(/[^\s`,]*)[`,]", " ".join(re.findall(r"^\| `.*?\|", DESIGN, re.MULTILINE))))
     served = set()
     for path in MODULES:

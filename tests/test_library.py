@@ -37,14 +37,14 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def link(home: Path) -> Iterator[str]:
-    """Of a file that another root serves."""
+    """The link to a file that another root serves."""
     (home / "model.bin").write_bytes(Random(1).randbytes(SIZE))
     with megalfs.Node("model.bin", listen="127.0.0.1:0", root=home / "seeder") as node:
         yield node.links[0]
 
 
 def test_the_page_does_what_it_says(tmp_path: Path) -> None:
-    """Typed as it stands, its second block on another machine: with a root of its own."""
+    """Runs the example verbatim. Its second block has a separate root, as on another machine."""
     blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     elsewhere = f"import os\nos.environ['MEGALFS_ROOT'] = {str(tmp_path / 'other')!r}\n"
     program = tmp_path / "page.py"

@@ -1,4 +1,4 @@
-"""Models by functions that are called as the Hub's own are."""
+"""Tests of the model functions that mirror the Hub's own."""
 
 from __future__ import annotations
 

@@ -109,17 +109,17 @@ def parse(text: str) -> Iterator[Step | Given | Hub]:
 
 
 class Examples:
-    """What the keys and ids that a page shows stand for."""
+    """Maps the example keys and ids of a page to their actual values."""
 
     def __init__(self) -> None:
         self._real: dict[str, str] = {}
 
     def fill_in(self, text: str) -> str:
-        """The text with what the examples in it stand for."""
+        """Returns the text with its examples replaced by their actual values."""
         return EXAMPLE.sub(lambda found: self._real.get(found[0], found[0]), text)
 
     def matches(self, expected: list[str], actual: list[str], *, is_prefix: bool = False) -> bool:
-        """Whether the lines are as expected; with `is_prefix`, more may follow. Learns from lines that are."""
+        """Whether the lines match; with `is_prefix`, more may follow. A match records the examples' values."""
         if not expected:
             return is_prefix or not actual
         if expected[0] == "...":
@@ -156,7 +156,8 @@ class Examples:
             pattern += re.escape(expected[end : found.start()]) + as_pattern(found)
             end = found.end()
         match = re.fullmatch(pattern + re.escape(expected[end:]), actual)
-        if match is None or set(match.groups()) & set(self._real.values()):  # two examples are two keys
+        # different examples must be different keys
+        if match is None or set(match.groups()) & set(self._real.values()):
             return None
         return dict(zip(names, match.groups(), strict=True))
 
@@ -208,7 +209,7 @@ class Page:
         )
 
     def _script(self, machine: Machine, step: Step) -> str:
-        """The command in a shell that is where the last one on this machine was, with its variables."""
+        """Wraps the command to run with the directory and variables of this machine's previous shell."""
         state = machine.home.parent / f"{machine.name}.state"
         begin = f"[ -e {state} ] && . {state}; "
         command = self._examples.fill_in(step.command)
@@ -233,7 +234,7 @@ class Page:
         return [line.replace(str(machine.home), "~") for line in lines]
 
     def close(self) -> list[str]:
-        """Ctrl-c for every server, the youngest first; says which did not end well."""
+        """Sends ctrl-c to every server, newest first. Reports those that did not exit cleanly."""
         ended: list[tuple[Step, Screen]] = [
             (step, terminal.interrupt()) for step, terminal in reversed(self._servers)
         ]

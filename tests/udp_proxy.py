@@ -34,7 +34,7 @@ class UdpProxy:
         return str(host), int(port)
 
     def rebind(self) -> None:
-        """From now on every client has another address, as after a change of network or a NAT that forgot."""
+        """Gives every client a new address, as after a network change or an expired NAT mapping."""
         with self._lock:
             for client, back in list(self._backs.items()):
                 self._backs[client] = self._new_back()
@@ -70,7 +70,7 @@ class UdpProxy:
         self.sent.append(octets)
         if client not in self._backs:
             self._backs[client] = self._new_back()
-        with suppress(OSError):  # nobody listens: on UDP that is silence
+        with suppress(OSError):  # no listener: UDP drops the datagram silently
             self._backs[client].send(octets)
 
     def _backward(self, client: tuple[str, int], back: socket.socket) -> None:

@@ -77,7 +77,7 @@ _starting = threading.Lock()
 
 @cache
 def directory() -> Path:
-    """Where the commands are, for PATH. The process behind them ends with this one, and takes the directory along."""
+    """The commands' directory, for PATH. The warm process exits with this process, and removes it."""
     place = Path(tempfile.mkdtemp(prefix="megalfs-warm-"))
     place.chmod(0o755)
     until_we_end, ours = os.pipe()
@@ -107,7 +107,7 @@ def directory() -> Path:
 
 
 def can_be_warm(environ: Mapping[str, str]) -> bool:
-    """Whether a command with these variables may start from the process that is there."""
+    """Whether a command with these variables may be forked from the running warm process."""
     ours = {name: value for name, value in os.environ.items() if name.startswith(COLD)}
     theirs = {name: value for name, value in environ.items() if name.startswith(COLD)}
     for each in (ours, theirs):
@@ -118,7 +118,7 @@ def can_be_warm(environ: Mapping[str, str]) -> bool:
 
 
 def pid_of(process: subprocess.Popen[bytes]) -> int:
-    """The command itself, where `process` is only the small program that asked for it."""
+    """The actual command, if `process` is only the small program that requested it."""
     with contextlib.suppress(OSError):
         name = Path(f"/proc/{process.pid}/comm").read_text()
         if name.startswith("warm:"):
@@ -161,7 +161,7 @@ class Server:
 
     def __init__(self, sock: socket.socket, until: int, place: str) -> None:
         self._sock, self._until, self._place = sock, until, place
-        self._waiting: dict[int, socket.socket] = {}  # who waits for the end of which process
+        self._waiting: dict[int, socket.socket] = {}  # the client that waits for each process to exit
         self._ended, self._wake = socket.socketpair()
         for each in (self._ended, self._wake):
             each.setblocking(False)

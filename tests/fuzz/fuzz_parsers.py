@@ -1,6 +1,6 @@
-"""Feeds every parser of bytes from strangers with mutations of what it writes.
+"""Feeds mutations of valid encodings to every parser of untrusted bytes.
 
-Invariant: no matter what comes, a parser either returns or raises a MegalfsError, never any other error.
+Invariant: for any input, a parser either returns or raises a MegalfsError, never any other error.
 
     python tests/fuzz/fuzz_parsers.py [--seconds 60] [--seed N]
 """
@@ -85,7 +85,7 @@ def state() -> bytes:
 
 
 def between_nodes() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
-    """What comes over links; mutated announcements are signed again, so that their parser is reached."""
+    """Messages from peers. Mutated announcements are signed again, so that they reach their parser."""
     body = NodeBody("far", (HostPort("10.0.0.1", 9000),), (), "full", "0.1", "0" * 64)
     file = FileBody(OID, 5, RepoId.of("a" * 40, PRIVATE.public), 7)
     announced = [announce(PRIVATE, 1, each) for each in (body, file)]
@@ -123,7 +123,7 @@ def between_nodes() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
 
 
 def read_announcement(data: bytes) -> None:
-    """As a tracker reads what a node says over its connection (`node/calls.py`)."""
+    """Parses a node's request as a tracker does (`node/calls.py`)."""
     try:
         said = msgspec.msgpack.decode(data, type=TrackerAnnouncement)
     except msgspec.MsgspecError:

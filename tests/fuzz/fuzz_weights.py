@@ -19,7 +19,7 @@ ELEMENTS = (None, "BF16", "F16", "F32", "F8_E4M3", "F8_E5M2")
 
 
 def encoded(rng: random.Random) -> tuple[bytes, bytes]:
-    """The encoding of something like numbers of some type, of any size around a block, and a base for it."""
+    """Encodes number-like data of a random type, up to about one block long. Also returns a base for it."""
     size = rng.choice([rng.randrange(300), rng.randrange(5000), 65536 + rng.randrange(-70, 3000)])
     noise, skewed = rng.randbytes(size), rng.choices(range(40, 72), [2.0**-i for i in range(32)], k=size)
     period = rng.choice((1, 2, 4))
@@ -31,7 +31,7 @@ def encoded(rng: random.Random) -> tuple[bytes, bytes]:
 
 
 def mutate(data: bytes, rng: random.Random) -> bytes:
-    """Heads of fields and levels are bytes like others: most changes are single, near the beginning too."""
+    """Field and level headers are mutated too: most mutations change one byte, some near the start."""
     mutated = bytearray(data)
     for _ in range(rng.randint(0, 5)):
         at = rng.randrange(rng.choice((12, len(mutated))) % len(mutated) + 1) if mutated else 0
@@ -46,7 +46,7 @@ def mutate(data: bytes, rng: random.Random) -> bytes:
 
 
 def answer(data: bytes, base: bytes, kernel: str) -> bytes | None:
-    """What a kernel makes of it."""
+    """The result of decoding with one kernel."""
     out = bytearray(len(base))
     try:
         megalfs_ext.decode_weights(data, out, base=base, kernel=kernel)

@@ -1,7 +1,7 @@
-"""Random small swarms with faults, from a seed: first anything may happen, then it stops and all must finish.
+"""Random small swarms from a seed. Faults occur for a while, and then every node must finish.
 
-After TigerBeetle's VOPR: while faults last only safety is asked for (the invariants of `world`), afterwards
-liveness too.
+Modelled on TigerBeetle's VOPR. During the faults only safety is checked (the invariants of `world`). Afterwards
+liveness is checked too.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def random_world(seed: int) -> World:
         loss=rng.choice([0.0, 0.0, 0.02]),
         block_bytes=32 << 10,
     )
-    world.report_s = 0.005 * (seed % 2)  # every other world reports as lanes do that share an interval
+    world.report_s = 0.005 * (seed % 2)  # every other world batches its reports, as lanes do
     rates = [200_000, 2_000_000, 20_000_000]
     seeders = rng.choice([1, 1, 2])
     for _ in range(seeders):
@@ -85,12 +85,12 @@ def growing_world(seed: int) -> World:
 
 
 def hang(origin: Host) -> None:
-    """The origin sends nothing any more and does not say so."""
+    """The origin stalls silently."""
     origin.is_stalled = True
 
 
 def recover(world: World, node: Node) -> None:
-    """It answers again; what hung is cut off."""
+    """The origin answers again, and stalled requests are aborted."""
     assert node.origin is not None
     for transfer in [each for each in node.incoming if each.peer in node.origins]:
         transfer.abort()
@@ -101,7 +101,7 @@ def recover(world: World, node: Node) -> None:
 
 def inflict(world: World, rng: Random) -> None:
     """One fault now, healed some time later."""
-    node = rng.choice(world.nodes[1:])  # the first seeder lives: what nobody holds can never be complete
+    node = rng.choice(world.nodes[1:])  # spare the first seeder, or some pieces could be lost for good
     kind = rng.choice(["kill", "stall", "cut", "join"])
     heal_at = world.clock.now + rng.random() * FAULTS_S
     if kind == "kill" and node.is_alive:
@@ -126,7 +126,7 @@ def revive(world: World, node: Node) -> None:
 
 
 def unstall(world: World, node: Node) -> None:
-    """A stall ends as it does in life: the connections it hurt are made anew."""
+    """Ends a stall realistically: the affected connections are reopened."""
     node.host.is_stalled = False
     if node.is_alive:
         for link in list(node.links.values()):

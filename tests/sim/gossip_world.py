@@ -17,7 +17,7 @@ from megalfs.core.signing import SigningKey
 
 START_S = 1_790_000_000.0
 INTERVAL_S = 10.0
-# A frame is checked once for all simulated nodes: what is simulated is who hears what, not Ed25519.
+# Each frame is verified once for all nodes: the simulation is about propagation, not Ed25519.
 parse = functools.lru_cache(maxsize=None)(parse_announcement)
 
 
@@ -35,7 +35,7 @@ class SimNode:
 
 
 class GossipWorld:
-    """Nodes by number; every link has a latency, and loses what the caller says."""
+    """Nodes by number. Every link has a latency, and the caller sets its losses."""
 
     def __init__(self, count: int, *, seed: int, params: GossipParams | None = None) -> None:
         self.rng = Random(seed)
@@ -75,7 +75,7 @@ class GossipWorld:
             self.link(number, number + 1)
 
     def random_graph(self, degree: int) -> None:
-        """A ring, so that it is one graph, and chords."""
+        """A ring, which keeps the graph connected, plus chords."""
         count = len(self.nodes)
         for number in range(count):
             self.link(number, (number + 1) % count)

@@ -1,4 +1,4 @@
-"""A blob that nobody has yet, and nodes that begin to pull it: one of them reads its origin for all."""
+"""Nodes pull a blob that no node has yet. One of them reads the origin for all."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ class Growing:
         self.world.kill(node)
 
     def hang_origin(self) -> None:
-        """The origin sends nothing more to the node that reads it, and does not say so."""
+        """The origin silently stops sending to the node that reads it."""
         for origin in self.importer().origins.values():
             origin.is_stalled = True
 
     def wake_late(self) -> None:
-        """Another node got no core for a while, and looks at its clock before it looks at what came meanwhile."""
+        """Another node gets no CPU for a while, and then handles its timers before its pending messages."""
         late = next(each for each in self._here if each is not self.importer())
         importing = late.swarm._importing
         assert importing is not None
@@ -82,29 +82,29 @@ class Growing:
         late.pump()
 
     def thin_way(self, factor: float) -> None:
-        """Who reads the origin has a way to it that is so many times thinner than that of the others."""
+        """Makes the reader's path to the origin slower than that of other nodes, by the given factor."""
         for origin in self.importer().origins.values():
             origin.up /= factor
 
     def add_silent_stranger(self) -> None:
-        """Somebody whom the others do not know says that he reads the origin, and gets nothing from it."""
+        """An unknown peer claims to read the origin, but gets nothing from it."""
         stranger = self.world.add(up=RATE, down=RATE)
         stranger.is_stranger = True
         self._here.append(stranger)
         self.world.connect_origin(stranger, Host(RATE, RATE, rack="origin", is_stalled=True))
 
     def add_seeder(self) -> None:
-        """Somebody has the whole blob after all."""
+        """A node with the whole blob appears."""
         seeder = self.world.add_seeder(up=RATE, down=RATE)
         seeder.came_at[:] = 0.0
         for node in self._here:
             self.world.connect(seeder, node)
 
     def run(self) -> World:
-        """Until every node that lives has the blob."""
+        """Runs until every live node has the blob."""
         self.world.run(limit=30 * self.bound_s)
         return self.world
 
     def slowest_s(self) -> float:
-        """What the slowest node took, from its own beginning."""
+        """The time of the slowest node, from its own start."""
         return max(node.finished_at - node.started_at for node in self._here if node.finished_at is not None)

@@ -1,4 +1,4 @@
-"""Swarms of thousands: who joins when, whom the tracker names, and what goes wrong."""
+"""Swarms of thousands of nodes, with join times, a tracker and faults."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ class LargeWorld:
         self._dial(node)
 
     def _dial(self, node: Node) -> None:
-        """Asks the tracker, and dials whom it names while they have room."""
+        """Queries the tracker, and dials the returned peers that have free slots."""
         self.tracker_requests += 1
         rack = RACK_NODES - 1 if self.large.racks else 0
         limit = self.large.peers + rack

@@ -1,7 +1,7 @@
 """An event loop on a virtual clock: timers cost no real time, and the order of events is the same in each run.
 
-Work for threads is done in the loop, at once. A program in which nobody is due to do anything any more hangs: `select`
-would sleep for ever, and raises `HangError` instead.
+Work for threads runs in the loop, at once. If no task or timer is due any more, `select` raises `HangError` instead of
+sleeping for ever.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ from itertools import count
 from random import Random
 from typing import Protocol
 
-RETRANSMIT_S = 0.2  # Linux' least time-out of TCP; a lost block or message comes this much later
+RETRANSMIT_S = 0.2  # Linux's minimum TCP timeout; a lost block or message arrives this much later
 
 
 class Clock:
-    """Virtual time: calls what is due, in order of time, then of asking."""
+    """Virtual time. Runs callbacks in order of due time, then in order of scheduling."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -65,7 +65,7 @@ class Host:
     down: float
     rack: str = ""
     is_stalled: bool = False
-    """Sends nothing any more and does not say so."""
+    """The host has silently stopped sending."""
     down_free_at: float = 0.0
     is_sending: bool = False
     sent: int = 0
@@ -73,7 +73,7 @@ class Host:
 
 
 class Sink(Protocol):
-    """Who is told of a flow's fate."""
+    """Receives the events of a flow."""
 
     def begun(self) -> None: ...
     def handed_over(self) -> None: ...
@@ -127,7 +127,7 @@ class Network:
         self._window_blocks = max(1, buffer_bytes // block_bytes)
 
     def delay(self) -> float:
-        """One way, this time."""
+        """The one-way delay of one transmission."""
         lost = self.loss > 0 and self._rng.random() < self.loss
         return self.latency + (RETRANSMIT_S if lost else 0.0)
 

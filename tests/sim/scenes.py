@@ -54,14 +54,14 @@ class Result:
 
 
 def bound_s(world: World, seeder: Host, leechers: list[Node]) -> float:
-    """Kumar and Ross: the least time in which all can have it."""
+    """The minimum time in which all nodes can get the blob (Kumar and Ross)."""
     size, up = world.size, sum(node.host.up for node in leechers)
     slowest = min(node.host.down for node in leechers)
     return max(size / seeder.up, size / slowest, len(leechers) * size / (seeder.up + up))
 
 
 def measure(world: World, seeder: Host, leechers: list[Node]) -> Result:
-    """What a finished world shows; time counts from each node's start."""
+    """The results of a finished world. Time counts from each node's start."""
     times = [node.finished_at - node.started_at for node in leechers if node.finished_at is not None]
     duplicate = sum(node.received for node in leechers) - world.size * len(leechers)
     return Result(
@@ -100,7 +100,7 @@ def large_pieces(pieces: int, seed: int, *, is_growing: bool = False) -> World:
 
 
 def silence_s(node: Node) -> float:
-    """How long somebody who reads this node's file from the front waited for the next byte, at worst."""
+    """The longest wait for the next byte, for a client that reads this node's file sequentially."""
     readable_at = np.maximum.accumulate(node.came_at)
     return float(np.diff(readable_at, prepend=node.started_at).max())
 

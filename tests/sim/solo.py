@@ -1,4 +1,4 @@
-"""One swarm by itself, told what to believe: tests draw who holds what and read the effects."""
+"""One swarm in isolation. Tests draw each peer's pieces as a string, and read the effects."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def bits(drawing: str) -> Bitfield:
 
 
 class Solo:
-    """A swarm and the clock it is told."""
+    """A swarm and its virtual clock."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Solo:
         self.now = end
 
     def deliver(self, peer: PeerId, run: Run) -> None:
-        """A run comes from a peer, whole and right."""
+        """Delivers a complete, correct run from a peer."""
         assert self.swarm.receiving(peer, *run, now=self.now)
         self.swarm.verified(peer, *run, now=self.now)
 
@@ -95,7 +95,7 @@ class Solo:
         return [effect for effect in self.swarm.effects() if isinstance(effect, kind)]
 
     def said(self, kind: Callable[..., E]) -> list[tuple[PeerId, E]]:
-        """The new messages of one kind, and to whom."""
+        """The new messages of one kind, with their recipients."""
         assert isinstance(kind, type)
         sends = self.effects(Send)
         return [(send.peer, send.message) for send in sends if isinstance(send.message, kind)]

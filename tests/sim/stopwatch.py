@@ -13,7 +13,7 @@ EVENTS = [
     *("connected", "disconnected", "received", "receiving", "progressed"),
     *("verified_many", "corrupt", "failed", "served", "timeout"),
 ]
-AFTER = ["effects", "next_timeout"]  # what a driver asks after each of them: their time is the event's too
+AFTER = ["effects", "next_timeout"]  # a driver calls these after each event; they count towards its time
 SAMPLED = 32  # one call in so many is timed: reading the clock of the thread costs half a microsecond
 
 

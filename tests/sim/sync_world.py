@@ -1,6 +1,6 @@
-"""Nodes that keep repositories in step, on a virtual clock: gossip and decisions are the core of a real node.
+"""Nodes that sync repositories on a virtual clock, using the real core for gossip and decisions.
 
-What is simulated is what the core leaves to others: commits, disks, and peers that answer, or do not, after a while.
+The rest is simulated: commits, disks, and peers that answer after a delay or not at all.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from megalfs.formats.ids import Oid
 from sim.gossip_world import GossipWorld, SimNode, parse
 
 SYNC_S = 60.0
-BUNDLE_S = 2.0  # what a bundle takes
-SILENCE_S = 1.0  # what a peer costs that is away
+BUNDLE_S = 2.0  # time to fetch a bundle
+SILENCE_S = 1.0  # time lost on an offline peer
 ASKED_MAX = 3
 
 
@@ -74,7 +74,7 @@ class SyncWorld(GossipWorld):
     # --- what people do ----------------------------------------------------------------------------------------
 
     def commit(self, number: int, ref: str = "refs/heads/main") -> RepoId:
-        """Another commit of a node's own repository; its node sees it at its next look."""
+        """Adds a commit to a node's own repository. The node sees it at its next poll."""
         root = f"{number:040x}"
         repo = RepoId.of(root, self.key(number))
         copy = self.syncs[number].repos.setdefault(repo, Copy(self.key(number), refs={}))
@@ -82,12 +82,12 @@ class SyncWorld(GossipWorld):
         return repo
 
     def clone(self, number: int, repo: RepoId) -> None:
-        """`repo clone`: asked for, and followed from now on."""
+        """`repo clone`: requests the repository and follows it from now on."""
         self.syncs[number].repos[repo].is_followed = True
         self._ask_around(number, repo)
 
     def restart(self, number: int) -> None:
-        """A node comes back: it says again what is on its disk, and remembers nothing else."""
+        """Restarts a node. It announces what is on its disk, and has lost all other state."""
         node, sync = self.nodes[number], self.syncs[number]
         node.gossip, node.is_up = Gossip(node.key, GossipParams(), parse), True
         sync.rounds = SyncSchedule(SYNC_S)
@@ -149,7 +149,7 @@ class SyncWorld(GossipWorld):
         self._say_held(number, repo)
 
     def _say_held(self, number: int, repo: RepoId) -> None:
-        """That it owns the repository, if it does, and that it holds the bundles."""
+        """Announces that the node holds the bundles, and that it owns the repository if it does."""
         copy = self.syncs[number].repos[repo]
         if not copy.states or copy.refs is None:
             return
@@ -201,7 +201,7 @@ class SyncWorld(GossipWorld):
             self._changed(number, state.repo)
 
     def _states(self, number: int, repo: RepoId) -> list[SignedState]:
-        """What a peer answers; nothing when it is away."""
+        """A peer's answer, or nothing if the peer is offline."""
         copy = self.syncs[number].repos.get(repo)
         return list(copy.history) if copy is not None and self.nodes[number].is_up else []
 
@@ -239,7 +239,7 @@ class SyncWorld(GossipWorld):
                 self._fetch(number, repo, copy.states[0])
 
     def _fetch(self, number: int, repo: RepoId, signed: SignedState) -> None:
-        """The next bundle that is missing; at the end the copy goes to the refs of the state."""
+        """Fetches the next missing bundle. After the last one, sets the copy's refs to those of the state."""
         sync, copy = self.syncs[number], self.syncs[number].repos[repo]
         missing = [each.oid for each in signed.state.bundles if each.oid not in sync.held]
         if missing:
@@ -252,7 +252,7 @@ class SyncWorld(GossipWorld):
         self._bring(number, repo)  # another state may have come meanwhile
 
     def _ask(self, number: int, repo: RepoId, signed: SignedState, oid: Oid, peers: list[int]) -> None:
-        """One peer after another, until one gives the bundle to its end."""
+        """Tries peers in turn until one delivers the whole bundle."""
         sync = self.syncs[number]
         if not peers:
             sync.repos[repo].is_busy = False

@@ -1,7 +1,7 @@
-"""Nodes that run the real `Swarm` on a simulated network; the driver's part, in a few lines.
+"""Nodes that run the real `Swarm` on a simulated network, with a minimal driver.
 
-After every step the invariants hold, or the run fails: nothing is served that was not verified, nothing is
-asked that is here or already on its way (a hedge excepted), no queue outgrows its limit.
+The run fails unless these invariants hold after every step. A node serves only verified pieces. It requests no piece
+that it holds or that is in transit, except as a hedge. No queue exceeds its limit.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Link:
     other: Node
     theirs: PeerId
     clear_at: float = 0.0
-    """Messages arrive in order: not before this."""
+    """The earliest arrival time of the next message, which keeps messages in order."""
     back: Link | None = None
     """The other node's end."""
 
@@ -109,7 +109,7 @@ class Node:
         self.instance = number.to_bytes(16, "big")
         self.is_alive = True
         self.is_liar = False
-        self.is_stranger = False  # to the others, which are a cluster
+        self.is_stranger = False  # not in the cluster of the other nodes
         self.links: dict[PeerId, Link] = {}
         self.origins: dict[PeerId, Host] = {}
         self.origin: Host | None = None  # of a growing blob: known again after a restart
@@ -154,7 +154,7 @@ class Node:
         self.swarm = self._new_swarm()
 
     def verify(self, peer: PeerId, index: int) -> None:
-        """A piece came; the swarm hears of it at once, or with others."""
+        """Reports a received piece to the swarm, at once or in a batch."""
         self._parts.append((peer, index, 1))
         self.came_at[index] = min(self.came_at[index], self.now)
         if not self.world.report_s:
@@ -238,7 +238,7 @@ class Node:
             self.world.clock.at(at, link.other.receive, back, message)
 
     def _fetch(self, peer: PeerId, run: Run) -> None:
-        # No piece is fetched that is here, nor more than twice at a time.
+        # Checks that no held piece is fetched, and that no piece has more than two requests in flight.
         assert not self.swarm.have.bits[run.first : run.end].any()
         origin = self.origins.get(peer)
         if origin is None:
@@ -257,7 +257,7 @@ class Node:
             self.world.start(transfer, origin)
 
     def _check_provable(self, run: Run) -> None:
-        """An origin sends no proofs: of a chunk of which nothing is here it is asked for all."""
+        """An origin sends no proofs, so a node that has no part of a chunk must request the whole chunk."""
         starts = self.world.chunk_starts
         if starts is None:
             return
@@ -313,9 +313,9 @@ class World:
         self.origin_delay_s = 0.0
         """From asking an origin to its first byte."""
         self.report_s = 0.0
-        """How long a node gathers pieces that came before its swarm hears of them, all at once."""
+        """How long a node batches received pieces before it reports them to its swarm."""
         self.checked_one_in = 1
-        """After one step in so many the nodes that it touched are checked; 0: never."""
+        """Checks the affected nodes after one step in this many; 0 means never."""
         self.touched: set[Node] = set()
         """Nodes whose swarm has changed in this step."""
         self.may_be_done = True
@@ -450,7 +450,7 @@ class World:
 
 
 def check_node(node: Node) -> None:
-    """What is true of every node after every step."""
+    """Checks the invariants that hold for every node after every step."""
     state = node.swarm._state
     pieces, params = state.pieces, state.params
     assert pieces.have == node.verified

@@ -1,1 +1,1 @@
-"""What must hold however often processes are killed."""
+"""Tests of invariants that must hold however often processes are killed."""

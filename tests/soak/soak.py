@@ -1,11 +1,11 @@
-"""Kills megalfs with `kill -9` at random moments, again and again, while it does what people do.
+"""Repeatedly kills megalfs with `kill -9` at random moments during typical use.
 
-After each kill the same command must end well and give the right bytes, nothing wrong may stand under its name
-meanwhile, nothing may be stuck, and `gc` must take away whatever dead processes left.
+After each kill, the same command must succeed and produce the right bytes. Wrong content must never appear under a
+final file name, and nothing may hang. `gc` must remove the leftovers of dead processes.
 
     python tests/soak/soak.py [--rounds 500] [--seed N] [--scene NAME]
 
-The seed, which is printed, fixes files, order and the moments of killing. How far a process is by then is up to the
+The printed seed determines the files, the order and the kill times. A process's progress by then depends on the
 machine.
 """
 
@@ -39,13 +39,13 @@ EARLIEST_S = 0.02
 
 
 class Scene:
-    """One thing that people do, with the machines it takes."""
+    """One use case and the machines that it needs."""
 
     def __init__(self, directory: Path, rng: Random) -> None:
         self.directory = directory
         self.rng = rng
         self.longest_s = 2.0
-        """What the killed command takes when nobody kills it."""
+        """How long the command takes if it is not killed."""
         self.hits = 0
         self.made: list[Megalfs] = []
         self.prepare()
@@ -54,11 +54,11 @@ class Scene:
         """Makes machines and files."""
 
     def round(self) -> None:
-        """Kills once or a few times, then expects all to be well."""
+        """Kills once or a few times, then checks the recovery."""
         raise NotImplementedError
 
     def machine(self, name: str) -> Megalfs:
-        """One with a root of its own."""
+        """A machine with its own root."""
         self.made.append(Megalfs(self.directory / name))
         return self.made[-1]
 
@@ -76,7 +76,7 @@ class Scene:
             process.wait()
 
     def ends_well(self, who: Megalfs, *argv: object) -> Done:
-        """The same command again, which nobody kills."""
+        """Runs the same command again, without killing it."""
         started_s = time.monotonic()
         done = who.run(*argv, timeout_s=STUCK_S)
         assert done.code == 0, f"{argv}: exit {done.code}\n{done.err}"
@@ -84,7 +84,7 @@ class Scene:
         return done
 
     def check_left_overs(self) -> None:
-        """What is old enough to be nobody's is taken away by `gc`."""
+        """Checks that `gc` removes leftovers that are old enough to count as abandoned."""
         for path in self.left_overs():
             with suppress(FileNotFoundError):
                 os.utime(path, (1, 1), follow_symlinks=False)
@@ -142,7 +142,7 @@ class Pull(Scene):
         self.number += 1
         place = self.bob.directory / f"got{self.number}"
         argv = ("pull", self.link, "-o", place, "--listen", "127.0.0.1:0")
-        # Of a root that knows the file already a pull is a copy; so it begins anew, as on another machine.
+        # A root that already knows the file would only copy it. So start with a new root, as on another machine.
         self.bob.root = self.bob.directory / f"home{self.number}"
         self.killed(self.bob, *argv)
         wrong = {name for name, oid in files_of(place).items() if self.wanted.get(name) != oid}
@@ -308,7 +308,7 @@ def write_tree(directory: Path, sizes: list[int], rng: Random) -> None:
 
 
 def remove(*paths: Path) -> None:
-    """Takes files and directories away: hundreds of rounds would fill the disk."""
+    """Removes files and directories, because hundreds of rounds would fill the disk."""
     subprocess.run(["rm", "-rf", *paths], check=True)
 
 
@@ -318,7 +318,7 @@ def digest(path: Path) -> str:
 
 
 def files_of(path: Path) -> dict[str, str]:
-    """Oids by name of what people see: hidden files are megalfs's own until they are done."""
+    """The oids of visible files, by name. Hidden files are unfinished work of megalfs."""
     if path.is_file():
         return {"": digest(path)}
     found = (each for each in path.rglob("*") if each.is_file() and not each.name.startswith("."))
@@ -328,7 +328,7 @@ def files_of(path: Path) -> dict[str, str]:
 def soak(
     name: str, directory: Path, *, seed: int, rounds: int, tell: Callable[[str], None] = lambda _: None
 ) -> None:
-    """Runs rounds of one scene; AssertionError says what went wrong in which."""
+    """Runs rounds of one scene. An AssertionError names the failure and its round."""
     scene = SCENES[name](directory, Random(f"{seed} {name}"))
     number = 0
     try:
@@ -343,7 +343,7 @@ def soak(
 
 
 def main() -> int:
-    """Prints what fails, and leaves its directory for a look."""
+    """Prints each failure, and keeps its directory for inspection."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
