@@ -46,7 +46,7 @@ def alike(manifest: Manifest, bases: Sequence[Manifest]) -> list[Alike]:
 
 
 def _joined(parts: list[Alike]) -> Iterator[Alike]:
-    """Merges neighbouring ranges, also across small gaps, since any bytes can serve as a base."""
+    """Merges neighbouring ranges, also across a few differing bytes, since any bytes can serve as a base."""
     now: Alike | None = None
     for each in parts:
         if now is None:

@@ -158,7 +158,7 @@ def peers_to_dial(replies: Mapping[HostPort, Reply], rng: Random) -> list[HostPo
 
 
 class Search:
-    """Chooses the nodes to query from their replies, until the 8 nodes nearest to a target have replied."""
+    """Walks towards a target until its 8 nearest nodes have replied. Takes replies, and returns nodes to query."""
 
     def __init__(self, target: bytes, start: Sequence[HostPort], known: Mapping[HostPort, bytes]) -> None:
         """

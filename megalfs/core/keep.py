@@ -196,7 +196,7 @@ def settle(
 def with_newest(
     versions: Iterable[Version], subscriptions: Iterable[Subscription], newest: Mapping[str, SignedName]
 ) -> list[Version]:
-    """Adds the newest version of each subscribed name, unless all its subscribers are pinned to others.
+    """Adds the newest version of each subscribed name, unless all its subscribers are pinned to other versions.
 
     The followed record gets the highest `seq`, even if another key or a withdrawn channel signed a later one.
     """

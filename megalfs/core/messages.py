@@ -89,7 +89,10 @@ class Granting(Struct, frozen=True, gc=False):
 
 
 class Expecting(Struct, frozen=True, gc=False):
-    """The sender has requested these pieces from an expensive source. The receiver should wait for them."""
+    """The sender has requested these pieces from an expensive source.
+
+    The receiver should wait until the sender has them, instead of asking that source too.
+    """
 
     manifest: ManifestId
     runs: tuple[Run, ...]

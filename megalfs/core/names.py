@@ -27,7 +27,7 @@ _LOOKS_LIKE_AN_OID = re.compile(r"[0-9a-fA-F]{64}\Z")
 
 
 def parse_name(text: str) -> str:
-    """Checks a name: a relative path of at most 255 bytes, without a colon, and unlike an oid or a link.
+    """Checks a name: a relative path of at most 255 bytes, without a colon. It must not look like an oid or a link.
 
     Raises:
         UsageError: the name is invalid.

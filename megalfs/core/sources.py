@@ -41,7 +41,7 @@ class Sources(Struct, frozen=True, kw_only=True):
         return cls(peers=found.peers, trackers=found.trackers, strangers=found._addresses())
 
     def __or__(self, other: Sources) -> Sources:
-        """Merges both, with `self` first. An address that either lists as a non-stranger is not a stranger."""
+        """Merges both, with `self` first. An address stays a stranger only if neither side lists it as trusted."""
         known = (self._addresses() - self.strangers) | (other._addresses() - other.strangers)
         return Sources(
             peers=tuple(dict.fromkeys((*self.peers, *other.peers))),

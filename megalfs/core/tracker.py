@@ -296,7 +296,7 @@ class TrackerTable:
         counts = Counter(networks.values())
         most = max(counts.values())
         crowd = [node for node in holders if counts[networks[node]] == most]
-        # Prefer a leecher: among ten thousand honest nodes, the oldest holder would be the only seeder.
+        # Prefer a leecher. With ten thousand honest nodes, evicting the oldest would remove the only seeder.
         del holders[next((node for node in crowd if not holders[node] & 1), crowd[0])]
 
     def _forget(self, node: _Id) -> None:

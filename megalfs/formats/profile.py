@@ -60,7 +60,7 @@ class Profile(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def sized(cls, text: str) -> Self:
-        """Like `around`, for a typed average such as `128K` or `1M` (binary units).
+        """Like `around`, for an average that a user typed, such as `128K` or `1M` (binary units).
 
         Raises:
             UsageError: the text is not a size, or `around` refuses it.
@@ -87,5 +87,5 @@ class Profile(Struct, frozen=True, kw_only=True):
         raise PolicyError(f"unknown chunking profile {profile_id[:80]!r}", hint="upgrade megalfs")
 
 
-# smaller chunks deduplicate little more
+# Smaller chunks would hardly improve deduplication.
 DEFAULT_PROFILE = Profile(min=64 * KIB, avg=256 * KIB, max=1024 * KIB)

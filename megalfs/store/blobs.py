@@ -210,7 +210,7 @@ class Store:
             os.close(fd)
             withdraw()
             return None
-        if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # only a reboot
+        if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # only the device changed
             with self._noting(oid):
                 if self._is_still(oid, place.path):
                     self.index.put_place(oid, Place(place.path, stamp))
@@ -526,7 +526,7 @@ class Store:
         try:
             return Manifest.decode(self.encoded_manifest(manifest_id, oid), oid=oid)
         except NotFoundError:
-            if self.index.small_manifest(manifest_id) is None:  # else the file may return
+            if self.index.small_manifest(manifest_id) is None:  # a small one returns with its file
                 with self._noting(oid):
                     self.index.drop_manifest(manifest_id)
             raise

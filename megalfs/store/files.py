@@ -193,10 +193,10 @@ def _write_file(path: Path, content: bytes, *, mode: int, durable: bool) -> None
 
 
 def leave_to_owner(fd: int, directory: Path) -> None:
-    """Gives a file that the superuser created to the directory's owner, who could not read it otherwise.
+    """If the superuser created a file in another user's directory, makes that user its owner.
 
-    This happens with `sudo`, and in containers that mount a home directory. A file with a second hard link keeps its
-    owner, since it could be any user's file.
+    The user's programs could not read the file otherwise. This happens with `sudo`, and in containers that mount a home
+    directory. A file with a second hard link keeps its owner, since it could be any user's file.
     """
     if os.geteuid() != 0:
         return
@@ -279,7 +279,8 @@ def fsync_dir(path: Path) -> None:
 def write_json(path: Path, document: dict[str, Json]) -> None:
     """Writes a small JSON sidecar atomically. Non-UTF-8 names survive as escaped lone surrogates.
 
-    The JSON is not indented. Indenting selects the pure Python encoder, which took a tenth of the time per small file.
+    The JSON is not indented. Indenting selects the slow pure Python encoder, which accounted for 10 % of the time per
+    small file.
     """
     write_atomic(path, (json.dumps(document) + "\n").encode("ascii"))
 

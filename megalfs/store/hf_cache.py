@@ -58,7 +58,7 @@ class _Tree(Struct):
 
 
 class HfCache(Struct, frozen=True):
-    """One cache. The user's symlinks to whole directories are followed, but none in an untrusted path."""
+    """One cache. The user's symlinks to whole directories are followed. Symlinks in an untrusted path are not."""
 
     directory: Path
 

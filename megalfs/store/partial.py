@@ -506,7 +506,7 @@ def _fallocate(fd: int, offset: int, size: int, *, mode: int = 0) -> bool:
     """Allocates without glibc's emulation, which writes every block if the file system cannot allocate.
 
     Returns:
-        Whether the file system supports the call.
+        Whether the file system performed the call.
     """
     if sys.platform.startswith("linux"):
         import ctypes

@@ -130,7 +130,7 @@ def append_records(fd: int, chunks: int, at: int, records: bytes) -> None:
 
 
 def read_state(path: Path) -> PartialState | None:
-    """Reads a sidecar. Returns None if it is damaged."""
+    """Reads a sidecar. Returns None for a damaged sidecar, which claims no chunks."""
     try:
         with path.open("rb") as file:
             content = file.read(STATE_BYTES_MAX)

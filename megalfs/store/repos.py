@@ -105,7 +105,7 @@ class Repos:
 
     @property
     def bundles(self) -> Path:
-        """The directory of seeded bundles, and of any data of other bundles."""
+        """The directory of seeded bundles, and of the data received so far of other bundles."""
         directory = self.directory / "bundles"
         directory.mkdir(mode=0o700, exist_ok=True)
         return directory

@@ -136,7 +136,7 @@ class _PlanColumns:
         return self._manifest.blake3[self._open]
 
     def add(self, chunks: FileChunks) -> None:
-        """Makes a file the source of its chunks that have no source yet."""
+        """Assigns this file to each chunk that it contains and that has no source yet."""
         places = SortedDigests.of(chunks.blake3).find(self.open_ids)
         hit = places >= 0
         hit[hit] = chunks.lengths[places[hit]] == self._manifest.lengths[self._open[hit]]

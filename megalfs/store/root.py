@@ -2,7 +2,7 @@
 
 A root belongs to one host. 64 machines that mount one home directory must not share a key, a database and a socket. A
 root counts as shared if it is on a network file system, or another machine is using it. Then each host's files are in
-`hosts/<machine-id>/`. The index and the socket are in a local directory that only this user can read.
+`hosts/<machine-id>/`. A shared root keeps its index and socket in a local directory that only this user can read.
 
 A reinstalled machine that kept its disk, or a container with a new id, takes over the whole root. It uses the id of the
 machine that created the root, so that process records stay comparable.

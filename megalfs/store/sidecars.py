@@ -185,7 +185,7 @@ class Sidecars:
     # Name records, of this host: rollback protection must not depend on what another host wrote.
 
     def write_name(self, key: bytes, name: str, record: bytes) -> None:
-        """Stores a signed name record durably. After a lost seq, an old record would be accepted."""
+        """Stores a signed name record so that it survives a power cut. Losing its seq would admit an old record."""
         file_name = hashlib.sha256(key + b"\0" + name.encode()).hexdigest()
         with map_os_errors("cannot store the name record"):
             write_atomic(self._root.names / file_name, record, durable=True)

@@ -52,8 +52,9 @@ class Stamp(Struct, frozen=True):
     def is_untouched(self, found: Stamp) -> bool:
         """Whether the current stamp `found` has the same inode, size and mtime. Ignores ctime and device.
 
-        A link, a backup, chmod and a rename change ctime but not the content. A reboot renumbers devices. A write that
-        restores mtime looks the same, so `Store.open` samples a few chunks, and peers verify all that they receive.
+        A link, a backup, chmod and a rename change ctime but not the content. A reboot renumbers devices. A program
+        that writes and then restores mtime also changes only ctime. So `Store.open` samples a few chunks, and peers
+        verify all that they receive.
         """
         return (self.ino, self.size, self.mtime_ns) == (found.ino, found.size, found.mtime_ns)
 

@@ -41,7 +41,7 @@ def broadcast(
 
 
 def begins_item(event: Note) -> bool:
-    """Whether the event is an issue or a request from a client that writes only kind 111."""
+    """Whether the event is an issue or a request, written by a client that uses only kind 111."""
     return event.kind == BROADCAST and not event.root and event.first("a") in {"issue", "request"}
 
 

@@ -116,13 +116,13 @@ def announced_seq(gossip: Gossip, repo: RepoId) -> int:
 
 
 def withdrawn_seq(gossip: Gossip, repo: RepoId) -> int:
-    """The sequence number at which the owner stopped sharing a repository; 0 if it is still shared."""
+    """The number of the last state before the owner stopped sharing a repository; 0 if it is still shared."""
     bodies = [each.body for each in gossip.about("repo", str(repo))]
     return max((body.seq for body in bodies if isinstance(body, RepoBody) and body.is_removed), default=0)
 
 
 def holders(gossip: Gossip, repo: RepoId, creator: NodeKey | None, own: NodeKey) -> list[NodeKey]:
-    """The peers that claim to have a repository: its owner first, then those with the newest bundles."""
+    """The other nodes that claim to have a repository: its owner first, then those with the newest bundles."""
     files = [
         (each.body.seq, each.key)
         for each in gossip.known("file")

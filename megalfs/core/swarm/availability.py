@@ -1,7 +1,7 @@
 """Counts the connected peers that hold each piece, by tier.
 
-Seeders share one counter, so a `HaveAll` costs nothing. A tier gets its row with its first partial holder. A swarm
-without labels therefore has one row.
+The seeders of a tier share one counter, so a `HaveAll` costs nothing. A tier gets a row of per-piece counts when its
+first partial holder joins. A swarm without labels therefore has one row.
 """
 
 from __future__ import annotations

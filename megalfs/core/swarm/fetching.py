@@ -45,7 +45,7 @@ class Fetching:
             self._watch(peer, now)
 
     def feed_if_idle(self, peer: Peer, now: float) -> None:
-        """Like `feed`, for events that leave the queue unchanged. It is usually full, so this is cheap."""
+        """Like `feed`, for events that leave the queue unchanged. The queue is usually full, so the call is cheap."""
         if len(peer.flights) < peer.room:
             self.feed(peer, now)
 
@@ -95,7 +95,7 @@ class Fetching:
         return True
 
     def delivered(self, peer: Peer, run: Run, *, size: int, new: int, now: float) -> bool:
-        """Records a verified run, or part of one, from this peer. `new` of its bytes were missing.
+        """Records a verified run, or part of one, from this peer. `new` is the number of bytes that were missing.
 
         The caller feeds the peer after announcing the run. Returns True if no other peer has a request for the run.
         """
@@ -220,7 +220,7 @@ class Fetching:
         self._state.effects.append(Fetch(peer.id, run.first, run.count))
 
     def _promise(self, source: Peer, run: Run) -> None:
-        """Tells leechers that are nearer than the source not to request the same run from it."""
+        """Tells leechers that are nearer than the source that they need not request this run from the source."""
         state = self._state
         if (state.is_growing and not state.is_beside) or not state.has_leecher_nearer(source.tier):
             return

@@ -21,7 +21,7 @@ from megalfs.core.swarm.pieces import Pieces
 from megalfs.core.topology import Tier
 from megalfs.formats.ids import ManifestId
 
-BLOCKS_MIN = 1024  # if the blob has that many pieces; they divide evenly among dozens of members
+BLOCKS_MIN = 1024  # enough to divide evenly among dozens of members; fewer if the blob has fewer pieces
 
 Weights = npt.NDArray[np.uint64]
 Seconds = npt.NDArray[np.float64]
@@ -45,7 +45,7 @@ class Gateways:
         self._waits: dict[Tier, Seconds | None] = {}
         self._seen: dict[Tier, Seconds] = {}
         self.opens_at: float | None = None
-        """The earliest time at which a delayed piece opens. `open_to` lowers it, and the caller resets it."""
+        """The earliest time at which a delayed piece may be requested. `open_to` lowers it; the caller resets it."""
 
     def joined(self, tier: Tier, instance: bytes) -> None:
         """Adds a peer. It counts as a member of our rack for all sources farther than its tier."""

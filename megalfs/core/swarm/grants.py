@@ -87,7 +87,7 @@ class Grants:
         part |= fresh
 
     def has_for(self, peer: Peer) -> bool:
-        """Whether the pool has a piece that this leecher lacks. The pool may contain its own unspread runs."""
+        """Whether the pool has a piece that this leecher lacks. The pool may contain the leecher's unspread runs."""
         return bool(self._open_to(peer).any())
 
     def take(self, peer: Peer, size: int, now: float) -> Run:
@@ -156,7 +156,10 @@ class Grants:
         return next(iter(self._travelling.values())).sent_at if self._travelling else None
 
     def _elsewhere(self, pool: Bits) -> int:
-        """Continues at the last position, or at a random one. Another seeder may be at the next open piece."""
+        """Continues at the last position, or at a random one.
+
+        It avoids simply taking the next open piece, since another seeder may be sending that piece now.
+        """
         if 0 < self._front < self._pieces.count and pool[self._front]:
             return self._front
         open_ = np.flatnonzero(pool)

@@ -31,8 +31,8 @@ TOLD_S = 1.0  # between two rate reports
 PATIENCE_S_MAX = 60.0
 SLOW_S = 30.0  # an importer that needs longer for the rest is slow
 LOOK_S = 3.0  # time to measure a rate
-BESIDE_MAX = 3  # nodes in one turn
-GAIN = 1.5  # less is not worth a change
+BESIDE_MAX = 3  # nodes that may read beside the importer in one turn
+GAIN = 1.5  # a smaller speed-up is not worth a change
 TURN_MAX = (1 << 24) - 1
 
 

@@ -104,8 +104,8 @@ class News:
         return not self._state.availability.counts(run.first, run.end).all()
 
     def _delay_s(self, rate: float) -> float:
-        # More peers get fewer, larger batches. The delay must stay small compared to one run: with 64 nodes, 30 ms cost
-        # a quarter of a 3 s pull.
+        # With many peers, batches are fewer and larger. The delay must stay small compared to one run: with 64 nodes, a
+        # delay of 30 ms cost a quarter of a 3 s pull.
         params = self._state.params
         many = params.have_delay_per_peer_s * len(self._state.peers)
         patience = params.have_delay_share * relay_bytes_max(self._state) / rate if rate > 0 else many

@@ -33,15 +33,17 @@ class SwarmParams(Struct, frozen=True):
 
     # -- depth of queues
     queue_s: float = 0.01
-    """Requests queued at a peer beyond one run. Deep queues cost libtorrent 30-45 %. 10 ms cover a thread's wake-up,
-    and leave a single run at 100 Mbit/s.
+    """The seconds of data to request from a peer beyond one run. Deep queues cost libtorrent 30-45 %. 10 ms cover a
+    thread's wake-up, and leave a single run at 100 Mbit/s.
     """
     delay_s_max: float = 0.4
-    """The most mean latency that requests cover. A longer latency may be the peer's own queue."""
+    """Caps the mean time to the first byte that extra requests make up for. A longer delay may come from the peer's own
+    queue.
+    """
     depth_max: int = 8
     """Runs outstanding at one peer, on the longest link: 400 ms of round trip at `run_s`."""
     flights_max: int = 32
-    """The same limit for short runs: 5 MB in single parts, which is 0.4 s at 100 Mbit/s."""
+    """Like `depth_max`, for short runs: 5 MB in single parts, which is 0.4 s at 100 Mbit/s."""
 
     # -- haves
     have_delay_s: float = 0.005
@@ -82,7 +84,9 @@ class SwarmParams(Struct, frozen=True):
     slow_nodes_s: float = 1.0
     """The origin is not used if nodes can finish in this time. Origins cost money, but users notice a longer wait."""
     slow_swarm_s: float = 10.0
-    """The same limit for the first try when other leechers exist, since each of them tries with one run."""
+    """Replaces `slow_nodes_s` for an untried origin if there are other leechers, since each of them tries the origin
+    with one run.
+    """
     origin_factor: float = 2.0
     """The origin is used too if it beats all nodes together by this factor."""
 
@@ -106,7 +110,7 @@ class SwarmParams(Struct, frozen=True):
     credit_stale_s: float = 10.0
     """Unused credit is renewed after this time, since a broken connection may have lost it."""
     newcomers_max: int = 4
-    """Empty leechers that get a grant at the same time. With fewer, the first piece is relayed sooner."""
+    """How many leechers without a piece get a grant at once. With fewer, the first piece is relayed sooner."""
     unspread_max: int = 3
     """Granted runs per leecher that no other leecher holds yet."""
     arrive_s_min: float = 2.0

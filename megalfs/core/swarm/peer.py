@@ -23,7 +23,7 @@ class PeerKind(Enum):
 
 
 class Shows(Enum):
-    """The pieces that a peer has announced."""
+    """How much of the blob a peer has announced."""
 
     NOTHING = "nothing yet"
     SOME = "some pieces"
@@ -127,7 +127,7 @@ class Peer:
         # -- what it fetches from us
         self.credit = 0
         self.granted = 0
-        """Bytes granted to the peer, counted from the level at which it joined. The lowest is served next."""
+        """Bytes granted to the peer; a newcomer starts level with earlier peers. The lowest is served next."""
         self.unspread: dict[int, float] = {}
         """Sending times of granted runs that only this peer has, by grant number, oldest first."""
 

@@ -24,9 +24,12 @@ from megalfs.core.swarm.pieces import Pieces
 from megalfs.core.swarm.state import SwarmState
 
 WHOLE_MAX = 4096
-"""Up to this many pieces (1 GiB), all are compared for rarity, in 20 us. 560,000 would cost 2 ms a decision."""
+"""In a blob of up to this many pieces (1 GiB), the picker compares the rarity of all pieces, in 20 us. Comparing
+560,000 pieces would cost 2 ms per decision.
+"""
 SAMPLES = (1024, 16 * 1024)
-"""Sample sizes for larger blobs, where rarity is spread evenly. The next is used if a random sample has no candidate.
+"""Sample sizes in pieces for larger blobs, where rarity is spread evenly. Each sample starts at a random place. If it
+has no candidate, the next size is tried.
 """
 
 COPIES_MAX = np.uint16(0xFFFF)  # marks pieces that may not be requested; no swarm is this large
@@ -112,9 +115,10 @@ def depth(params: SwarmParams, peer: Peer, *, rate: float, size: int, is_alone: 
 def wanted_bytes(params: SwarmParams, peer: Peer, *, rate: float, rate_total: float, size: int) -> float:
     """The outstanding bytes below which a peer gets another request. The peer sends `rate`, in runs of `size`.
 
-    The unit is bytes, since a run ends early at an unwanted piece. Requests cover the time to the first byte: at least
-    the round trip, and the mean latency weighted by the peer's share of all traffic. With one main sender, latency
-    comes from the network's queues. With many senders it comes from their own queues.
+    The unit is bytes, since a run ends early at an unwanted piece. Outstanding requests make up for the time to the
+    first byte. That time is the larger of two values: the round trip, and the mean latency times the peer's share of
+    all traffic. With one main sender, latency comes from the network's queues. With many senders it comes from the
+    senders' own queues.
     """
     share = rate / rate_total if rate_total > 0 else 0.0
     usual_s = min(share * peer.delay_mean_s, params.delay_s_max)
@@ -122,7 +126,11 @@ def wanted_bytes(params: SwarmParams, peer: Peer, *, rate: float, rate_total: fl
 
 
 def _candidates(state: SwarmState, peer: Peer, low: int, high: int, now: float) -> Bits:
-    """The wanted pieces that the peer holds, except those that a nearer peer holds, expects or is the gateway for."""
+    """The wanted pieces that may be requested from the peer.
+
+    The peer must hold them, and no nearer peer may hold or expect them. Pieces that are still left to a gateway in our
+    rack are excluded.
+    """
     bits = state.pieces.wanted[low:high]
     if peer.holds is not None:
         bits = bits & peer.holds.bits[low:high]

@@ -153,7 +153,7 @@ class Pieces:
         self._wanted.remove(first, count)
 
     def unask(self, run: Run) -> None:
-        """Removes one request for the run. Pieces without a request are wanted again."""
+        """Removes one request for the run. Missing pieces without a request are wanted again."""
         first, count = run
         self._asked[first : first + count] -= ONE
         if not self.have.has_all(first, count):

@@ -155,7 +155,8 @@ class Serving:
     def _next_due(self, now: float) -> float | None:
         slow_at = self._uploads.next_slow_at(now)
         if self.is_granting and not self._state.pieces.is_complete and self._grants and self._grants.has_pool:
-            # Time alone changes which peer may get a run, and peers cannot request during an import.
+            # The peers that may get a run change over time without any event. Peers cannot request runs during an
+            # import.
             slow_at = min(slow_at or math.inf, now + IMPORT_TICK_S)
         oldest = self._grants.oldest_at() if self._grants is not None else None
         if oldest is None:
