@@ -1,4 +1,4 @@
-"""The log of a server: lines that people and programs can read, whatever others put into a value."""
+"""A server's log stays readable for people and programs, whatever a peer puts into a value."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_node_tells_who_fetched_what(megalfs: Megalfs) -> None:
 
 
 def test_a_node_that_no_compiler_built_says_that_it_is_slow(tmp_path: Path) -> None:
-    """A model of 100 MB would take it ten minutes, in which its clients see nothing."""
+    """Without the kernels a 100 MB model takes ten minutes, during which clients see nothing."""
     code = (
         "import sys; sys.modules['megalfs_ext._kernels'] = None; from megalfs.cli.main import entry; entry()"
     )

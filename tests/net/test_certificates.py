@@ -1,4 +1,4 @@
-"""Whoever is believed to be a node holds its key: the vectors of the format, and who must not get in."""
+"""An authenticated node holds its key: the format's test vectors, and clients that must be refused."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ SMALL_ORDER = [
 
 
 class Server:
-    """Bob, who takes connections, and what became of each."""
+    """Bob's listener, and the outcome of each connection."""
 
     def __init__(self) -> None:
         self.connections: asyncio.Queue[Connection] = asyncio.Queue()
@@ -75,7 +75,7 @@ class Server:
         return host, port
 
     async def outcome(self) -> NodeKey | MegalfsError:
-        """Whom the next caller has proven to be, or why he was hung up on."""
+        """The proven identity of the next client, or the reason why it was disconnected."""
         connection = await self.connections.get()
         try:
             peer = await connection.shake()
@@ -127,7 +127,7 @@ def test_the_format_is_the_one_that_all_nodes_know() -> None:
     assert certificate[-64:].hex() == SIGNATURE_OF_ALICE
     assert (len(AUTHORITY), hashlib.sha256(AUTHORITY).hexdigest()) == (361, AUTHORITY_SHA256)
     assert key_of(certificate) == ALICE.public
-    for at in range(len(certificate) - 64):  # but for the key, whatever differs is no node's
+    for at in range(len(certificate) - 64):  # a node's certificate may differ only in its key
         changed = certificate[:at] + bytes([certificate[at] ^ 1]) + certificate[at + 1 :]
         try:
             assert key_of(changed) != ALICE.public
@@ -264,7 +264,7 @@ def test_a_certificate_of_somebody_elses_key() -> None:
 
 
 def test_who_answers_in_anothers_place_does_not_learn_who_called() -> None:
-    """The caller hangs up before his certificate leaves."""
+    """The client disconnects before it sends its certificate."""
     heard: list[bytes] = []
     sock = socket.create_server(("127.0.0.1", 0))
 
@@ -291,7 +291,7 @@ def test_who_answers_in_anothers_place_does_not_learn_who_called() -> None:
     asyncio.run(work())
     answering.join(30)
     sock.close()
-    assert len(heard) == 1  # his first words, and nothing after them
+    assert len(heard) == 1  # only the client's first message
 
 
 def test_endless_handshakes_are_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:

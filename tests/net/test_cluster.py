@@ -1,4 +1,4 @@
-"""Who has the secret of a cluster is known by it, and nobody else."""
+"""Only nodes with a cluster's secret are recognised as its members."""
 
 from __future__ import annotations
 

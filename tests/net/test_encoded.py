@@ -34,7 +34,7 @@ def weights(size: int) -> bytes:
 
 
 def test_what_arrives_is_what_was_sent(ends: tuple[socket.socket, EncodedLane], tmp_path: Path) -> None:
-    """Weights and other bytes, read in portions that know nothing of blocks."""
+    """Weights and other bytes, read in portions that ignore block boundaries."""
     ours, receiver = ends
     content = weights(MIB) + os.urandom(300_001) + weights(70_000)
     path = tmp_path / "file"
@@ -78,7 +78,7 @@ def test_what_is_no_block_is_the_peers_fault(
 
 
 def test_limits_count_what_the_link_carries() -> None:
-    """Of a second's worth of a file a third did not have to move."""
+    """Encoding saved a third of one second's bytes."""
     limiter = RateLimiter(3e6)
     limiter.debt_s(3_000_000)
     limiter.give_back(1_000_000)
@@ -86,7 +86,7 @@ def test_limits_count_what_the_link_carries() -> None:
 
 
 def play(trials: Trials, encoded_s: float, plain_s: float, count: int, *, share: float = 0.66) -> list[bool]:
-    """So many trials' bytes over a lane, which takes so many seconds for them; whether each was encoded."""
+    """Runs `count` trials on a lane with the given durations. Returns whether each was encoded."""
     said = []
     for _ in range(count):
         said.append(trials.is_on)

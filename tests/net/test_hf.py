@@ -53,7 +53,7 @@ def test_a_branch_is_a_commit_with_files_on_as_many_pages_as_it_takes(upstream: 
 
 
 def test_a_cache_that_cannot_be_written(upstream: StandInHub, tmp_path: Path) -> None:
-    """Whoever asks for a file hears of it, not of an error of ours."""
+    """The client that requests a file gets this error, not an internal one."""
     (tmp_path / "file").touch()
     hub = Hub(upstream.url)
     (file, *_) = hub.files(MODEL, hub.commit(MODEL, "main").id)
@@ -85,7 +85,7 @@ def test_a_hub_that_is_not_well_for_a_moment_is_asked_again(
 
 
 def test_the_token_stays_with_the_hub(upstream: StandInHub) -> None:
-    """The stand-in's CDN refuses who shows one."""
+    """The stand-in's CDN refuses requests with a token."""
     gated = HfRepo("models", "acme/gated")
     hub = Hub(upstream.url, READER)
     commit = hub.commit(gated, "main")

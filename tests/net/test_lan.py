@@ -38,7 +38,7 @@ def carries_multicast() -> bool:
 
 @pytest.fixture
 def lan(tmp_path: Path) -> Iterator[tuple[Megalfs, Megalfs, str]]:
-    """A seeding node that announces itself, a root that knows nobody, and the oid that the node has."""
+    """A seeding node that announces itself, a root that knows no peers, and the seeded oid."""
     if not carries_multicast():
         pytest.skip("loopback carries no multicast here")
     seeder, puller = (

@@ -24,7 +24,7 @@ def test_a_seeded_file_is_found_by_its_oid(lan: Lan) -> None:
 
 
 def test_machines_that_run_docker_find_each_other(lan: Lan) -> None:
-    """Each of them is 172.17.0.1 as well, and that address leads everybody to himself."""
+    """Each machine also has 172.17.0.1, so that address always leads to the local machine."""
     machines = [lan[name] for name in ("ann", "bob", "cy")]
     for machine in machines[:2]:
         machine.ok(

@@ -43,7 +43,7 @@ def make(request: pytest.FixtureRequest) -> Callable[..., Carrier]:
 
 
 async def echo(stream: Stream) -> None:
-    """Says who asked for what, then everything it hears."""
+    """Replies with the caller and its request, then echoes everything."""
     await stream.accept()
     await stream.send(f"{stream.peer} {stream.service} {stream.subject}".encode())
     while frame := await stream.receive():
@@ -210,7 +210,7 @@ def test_the_last_frames_arrive_over_a_slow_path() -> None:
         is_done.set()
 
     async def slowly(listener: Listener, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Passes on; from some point on only after the server is done."""
+        """Forwards bytes. From some point on, it waits until the server is done."""
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.connect((listener.address.host, listener.address.port))
@@ -291,7 +291,7 @@ def test_many_streams_at_once(make: Callable[..., Carrier]) -> None:
     run(work)
 
 
-# --- what a stranger may write instead of saying what he wants ------------------------------------------------
+# --- what a stranger may send instead of a request ---
 
 
 def framed(frame: bytes) -> bytes:
@@ -341,7 +341,7 @@ def test_hostile_first_frames_reach_no_handler(octets: bytes) -> None:
 
 @pytest.mark.parametrize("key", ["00" * 32, "01" + "00" * 31, "ec" + "ff" * 30 + "7f", "ee" + "ff" * 31])
 def test_a_point_of_small_order_is_nobodys_key(key: str) -> None:
-    """OpenSSL takes a signature of zeros for such a key, now and then: who may be anybody is nobody."""
+    """OpenSSL sometimes accepts a signature of zeros for such a key, so the key proves no identity."""
     for number in range(16):
         with pytest.raises(MegalfsError, match="not a usable key"):
             signing.verify(NodeKey(bytes.fromhex(key)), "link", bytes([number]), bytes(64))

@@ -1,4 +1,4 @@
-"""One connection to a relay serves for everything, whoever stops waiting; what is no relay is left with one line."""
+"""All requests share one relay connection, even if one is cancelled. A non-relay gives a one-line error."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def note(number: int, content: str = "") -> Note:
 
 
 def test_an_event_that_is_too_long_is_skipped() -> None:
-    """Anybody can write it, and must not keep others from what stands behind it."""
+    """Any user can write such an event, so it must not block the events behind it."""
 
     async def run() -> None:
         events = [json.loads(note(9 - number).encode()) for number in range(9)]

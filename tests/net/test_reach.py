@@ -1,4 +1,4 @@
-"""Nobody but the user leads megalfs to what listens on his machine, or to where clouds keep their secrets."""
+"""Only the user can point megalfs at local services or at cloud metadata addresses."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_clusters_and_the_world_are_open_to_all(address: str) -> None:
 
 
 def test_only_this_machine_calls_from_loopback() -> None:
-    """What leads here when it is dialled is another machine's address when it calls: his network may route it."""
+    """An address that leads here when dialled is remote as a source address: the caller's network may route it."""
     assert all(map(is_loopback, ["127.0.0.1", "127.8.8.8", "::1", "::ffff:127.0.0.1"]))
     others = [
         "2002:7f00:1::1",
@@ -89,7 +89,7 @@ def test_a_stranger_does_not_lead_us_to_this_machine(new_node: Callable[[str], M
         assert puller.run("pull", OID, "--tracker", f"http://{tracker.address}", *wait).code != 0
         assert ask(tracker.address, f"/v1/peers/{OID}").json()["peers"]
         assert not inner.called
-        puller.run("pull", OID, "--peer", inner.address, *wait)  # whom the user names is called
+        puller.run("pull", OID, "--peer", inner.address, *wait)  # the user's own address is dialled
         assert inner.called
 
 

@@ -35,9 +35,9 @@ class S3(ThreadingHTTPServer):
     """One bucket, `pub`.
 
     Attributes:
-        tells: whether callers may list the bucket, and so hear of what is missing.
-        reads_max: after so many requests a signature is over.
-        region: where the bucket is; None takes every region.
+        tells: whether clients may list the bucket, and so learn that an object is missing.
+        reads_max: the number of requests after which a signature expires.
+        region: the bucket's region; None accepts every region.
         asked: the access key, session token and method of each request.
     """
 
@@ -51,7 +51,7 @@ class S3(ThreadingHTTPServer):
         self.region: str | None = None
         self.asked: list[tuple[str, str | None, str]] = []
         self.used: Counter[str] = Counter()
-        self.roles: dict[str, str] = {}  # path to document, of places that have keys
+        self.roles: dict[str, str] = {}  # credential endpoints: path to document
         self.url = f"http://127.0.0.1:{self.server_port}"
 
 
@@ -60,7 +60,7 @@ class _Requests(BaseHTTPRequestHandler):
     server: S3
 
     def log_message(self, *_: object) -> None:
-        """Not of interest."""
+        """Logs nothing."""
 
     def do_PUT(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -91,7 +91,7 @@ class _Requests(BaseHTTPRequestHandler):
                 self.answer(200, content)
 
     def is_welcome(self) -> bool:
-        """Whether its signature is good; answers otherwise."""
+        """Returns whether the request's signature is valid. Sends the error response if not."""
         query = {name: values[0] for name, values in parse_qs(urlsplit(self.path).query).items()}
         login = self.headers.get("Authorization", "")
         scope = query.get("X-Amz-Credential") or (re.findall(r"Credential=([^,]*)", login) or ["///"])[0]
@@ -141,14 +141,14 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
 
 @pytest.fixture
 def keys(server: S3, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In variables."""
+    """Sets credentials in environment variables."""
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "ann")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
 
 
 @pytest.mark.usefixtures("keys")
 def test_who_may_not_list_a_bucket_uses_it(server: S3, tmp_path: Path) -> None:
-    """What is missing is refused then: it is sent, and looked for under the name of its file."""
+    """S3 then refuses requests for a missing object. It is still uploaded, and looked up by its file name."""
     bucket = Bucket(URL)
     (tmp_path / "file").write_bytes(DATA)
     assert not bucket.has(OID, len(DATA))
@@ -169,7 +169,7 @@ def test_who_may_not_list_a_bucket_uses_it(server: S3, tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("keys")
 def test_a_session_ends_in_the_middle_of_a_pull(server: S3) -> None:
-    """The URL is signed anew, with the keys of then."""
+    """The URL is signed again with the current credentials."""
     server.objects[f"/pub/team/{OID}"] = DATA
     url, _ = Bucket(URL).find(OID, len(DATA))
     assert "Signature" not in url
@@ -285,7 +285,7 @@ def test_keys_and_their_token_come_from_one_place(
 
 
 def test_keys_that_another_program_renews(server: S3, tmp_path: Path) -> None:
-    """Some programs write new ones to the file each hour; without any, nothing is signed."""
+    """Some programs rewrite the credentials file each hour. Without credentials, requests are unsigned."""
     server.objects[f"/pub/team/{OID}"] = DATA
     Bucket(URL).find(OID, len(DATA))
     assert {each[0] for each in server.asked} == {""}, "nothing is signed"

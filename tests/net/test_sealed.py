@@ -1,4 +1,4 @@
-"""Tickets and sealed blocks: the vectors of the format, and what somebody on the path may try."""
+"""Tickets and sealed blocks: the format's test vectors, and on-path attacks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SALT = bytes(range(0x40, 0x50))
 
 
 def seal(*contents: bytes, root: bytes = ROOT, ticket: Ticket = TICKET, salt: bytes = SALT) -> list[bytes]:
-    """The blocks of a lane that says this."""
+    """The blocks of a lane that sends these bytes."""
     end = Seal(root, ticket, salt, sends=True)
     return [one(end, content) for content in contents]
 

@@ -1,4 +1,4 @@
-"""Work that nobody awaits: its failures are heard, and it ends with its owner."""
+"""Background tasks report their failures, and end with their owner."""
 
 from __future__ import annotations
 

@@ -131,7 +131,7 @@ def test_a_proxy_that_is_named_by_https_is_spoken_to_over_tls(
     heard: list[bytes] = []
 
     def serve(listener: socket.socket) -> None:
-        """Is the proxy, and whom it leads to."""
+        """Acts as both the proxy and the server behind it."""
         with listener, listener.accept()[0] as plain, context.wrap_socket(plain, server_side=True) as proxy:
             heard.append(proxy.recv(4096))
             if scheme == "https":
@@ -160,7 +160,7 @@ def test_a_proxy_that_is_named_by_https_is_spoken_to_over_tls(
 def talk(
     sock: ssl.SSLSocket, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *steps: Callable[[], bytes | None]
 ) -> bytes:
-    """Takes each step of a TLS server whose records travel in another connection; what the last one returns."""
+    """Runs each step of a TLS server tunnelled in another connection. Returns the last step's result."""
     said = None
     for step in steps:
         while True:

@@ -1,4 +1,4 @@
-"""Which versions of a model this disk has, and where each has what another one has."""
+"""Finding local versions of a model, and the ranges that correspond between them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def store(tmp_path: Path) -> Store:
 
 
 def test_versions_are_found_by_their_tensors(store: Store, tmp_path: Path) -> None:
-    """Those of its size first; neither noise, nor another shape, nor the blob itself."""
+    """Bases of the same size come first. Noise, other shapes and the blob itself are excluded."""
     old, other = (published(store, tmp_path / f"v{i}", model(1000 * i, "abcd")) for i in (1, 2))
     shard = published(store, tmp_path / "shard", model(3000, "cdvwxyz"))
     published(store, tmp_path / "noise", random_bytes(2 * MIB))

@@ -1,4 +1,4 @@
-"""`publish --chunk-size`: what is cut so, served so, pulled so, and what is not taken."""
+"""`publish --chunk-size`: cutting, serving and pulling with that size, and values that are refused."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CONTENT = os.urandom(24 * MIB)
 
 
 def publish(node: Megalfs, *argv: object) -> dict[str, object]:
-    """Publishes `model.bin`; what is said of it."""
+    """Publishes `model.bin`, and returns the reported result."""
     (node.directory / "model.bin").write_bytes(CONTENT)
     done: Done = node.ok("publish", "model.bin", "--json", *argv)
     return dict(done.records[-1])

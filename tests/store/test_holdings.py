@@ -1,4 +1,4 @@
-"""What a root holds as people know it, and taking it away on their word."""
+"""Listing a root's content as users know it, and removing it on request."""
 
 from __future__ import annotations
 

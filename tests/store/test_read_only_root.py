@@ -1,4 +1,4 @@
-"""A root that can only be read, as a snapshot or an export mounted so: what only reads goes on working."""
+"""Commands that only read still work on a read-only root, such as a snapshot or a read-only export."""
 
 from __future__ import annotations
 

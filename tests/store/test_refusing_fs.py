@@ -53,7 +53,7 @@ def test_a_root_needs_nothing_of_its_file_system(
 
 @pytest.fixture
 def nobody() -> Iterator[Path]:
-    """The directory of a user that this machine does not know, where he may pass."""
+    """A directory that a user unknown to this machine can enter."""
     if os.getuid() != 0:
         pytest.skip("needs root to become somebody else")
     if subprocess.run([*AS_NOBODY, sys.executable, "-c", ""], capture_output=True, check=False).returncode:
@@ -74,7 +74,7 @@ def run_as_nobody(
 
 @pytest.mark.parametrize("home", [None, "/", "/nowhere"])
 def test_a_pull_needs_no_root(new_node: Callable[[str], Megalfs], nobody: Path, home: str | None) -> None:
-    """In a container: any user, and no home or one that is not his."""
+    """As in a container: an arbitrary user, with no home or another user's home."""
     node = new_node("seeder")
     (node.directory / "a.bin").write_bytes(CONTENT)
     seeder = node.seed(node.directory / "a.bin")
@@ -89,7 +89,7 @@ def test_a_pull_needs_no_root(new_node: Callable[[str], Megalfs], nobody: Path, 
 
 
 def test_a_root_of_two_users(new_node: Callable[[str], Megalfs], nobody: Path) -> None:
-    """It belongs to who came first: the other one pulls all the same, is told, and changes nothing."""
+    """The root belongs to its first user. A second user can still pull, is told so, and changes nothing."""
     node = new_node("first")
     node.root = nobody / "root"
     node.root.mkdir()

@@ -165,7 +165,7 @@ def test_whose_repositories_are_followed(repos: Repos) -> None:
 
 
 def test_what_strangers_tell_fills_no_disk(repos: Repos, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Repositories cost nothing to invent. What somebody here wants stays, whatever else comes."""
+    """Peers can invent repositories at no cost. These never evict one that a local user wants."""
     monkeypatch.setattr(repos_module, "LISTED_BYTES_MAX", 20_000)
     wanted = state(1)
     repos.states.put(wanted)

@@ -176,7 +176,7 @@ def test_a_damaged_sidecar_costs_hashing_not_truth(
         case "bits flipped":
             content[HEADER_BYTES:] = b"\xff" * (len(content) - HEADER_BYTES)
     state.write_bytes(content)
-    os.utime(state, (1, 1))  # nobody has tended it for a long time
+    os.utime(state, (1, 1))  # untouched for a long time
     if damage == "gone":
         state.unlink()
     with Partial.create_or_resume(tmp_path / "target", manifest, root=root) as partial:
@@ -348,7 +348,7 @@ def abandon(partial: Partial) -> None:
     partial.flush()
     state = _state_path(partial.target.parent)
     content = state.read_bytes()
-    partial.close()  # names nobody as the owner, and so may be taken over
+    partial.close()  # names no owner, so it may be taken over
     saved = state.read_bytes()
     assert saved[4096:] == content[4096:]
 

@@ -257,7 +257,7 @@ def test_a_copy_that_is_stopped_leaves_what_was_there(tmp_path: Path) -> None:
 
 
 def test_only_files_that_have_a_chunk_are_looked_at(tmp_path: Path) -> None:
-    """A file is compared with its stamp when it is opened; of many others here, none is."""
+    """A file is compared with its stamp only when it is opened. The many unrelated files are not."""
     manifest = _manifest_of(tmp_path, NEW)
     with make_store(tmp_path) as store:
         published(store, tmp_path / "other", random_bytes(2 * MIB, seed=77))

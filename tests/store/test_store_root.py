@@ -32,7 +32,7 @@ def test_a_root_is_made_only_when_asked(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root acts in another user's home")
 def test_what_root_does_in_a_users_home_is_the_users(megalfs: Megalfs) -> None:
-    """With sudo, or in a container that mounts the home: his own commands and node can read it afterwards."""
+    """After sudo, or a container that mounts the home, the user's commands and node can still read the root."""
     os.chown(megalfs.directory, 4001, 4001)
     (megalfs.directory / "model").write_text("the model")
     for argv in (("publish", "model", "--name", "m"), ("repair",), ("gc",)):
@@ -75,7 +75,7 @@ def test_a_root_that_another_machine_uses_is_shared_even_on_a_local_disk(tmp_pat
 
 
 def test_a_machine_with_a_new_id_goes_on_with_its_root(tmp_path: Path) -> None:
-    """It was installed again, and its disk kept; or a container came back to its volume."""
+    """The host was reinstalled and kept its disk, or a container came back to its volume."""
 
     def opened(name: str) -> Root:
         return Root.open(tmp_path / "r", create=True, machine=name * 32, is_network=False)

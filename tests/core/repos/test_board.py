@@ -88,7 +88,7 @@ def test_who_brought_another_nostr_key_is_still_the_author(talk: Talk) -> None:
 
 
 def test_one_nostr_key_on_two_machines(talk: Talk) -> None:
-    """Ann's may push and hers at home may not; neither takes anything from the other, nor tells two stories."""
+    """Two nodes share Ann's Nostr key, and one may push. They share no rights, and do not count as a fork."""
 
     def say(node: str, draft: Draft) -> None:
         talk.now += 60

@@ -59,7 +59,7 @@ def test_what_we_write_others_read() -> None:
 
 
 def test_an_event_as_the_first_system_of_this_kind_wrote_it() -> None:
-    """Its own names for two fields; a request and an issue begin something, and belong where `u` says."""
+    """This format renames two fields. A request or an issue starts a thread, in the repository in `u`."""
     url = f"p2p://{BOB.public.peer_id}/pack/mega.git"
     tags = (
         ("p", BOB.public.peer_id),

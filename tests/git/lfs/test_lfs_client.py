@@ -1,4 +1,4 @@
-"""What LFS servers say is obeyed: each answer here is one that GitLab, Gitea, GitHub or a store of theirs gives."""
+"""The LFS client obeys the server. Each response here is one of GitLab, Gitea, GitHub or their stores."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CONTENT = Random(3).randbytes(700_000)
 
 
 class Reply(NamedTuple):
-    """What a server says once."""
+    """One response of the server."""
 
     status: int = 200
     document: object = None
@@ -43,7 +43,7 @@ class Reply(NamedTuple):
 
 
 class Request(NamedTuple):
-    """What it was asked; header names in lower case."""
+    """One request to the server, with header names in lower case."""
 
     method: str
     path: str
@@ -52,7 +52,7 @@ class Request(NamedTuple):
 
 
 class Scripted(BaseHTTPRequestHandler):
-    """A server that a test writes: a function from requests to replies."""
+    """A scripted server: a function from requests to replies."""
 
     protocol_version = "HTTP/1.1"
     answer: ClassVar[Callable[[Request], Reply]]
@@ -108,7 +108,7 @@ def url() -> Iterator[str]:
 
 
 def talk(work: Callable[[LfsClient], Awaitable[object]], logins: Mapping[str, str] | None = None) -> object:
-    """Runs something with a client whose user has these logins, by the URL that he is asked for."""
+    """Runs a function with a client whose user has these logins, keyed by URL."""
 
     async def log_in(server: str, _: str) -> bytes:
         found = (logins or {}).get(server)
@@ -150,7 +150,7 @@ def test_gitlab_takes_chunks(url: str, tmp_path: Path, name: str) -> None:
 
 
 def test_each_action_has_its_own_headers(url: str, tmp_path: Path) -> None:
-    """A store's signature is no business of who verifies; a link may be relative, and its type is the server's."""
+    """Upload headers do not go to the verify URL. A link may be relative. The server sets the content type."""
     upload = {"href": "/put?sign=1", "header": {"content-type": "x/y", "X-Store": "1", "Content-Length": "7"}}
     verify = {"href": f"{url}/verify", "header": {"X-Verify": "2"}}
     Scripted.answer = lambda asked: batch(upload=upload, verify=verify)
@@ -186,7 +186,7 @@ def test_an_upload_whose_link_expired_gets_a_new_one(url: str, tmp_path: Path) -
 
 
 def test_a_store_on_another_host_asks_for_a_login_of_its_own(url: str, tmp_path: Path) -> None:
-    """The server's login stays there; where a link is said to be enough nobody is asked."""
+    """The login goes only to its server. A link marked as authenticated causes no prompt."""
     other = url.replace("127.0.0.1", "localhost")
     reach.name([other])
 
@@ -205,7 +205,7 @@ def test_a_store_on_another_host_asks_for_a_login_of_its_own(url: str, tmp_path:
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("is_date", [False, True])
 def test_a_busy_server_says_when(url: str, status: int, *, is_date: bool) -> None:
-    """By its own clock, which may be wrong; nobody else asks it earlier."""
+    """The delay follows the server's clock, which may be wrong. No other request is sent earlier."""
     began: list[float] = []
     Scripted.clock = time.time() - 5000
 
@@ -269,7 +269,7 @@ def test_answers_may_be_compressed(url: str) -> None:
 
 
 def test_a_download_link_that_expires_is_renewed(url: str) -> None:
-    """As of a store that signs links for a while: each is good for two reads here."""
+    """Imitates a store whose signed links expire. Here each is valid for two reads."""
     reads: dict[str, int] = {}
 
     def answer(asked: Request) -> Reply:
@@ -301,7 +301,7 @@ def test_a_download_link_that_expires_is_renewed(url: str) -> None:
 
 
 def test_a_repository_with_a_new_name(url: str) -> None:
-    """Gitea leads git to it, and tells git-lfs that there is none."""
+    """Gitea redirects git to the repository, but tells git-lfs that it does not exist."""
 
     def answer(asked: Request) -> Reply:
         if asked.path.startswith("/new"):

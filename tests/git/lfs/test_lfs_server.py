@@ -125,7 +125,7 @@ def test_locks(tmp_path: Path) -> None:
 
 
 def test_what_others_send_is_answered_in_json(new_person: NewPerson) -> None:
-    """Whatever a client sends, one message that git-lfs shows; one bad object refuses that object."""
+    """Every bad request gets one message that git-lfs shows. A bad object fails only that object."""
     node = new_person("node", MEGALFS_ADVERTISE="lfs.example.org:443")
     server = node.serve("node", "start")
     good = {"oid": oid_of(b"x"), "size": 1}
@@ -260,7 +260,7 @@ OID = oid_of(b"abc")
 
 
 def test_servers_that_git_lfs_lives_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Errors that pass, redirects, links that are enough, links of long ago; and answers that are refused."""
+    """Transient errors, redirects, authenticated links, old links, and responses that are refused."""
     (tmp_path / "abc").write_bytes(b"abc")
     server = ThreadingHTTPServer(("127.0.0.1", 0), IllServer)
     thread = threading.Thread(target=server.serve_forever)
@@ -299,7 +299,7 @@ def test_servers_that_git_lfs_lives_with(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 class PickyServer(BaseHTTPRequestHandler):
-    """Lets one user in, who may write to his own repository only, and says both with the same status."""
+    """Admits one user, who may write to one repository only. Both refusals have the same status."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
@@ -355,7 +355,7 @@ def test_a_password_is_asked_for_again_but_not_for_each_file(
 def test_who_may_not_write_to_another_repository_keeps_his_login(
     picky_server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who pushes to his fork would be asked for his password again, by git too."""
+    """Otherwise a user who pushes to a fork would be asked for the password again, by git too."""
     base = picky_server
     stored = tmp_path / "credentials"
     stored.write_text(base.replace("//", "//ann:secret@") + "\n")

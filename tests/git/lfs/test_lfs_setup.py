@@ -1,4 +1,4 @@
-"""Which server a repository has, what it may say, and the agent's own manners."""
+"""Which LFS server a repository has, what the repository may configure, and how the agent behaves."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_a_node_that_git_started_ends_when_it_is_idle(new_person: NewPerson) -> 
     assert ann.node is None
 
 
-# What a repository may say
+# What a repository may configure
 
 
 def test_a_repository_names_peers_and_trackers_and_nothing_else(caplog: pytest.LogCaptureFixture) -> None:
@@ -228,7 +228,7 @@ def test_an_operation_nobody_knows_is_refused_at_init(stub: Callable[[], subproc
 
 
 def test_a_bad_request_fails_alone(new_person: NewPerson) -> None:
-    """Lines that are no message are skipped, requests that cannot be are answered, and the last one is done."""
+    """The agent skips malformed lines, answers invalid requests, and completes the last request."""
     ann = new_person("ann")
     work = ann.new_repository()
     good = work / "good"
@@ -275,7 +275,7 @@ def test_a_bad_request_fails_alone(new_person: NewPerson) -> None:
 
 
 def test_notes_go_to_git_lfs_and_to_no_other_terminal() -> None:
-    """Where something else started the agent, all shells above it had them."""
+    """When another program started the agent, its messages used to reach all shells above it."""
     tell = "import sys; sys.path.insert(0, sys.argv[1]); import lfs_agent; lfs_agent.tell('a note')"
     command = shlex.join([sys.executable, "-I", "-S", "-c", tell, str(stub_path().parent)])
     for closed in ("exec 2>/dev/null;", "", "", ""):
@@ -285,7 +285,7 @@ def test_notes_go_to_git_lfs_and_to_no_other_terminal() -> None:
 
 
 def test_what_a_power_cut_could_have_damaged_is_hashed_again(tmp_path: Path) -> None:
-    """Large objects are handed over before the disk has them; the list of those outlives the node."""
+    """Large objects are handed over before they are synced. The list of unsynced ones outlives the node."""
     with make_store(tmp_path) as store:
         paths = [tmp_path / name for name in ("whole", "damaged", "synced")]
         for index, path in enumerate(paths):

@@ -1,4 +1,4 @@
-"""What git takes as a repository, other nodes copy: odd names of refs, tags of anything, old histories.
+"""Nodes copy any repository that git accepts: odd ref names, tags of any object, old histories.
 
 Owner and copy are functions of one process here, so each test starts git and no node.
 """
@@ -26,7 +26,7 @@ from megalfs.store.root import Root
 
 
 def git(path: Path, script: str) -> str:
-    """What a shell script prints that runs git in a repository."""
+    """Runs a shell script with git commands in a repository, and returns its output."""
     environ = {"PATH": os.environ["PATH"], "HOME": str(path), "GIT_CONFIG_NOSYSTEM": "1", **AUTHOR}
     done = subprocess.run(
         ["bash", "-euc", script], cwd=path, env=environ, capture_output=True, timeout=120, check=False
@@ -118,7 +118,7 @@ OLD = """
 
 
 def test_an_old_history(work: Path, publish: Publish) -> None:
-    """As programs wrote it before 2015: forges take it, and so do we. What else fsck finds is refused."""
+    """Objects as tools wrote them before 2015 are accepted, as on forges. Other fsck errors are refused."""
     git(work, f"author='Ann <a@example.invalid>1 -700'; {OLD}")
     publish(work)
     git(work, f"author='Ann 1 -700'; {OLD}")
@@ -155,7 +155,7 @@ def test_a_clone_that_lacks_objects_is_refused(work: Path, publish: Publish, opt
 
 
 def test_head_of_clones(work: Path, publish: Publish) -> None:
-    """Clones begin on the branch that was shared, whatever the owner tries today; refs that git moves are noticed."""
+    """Clones start on the shared branch, whatever the owner checks out. Refs that git moves are noticed."""
     publish(work)
     place = place_to_clone(work / ".git")
     before = refs_stamp(work / ".git")

@@ -1,4 +1,4 @@
-"""Machines at home: behind gateways that let nobody in, with one node that others reach between them."""
+"""Machines behind NAT gateways that block inbound connections, with one reachable node between them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_two_machines_at_home_meet_and_where_they_cannot_the_relay_reads_nothing
         cwd=bob.home / "relayed",
     )
     assert "bobs" in ann.ok("git branch", cwd=ann.home / "tiny").out
-    # Who waits no longer is not there, and that is said at once.
+    # A node that has left the relay is reported missing at once.
     ann.ok("megalfs node stop")
     assert "does not wait at hub:9000" in bob.run(f"git ls-remote {url}").err
 
@@ -69,7 +69,7 @@ def test_two_machines_at_home_meet_and_where_they_cannot_the_relay_reads_nothing
 
 @pytest.mark.long
 def test_a_hundred_megabytes_leave_the_relay_and_neighbours_need_none(lan: Lan) -> None:
-    """Cat is behind the same gateway as Ann, which leads nobody back in."""
+    """Cat is behind Ann's gateway, which has no hairpin NAT."""
     hub = lan.make("hub", environ={"MEGALFS_RELAY": "true"})
     ann, bob, cat = (
         behind_gateway(lan, name, number) for name, number in (("ann", 1), ("bob", 2), ("cat", 1))
@@ -97,7 +97,7 @@ def test_who_waits_is_reached_again_whatever_happened_to_the_line(lan: Lan) -> N
     def waits_again(times: int) -> None:
         wait_until(lambda: node.err.count("waits for calls") == times, "Ann waits again", timeout_s=120)
 
-    # What says that she is there gets lost, while TCP's own questions are answered: it would go on for 15 minutes.
+    # Ann's heartbeats are dropped while TCP's own probes are answered. TCP would go on for 15 minutes.
     change_gateway(lan, 1, more="tcp dport 9000 meta length > 60 drop;")
     wait_until(lambda: "Connection timed out" in node.err, "the line is given up", timeout_s=120)
     change_gateway(lan, 1)

@@ -1,4 +1,4 @@
-"""Notes between running nodes: written where there is no network, and with everybody once there is one."""
+"""Notes between running nodes are written offline, and reach every node once the network is back."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ BIG_BYTES = 17 << 20  # more than what is worth a bundle
 
 @dataclass
 class Trio:
-    """An owner, whose last commit no state has yet; one who keeps the bundles; one who clones."""
+    """Three nodes: an owner whose last commit is in no state yet, a keeper of the bundles, and a client."""
 
     owner: P2pNode
     keeper: P2pNode
@@ -74,7 +74,7 @@ def test_history_from_the_swarm_and_the_tip_from_the_owner(trio: Trio) -> None:
     trio.client.git("fsck", "--strict", cwd=target)
     refs = trio.client.git("for-each-ref", "--format=%(refname)", cwd=target).out.split()
     assert refs == ["refs/heads/main", "refs/remotes/origin/HEAD", "refs/remotes/origin/main", "refs/tags/v1"]
-    # Both who hold the bundle gave some of it: it is a blob like any other.
+    # Both holders of the bundle sent a part: it is a blob like any other.
     assert all(bytes_out(node) > 0 for node in (trio.owner, trio.keeper))
     assert sum(bytes_out(node) for node in (trio.owner, trio.keeper)) < 2.5 * BIG_BYTES, (
         "and the keeper got it once"
@@ -100,7 +100,7 @@ def test_who_wants_less_gets_no_bundle(trio: Trio) -> None:
 
 @pytest.mark.parametrize("fault", ["gone", "damaged"])
 def test_bundles_that_do_not_come_are_no_obstacle(trio: Trio, fault: str) -> None:
-    """The keeper is gone, or what this node has of the bundle is no longer what it was: the owner sends all."""
+    """The owner sends everything if the keeper is gone or the local bundle has changed."""
     if fault == "gone":
         trio.keeper.running.kill()  # type: ignore[union-attr]
         for bundle in (trio.owner.megalfs.root / "repos" / "bundles").iterdir():
@@ -118,7 +118,7 @@ def test_bundles_that_do_not_come_are_no_obstacle(trio: Trio, fault: str) -> Non
 
 
 def test_a_link_that_is_cut_goes_on_where_it_was(tmp_path: Path) -> None:
-    """Two real nodes, a proxy between them; the owner's swarm port is said to be one where nobody listens."""
+    """Two real nodes with a proxy between them. The owner's advertised swarm port is closed."""
     owner = P2pNode(tmp_path / "owner", MEGALFS_ADVERTISE=f"127.0.0.1:{free_port()}").start()
     client = P2pNode(tmp_path / "client")
     try:

@@ -1,4 +1,4 @@
-"""A peer of our own making, which lies: older and forged states, two states at once, bundles cut and changed."""
+"""A fake peer that lies: older and forged states, two states at once, truncated and altered bundles."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ class FakePeer:
         while others := asyncio.all_tasks() - {asyncio.current_task()}:
             await asyncio.wait(others)
         for transport in list(self._loop._transports.values()):  # type: ignore[attr-defined]
-            transport.abort()  # else it waits for a neighbour who is busy to read the rest
+            transport.abort()  # or it waits for a busy neighbour to read the rest
         await asyncio.sleep(0)
 
     def close(self) -> None:
@@ -313,7 +313,7 @@ def hears_of_it_from_a_bad_owner(
     cut_at: int | None = None,
     flip_at: int | None = None,
 ) -> tuple[FakePeer, FakePeer]:
-    """The victim has a copy at the end: it asks the owner first, who is bad, and then somebody honest."""
+    """The victim ends up with a copy. It asks the faulty owner first, and then an honest peer."""
     owner, honest = make_peer("owner"), make_peer("honest")
     signed = signed_repo(owner, victim)
     honest.bundle = owner.bundle
@@ -345,7 +345,7 @@ def test_a_lying_peer_comes_first_and_another_one_is_used(
 def test_a_cut_bundle_goes_on_with_another_peer(
     victim: P2pNode, make_peer: Callable[[str], FakePeer], is_right: bool
 ) -> None:
-    """From where the first one left, or from the beginning where what he had sent was wrong; the second is no liar."""
+    """The fetch resumes, or restarts if the first peer sent wrong bytes. The second peer is not blamed."""
     owner, honest = hears_of_it_from_a_bad_owner(
         victim, make_peer, cut_at=2 * CHUNK_BYTES, flip_at=None if is_right else CHUNK_BYTES
     )
@@ -361,7 +361,7 @@ def test_nobodys_commits_wait_until_somebody_elses_have_come(
 ) -> None:
     owner = make_peer("owner")
     signed = signed_repo(owner, victim)
-    owner.states, owner.pause_s = [signed.encode()], 25.0  # a little less than what is taken for silence
+    owner.states, owner.pause_s = [signed.encode()], 25.0  # just below the silence timeout
     victim.start("--bootstrap-node", f"{owner.key}@{owner.addr}")
     owner.join(victim)
     owner.say(announce_state(signed))
@@ -375,7 +375,7 @@ def test_nobodys_commits_wait_until_somebody_elses_have_come(
 
 
 def test_a_node_says_something_every_interval(victim: P2pNode, make_peer: Callable[[str], FakePeer]) -> None:
-    """Its digests tell how often, as configured (`FAST`); each liveness announcement is newer than the last."""
+    """The digests show the configured interval (`FAST`). Each liveness announcement is newer than the last."""
     peer = make_peer("peer")
     victim.start("--no-discover")
     peer.join(victim)
@@ -397,7 +397,7 @@ def test_gossip_leads_nobody_to_what_listens_on_his_machine(
     liar, other = make_peer("liar"), make_peer("other")
     with socket.create_server(("127.0.0.1", 0)) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(tcp.getsockname())
-        victim.start("--bootstrap-node", f"{other.key}@127.0.0.1:1")  # where nobody is any more
+        victim.start("--bootstrap-node", f"{other.key}@127.0.0.1:1")  # a dead address
         liar.join(victim)
         inner = HostPort(*tcp.getsockname())
         body = NodeBody(

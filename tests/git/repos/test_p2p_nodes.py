@@ -96,8 +96,10 @@ def test_own_commits_show_as_updates_until_they_are_announced(new: New) -> None:
 
 
 def test_five_nodes_in_a_line_and_owner_gone(new: New) -> None:
-    """The last one knows only its neighbour; it learns of the first one's repository, and clones it when both
-    the owner and that knowledge's way are gone but for the copies."""
+    """The last node knows only its neighbour, and learns of the first node's repository.
+
+    It clones from the copies once the owner and the route of that announcement are gone.
+    """
     nodes = [new("node0").start("--alias", "node0")]
     for number in range(1, 5):
         before = nodes[-1]
@@ -186,7 +188,7 @@ def test_restart_after_kill_keeps_what_was_seen(new: New) -> None:
     for number in range(2):
         one.commit(path, f"more{number}.txt", "x")
         two.running.kill()  # type: ignore[union-attr]
-        # What a git leaves that was killed with its node; the next one must not stop at it.
+        # Leftovers of a git that was killed with its node. They must not stop the next git.
         for name in (
             "HEAD.lock",
             "packed-refs.lock",
@@ -237,7 +239,7 @@ def test_an_owner_who_lost_his_table_goes_on_from_what_others_have(new: New, hea
         one.share(path)
         one.until("tiny", seq=1)
         two.start("--bootstrap-node", one.bootstrap)
-        one.until("tiny", seq=3)  # names both, so that nobody holds what he could not know against him
+        one.until("tiny", seq=3)  # names both, so peers do not blame the owner for an unwitting fork
     else:
         one.until("tiny", seq=2)
         one.share(path)
@@ -258,7 +260,7 @@ def test_only_what_is_new_travels_and_is_in_the_next_bundle(new: New) -> None:
     sizes = sorted(file.stat().st_size for file in (two.megalfs.root / "repos" / "bundles").iterdir())
     assert len(sizes) == 2
     assert sizes[0] < 2000 < 300_000 < sizes[1]
-    # Damaged or gone, they are made again for whoever asks: the copy beside them is whole.
+    # Damaged or missing bundles are rebuilt on request, since the copy beside them is intact.
     files = list((two.megalfs.root / "repos" / "bundles").iterdir())
     bundles = [BundleReceiver(Oid.parse(file.stem), file.stat().st_size) for file in files]
     files[0].write_bytes(files[0].read_bytes()[:-100])
@@ -268,7 +270,7 @@ def test_only_what_is_new_travels_and_is_in_the_next_bundle(new: New) -> None:
 
 
 async def ask_bundle(node: P2pNode, repo: str, bundle: BundleReceiver) -> None:
-    """As a node with a key that nobody has heard of; the receiver raises when it is another one."""
+    """Acts as a node with an unknown key. The receiver raises on a mismatch."""
     remote = await open_stream(
         SigningKey(bytes(32)), NodeKey.parse(node.key), "bundle", repo, addresses=[HostPort.parse(node.addr)]
     )
@@ -350,7 +352,7 @@ def test_each_step_of_the_workflow_is_said_once(new: New) -> None:
 
 
 def test_secrets_are_never_logged(new: New) -> None:
-    """Keys and tokens of two nodes that say all they can, and a password that somebody put into a URL."""
+    """Covers keys and tokens of two nodes at full verbosity, and a password in a URL."""
     one, two = new("one").start("--verbose", "--debug"), new("two")
     two.start("--bootstrap-node", one.bootstrap, "--verbose", "--debug")
     path = one.repository(bare=True)
@@ -410,7 +412,7 @@ def test_a_project_begins_empty_and_contributors_are_told_where_to_push(new: New
     assert two.git("ls-remote", one.url("proj.git"), "main").out.split()[0] == two.head(work)
     two.until("proj", here=True, refs=1)
     path = one.repository("busy")
-    one.megalfs.ok("repo", "add", "--allow", two.key, cwd=path)  # of where one is
+    one.megalfs.ok("repo", "add", "--allow", two.key, cwd=path)  # the current directory
     refused = two.git("push", one.url("busy.git"), "+main", cwd=work, ok=False)
     assert "megalfs: the owner works on main; push to a branch of your own: git push" in refused.err
     two.git("push", "-q", one.url("busy.git"), "main:mine", cwd=work)

@@ -82,7 +82,7 @@ def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
 
 
 def test_who_tries_a_patch_has_not_merged_it(tmp_path: Path) -> None:
-    """Ann shares the work tree that she works in: what she checks out there is nobody's default branch."""
+    """Ann shares her own work tree. A branch that she checks out does not become the default branch."""
     ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
     work = ann.repository()
     ann.share(work)
@@ -131,7 +131,7 @@ def test_what_people_say_travels_where_commits_do_not(tmp_path: Path) -> None:
 
 
 def small_bundle(base: str, ref: str) -> tuple[str, bytes]:
-    """A commit, and 20 KB that bring it: a delta of 200 bytes makes one of its files larger than any patch needs."""
+    """A commit and its 20 KB bundle. A delta of 200 bytes makes one file larger than any patch needs."""
     zeros, count = b"\0" * 0xFFFFFF, STRANGERS_OBJECT_BYTES_MAX // 0xFFFFFF + 1
     copies = b"\xf0\xff\xff\xff" * count
     delta = _varint(len(zeros)) + _varint(count * len(zeros)) + copies
@@ -151,7 +151,7 @@ def small_bundle(base: str, ref: str) -> tuple[str, bytes]:
 
 
 def test_a_small_bundle_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
-    """Who may offer commits is anybody."""
+    """Any peer may offer commits."""
     owner = P2pNode(tmp_path / "owner")
     path = owner.repository()
     base = owner.head(path)
@@ -166,7 +166,7 @@ def test_a_small_bundle_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
 
 
 def test_an_owner_brings_nobody_more_than_he_bargained_for(tmp_path: Path) -> None:
-    """Nodes that keep a repository take what its owner signs, while nobody looks; who asks for it gets it."""
+    """Nodes apply an owner's signed bundles unattended. A user's explicit request still gets the content."""
     owner = P2pNode(tmp_path / "owner")
     copy = owner.repository(bare=True)
     base = owner.head(copy)
@@ -191,7 +191,7 @@ def test_an_owner_brings_nobody_more_than_he_bargained_for(tmp_path: Path) -> No
 
 
 def test_a_mail_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
-    """Nor does it help to pack the mail, so that nobody reads there that it has a delta."""
+    """Compressing the mail to hide its delta does not help either."""
     owner = P2pNode(tmp_path / "owner")
     path, old = owner.repository(), b"\0" * 0xFFFFF
     (path / "zeros").write_bytes(old)

@@ -1,4 +1,4 @@
-"""Who may read a repository is its owner's to say, and every copy obeys; who clones one serves it from then on."""
+"""The owner sets a repository's access list, and every copy enforces it. A node serves what it clones."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) ->
     open_id = owner.share(owner.repository("open"))
     member.until("open", here=True)
 
-    # Stock git, through a running node: the member's becomes a server of it.
+    # Stock git clones through the member's running node, which then serves the repository.
     member.git("clone", "-q", owner.url(), member.directory / "clone")
     record = member.until("tiny", here=True, followed=True)
     assert set(record["readers"]) == {owner.key, member.key}
@@ -72,7 +72,7 @@ def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) ->
         hashlib.sha256(each.read_bytes()).hexdigest() for each in member.megalfs.root.rglob("*.bundle")
     ]
 
-    # What everybody may read is heard of by the stranger; of the other one nobody tells, and no way leads to it.
+    # The stranger learns of the public repository. The private one is neither announced nor reachable.
     stranger.until("open", repo=open_id)
     assert "tiny" not in stranger.repos()
     for node in (owner, member):
@@ -92,7 +92,7 @@ def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) ->
     owner.commit(path, "more.txt", "more\n")
     member.until("tiny", seq=2, here=True)
 
-    # Away, the owner's URL works for the member and for nobody else.
+    # With the owner offline, the owner's URL works only for the member.
     owner.stop()
     member.git("clone", "-q", f"p2p://{owner.key}/tiny.git", member.directory / "again")
     assert (
@@ -102,7 +102,7 @@ def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) ->
 
 
 def test_who_answers_listed_keys_alone_has_copies_that_do(new: New, tmp_path: Path) -> None:
-    """The setting is the node's: a repository may have been shared before, or by a command that knows nothing of it."""
+    """The node applies the setting, also to repositories shared earlier or by a command without it."""
     member = new("member")
     owner = P2pNode(tmp_path / "owner")
     with closing(owner):
@@ -132,7 +132,7 @@ def test_who_clones_serves_and_what_was_removed_stays_removed(new: New) -> None:
     stranger = new("stranger", "--bootstrap-node", reader.bootstrap)
     stranger.until("tiny")
     stranger.git("clone", "-q", f"p2p://{owner.key}/tiny.git", stranger.directory / "clone")
-    # Others go on telling of it: whoever has removed it hears nothing any more.
+    # Other nodes still announce the repository. A node that has removed it ignores them.
     stranger.megalfs.ok("repo", "remove", "tiny")
     addr = stranger.addr
     stranger.stop()
@@ -159,7 +159,7 @@ def test_notes_and_relays_give_a_stranger_nothing_of_a_private_repository(new: N
 
 
 async def ask_notes(owner: P2pNode, repo: str) -> None:
-    """As a node with a key that nobody has heard of."""
+    """Acts as a node with an unknown key."""
     place = HostPort.parse(owner.addr)
     remote = await open_stream(
         SigningKey(bytes(32)), NodeKey.parse(owner.key), "notes", f"{repo}#0", addresses=[place]
@@ -233,7 +233,7 @@ def test_whoever_is_invited_types_git_clone_and_nothing_else(new: New, tmp_path:
     bob.until("tiny", here=True)
     assert set(owner.repos()["tiny"]["readers"]) == {owner.key, bob.key}
 
-    # Somebody who has no node, and no key yet.
+    # A user with no node and no key yet.
     url = owner.megalfs.ok("repo", "invite", "tiny", "--json").records[0]["url"]
     carol = P2pNode.__new__(P2pNode)
     carol.__dict__ |= bob.__dict__ | {
@@ -241,7 +241,7 @@ def test_whoever_is_invited_types_git_clone_and_nothing_else(new: New, tmp_path:
     }
     carol.git("clone", str(url), tmp_path / "clone")
     carol.git("fetch", cwd=tmp_path / "clone")
-    # Who was sent away does not come back with the same invitation.
+    # A removed member cannot rejoin with the same invitation.
     owner.megalfs.ok("repo", "forbid", "tiny", bob.key)
     assert bob.git("clone", command[2], bob.directory / "back", ok=False).code != 0
 
@@ -283,7 +283,7 @@ def test_a_private_repository_is_opened_again(new: New) -> None:
 
 
 def test_what_was_open_becomes_private_in_copies_too(new: New) -> None:
-    """The member's copy is older than the list of readers, which has him."""
+    """The member's copy is older than the access list that names this reader."""
     owner = new("owner")
     member = new("member", "--bootstrap-node", owner.bootstrap)
     path = owner.repository()

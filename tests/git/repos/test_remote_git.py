@@ -50,7 +50,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[P2pNode]:
 
 @pytest.fixture
 def loner(tmp_path: Path) -> Iterator[P2pNode]:
-    """Has a node, which knows nobody."""
+    """Has a node that knows no peers."""
     node = P2pNode(tmp_path / "loner").start("--no-discover")
     yield node
     node.close()
@@ -128,7 +128,7 @@ def test_archive(owner: P2pNode, client: P2pNode) -> None:
 
 
 def test_nobody_reads_what_is_on_no_shared_branch(owner: P2pNode, client: P2pNode) -> None:
-    """A stash is work that its author shows to nobody, whatever way a stranger names it."""
+    """A stash is private, however a client names it."""
     path = owner.repository("stashed", names="sha256")
     (path / "file0.txt").write_text("a password")
     owner.git("stash", cwd=path)
@@ -137,7 +137,7 @@ def test_nobody_reads_what_is_on_no_shared_branch(owner: P2pNode, client: P2pNod
     client.git("archive", remote, "-o", client.directory / "shown.tar", "HEAD")
     for ref in ("stash", "refs/stash", "stash@{0}", owner.head(path, "stash"), "stash:file0.txt"):
         assert client.git("archive", remote, ref, ok=False).code != 0
-    # A filter may name a file with patterns: what comes would tell what stands in it, and an error that it is there.
+    # A filter may name a pattern file. The result would leak its content, and an error its existence.
     said = client.git("clone", "--filter=sparse:oid=stash:file0.txt", owner.url("stashed"), "x", ok=False)
     assert "not supported" in said.err
     target = client.directory / "named"
@@ -174,7 +174,7 @@ def test_who_comes_later_does_not_get_what_was_taken_back(owner: P2pNode, tmp_pa
 
 
 def test_silent_clients_make_room_for_others_at_their_address(owner: P2pNode, client: P2pNode) -> None:
-    """As people behind one gateway are."""
+    """Like users behind one NAT gateway."""
 
     async def crowd() -> None:
         carrier = TlsPeer(SigningKey(bytes(32)))
@@ -195,7 +195,7 @@ def test_silent_clients_make_room_for_others_at_their_address(owner: P2pNode, cl
 
 
 def test_a_git_that_reads_slowly_gets_the_last_bytes_too(owner: P2pNode, client: P2pNode) -> None:
-    """The client has no node: what its helper still holds when the peer has said all must not end with it."""
+    """The client has no node. Its helper must still deliver buffered bytes after the peer has finished."""
     path = owner.repository("noise")
     (path / "noise").write_bytes(os.urandom(600_000))
     owner.git("add", ".", cwd=path)
@@ -233,9 +233,10 @@ def test_a_clone_follows_a_repository_that_gets_another_name(owner: P2pNode, cli
 def test_submodules_come_once_the_user_allows_the_transport(
     owner: P2pNode, loner: P2pNode, spelling: str
 ) -> None:
-    """git allows unknown transports to what users type, not to what a repository names; it says so.
+    """git allows unknown transports in URLs that users type, not in those of a repository, and says so.
 
-    Of `p2p://KEY/app.git?addr=...` and `../tiny.git` git makes a URL without the address: the node reloners it.
+    git joins `p2p://KEY/app.git?addr=...` and `../tiny.git` to a URL without the address. The node remembers the
+    address.
     """
     allow = ("-c", "protocol.p2p.allow=always")
     app = owner.repository(f"app-{spelling}")
@@ -270,7 +271,7 @@ def test_a_stranger_may_not_push_and_is_told_so(owner: P2pNode, client: P2pNode)
 
 
 def test_a_push_without_a_key_is_told_to_make_one(owner: P2pNode, client: P2pNode, tmp_path: Path) -> None:
-    """A clone needs none; a key for this once, which a push would have, is none that an owner could list."""
+    """A clone needs no key. A push does, since an owner cannot put a throwaway key on an access list."""
     target = tmp_path / "keyless"
     client.git("clone", "-q", owner.url("pushed.git"), target, MEGALFS_ROOT=str(tmp_path / "none"))
     done = client.git("push", "origin", "main", cwd=target, ok=False, MEGALFS_ROOT=str(tmp_path / "none"))
@@ -419,7 +420,7 @@ def test_allow_list_mode(tmp_path: Path, client: P2pNode, member: P2pNode) -> No
 def test_a_hub_a_closed_swarm_and_an_open_one(
     tmp_path: Path, owner: P2pNode, client: P2pNode, member: P2pNode
 ) -> None:
-    """One repository pushed to all three; who is no member is refused by one of them, and gets no byte."""
+    """One repository is pushed to all three. One of them refuses non-members, and sends them no byte."""
     closed = P2pNode(tmp_path / "closed", MEGALFS_ALLOW_KEYS=str(member.key)).start()
     public = P2pNode(tmp_path / "public").start()
     work = member.repository("workflow", commits=3)
@@ -447,7 +448,7 @@ def test_a_hub_a_closed_swarm_and_an_open_one(
 
 
 def test_an_exported_name_is_all_that_others_see(owner: P2pNode, client: P2pNode, tmp_path: Path) -> None:
-    """Where a repository lies on the owner's disk is nobody's business, and no way in."""
+    """A repository's path on the owner's disk is not revealed, and gives no access."""
     private = owner.repository("very-private-directory")
     (tmp_path / "link").symlink_to(private)
     owner.share(tmp_path / "link", "--name", "exported")
