@@ -1,4 +1,4 @@
-"""Telling trackers what is here: what it may not do to the node that it belongs to."""
+"""Announcing to trackers must not disturb the announcing node."""
 
 from __future__ import annotations
 

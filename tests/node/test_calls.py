@@ -1,4 +1,4 @@
-"""Questions between nodes on a virtual clock: answers that are lost, late, or come together."""
+"""Requests between nodes on a virtual clock: answers are lost, late or simultaneous."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_who_asks_again_at_once_hears_the_answer() -> None:
 
 
 async def talk(seed: int) -> None:
-    """Two nodes ask each other on a line that loses and delays; times are full tenths, so much arrives together."""
+    """Two nodes call each other over a link with loss and delay. Times are whole tenths, so events coincide."""
     rng, loop = Random(seed), asyncio.get_running_loop()
     ends = Line(), Line()
     nodes = calls_over(ends[0]), calls_over(ends[1])
@@ -107,7 +107,7 @@ async def talk(seed: int) -> None:
             began = loop.time()
             try:
                 answer = await calls.ask(PLACE, "double", Number(value + attempt), Number)
-            except TemporaryError:  # lost or late: after the time that it may take, and no sooner
+            except TemporaryError:  # lost or late: at the timeout, and no sooner
                 assert ends[0].is_closed or loop.time() - began == pytest.approx(ANSWER_S_MAX)
             else:
                 assert answer.value == 2 * (value + attempt)

@@ -28,7 +28,7 @@ def test_all_switch_to_what_is_published(lan: Lan, last: Path, old: tuple[str, .
     for name in ("head", "store", *MACHINES):
         lan.make(name, environ={"PYTHONPATH": str(last)} if name in old else {})
     head, store, machines = lan["head"], lan["store"], [lan[name] for name in MACHINES]
-    store.host.shape(30)  # a version takes longer than the machines of before differ in when they ask
+    store.host.shape(30)  # a transfer outlasts the spread of older machines' polling times
     head.start("megalfs tracker", until="ctrl-c stops")
     configure(store, trackers=["http://head:7427"])
     first = publish(store, 1, bytes_changed=40_000_000)

@@ -1,4 +1,4 @@
-"""Who goes where at the port of a node, told by how a connection begins; every byte of it is left to who gets it."""
+"""A node's port routes each connection by its first bytes, and leaves all bytes to the handler."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TICKET = LANE_MAGIC + bytes(TICKET_BYTES - len(LANE_MAGIC))
 
 
 def client_hello(*protocols: str, name: str | None = None) -> bytes:
-    """What a TLS client says first."""
+    """The first message of a TLS client."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if protocols:
@@ -37,7 +37,7 @@ def client_hello(*protocols: str, name: str | None = None) -> bytes:
 
 
 class Echo(asyncio.Protocol):
-    """In the HTTP server's place: says back what it heard."""
+    """Stands in for the HTTP server, and echoes what it receives."""
 
     transport: asyncio.Transport
 
@@ -50,7 +50,7 @@ class Echo(asyncio.Protocol):
 
 
 class House:
-    """A front door on loopback, and who came through it."""
+    """A front door on loopback, and the connections that came through it."""
 
     def __init__(self) -> None:
         self.sock = socket.create_server(("127.0.0.1", 0))
@@ -125,7 +125,7 @@ def test_nodes_lanes_and_browsers_are_told_apart_however_slowly_they_speak() -> 
             writer.close()
         for octets in (browser, client_hello()):
             reader, writer = await house.call(octets)
-            assert await reader.read() == b""  # this house has no certificate to show
+            assert await reader.read() == b""  # this server has no certificate
             writer.close()
         assert house.https_count == 2
 
@@ -137,7 +137,7 @@ def test_what_a_client_hello_says() -> None:
     parsed = parse_client_hello(hello)
     assert (parsed.protocols, parsed.server_name) == (("h2", ALPN), "example.org")
     for cut in range(len(hello)):
-        parse_client_hello(hello[:cut])  # of nonsense nothing is known, and nothing is raised
+        parse_client_hello(hello[:cut])  # garbage gives no result and no exception
         parse_client_hello(hello[:cut] + b"\xff" + hello[cut + 1 :])
 
 
@@ -153,7 +153,7 @@ def test_who_does_not_say_enough_is_hung_up_on_and_holds_up_nobody(monkeypatch: 
         assert await reader.readexactly(len(REQUEST)) == REQUEST
         writer.close()
         for reader, writer in silent:
-            # as the kernel ends one with bytes that nobody read
+            # the kernel resets a connection with unread bytes
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == b""
             writer.close()
@@ -187,7 +187,7 @@ def test_one_address_does_not_take_all_places(monkeypatch: pytest.MonkeyPatch) -
     async def scene(house: House) -> None:
         house.door._share = 5
         callers = [socket.create_connection(house.address, source_address=("127.0.0.2", 0)) for _ in range(8)]
-        reader, writer = await house.call(REQUEST)  # from 127.0.0.1: somebody else
+        reader, writer = await house.call(REQUEST)  # from 127.0.0.1: another client
         assert await reader.readexactly(len(REQUEST)) == REQUEST
         writer.close()
         loop = asyncio.get_running_loop()

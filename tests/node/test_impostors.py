@@ -1,4 +1,4 @@
-"""What somebody gains who says that he is another, stands between two nodes, or takes all the places: nothing."""
+"""An attacker gains nothing by impersonation, as a man in the middle, or by exhausting connections."""
 
 from __future__ import annotations
 
@@ -74,13 +74,13 @@ def test_who_hands_on_what_a_listed_machine_says_reads_nothing(
         blocks = (model.read_bytes()[at : at + 64] for at in range(0, true.size, MIB))
         assert not any(block in stranger.heard for block in blocks)
         assert true.oid.raw not in stranger.heard
-    with pytest.raises(MegalfsError):  # nor with a key of his own
+    with pytest.raises(MegalfsError):  # nor with the stranger's own key
         call(server.address, "offers", WantedBlob(true.oid.raw), Held)
     assert ask(server.address, f"/v1/file/{true.oid}").status == 401
 
 
 def test_nobody_speaks_for_another_at_a_tracker(stage: Stage, model: Path) -> None:
-    """Whoever asks is told the instance of each node; with it he says that the seeder leaves."""
+    """Any client can learn a node's instance. The attacker uses it to announce that the seeder leaves."""
     tracker = stage.node("tracker").serve("tracker")
     seeder = stage.node("seeder").serve("seed", model, "--tracker", f"http://{tracker.address}")
     oid = manifest_of(model).oid
@@ -127,7 +127,7 @@ def test_a_seeder_is_not_banned_for_what_another_does_in_its_name(stage: Stage, 
 
 
 def test_a_thousand_silent_connections_keep_nobody_out(lan: Lan) -> None:
-    """More than the node has descriptors, from one machine: it keeps a share of them, and those not for long."""
+    """One machine opens more connections than the node has descriptors. The node keeps a share, briefly."""
     ann, bob, eve = lan["ann"], lan["bob"], lan["eve"]
     (ann.home / "model.bin").write_bytes(os.urandom(5_000_000))
     seeding = ann.start("prlimit --nofile=1024 megalfs seed model.bin", until="megalfs pull")

@@ -1,4 +1,4 @@
-"""A machine keeps what is wished: it follows names, switches whole versions, and lets the old ones go."""
+"""A machine keeps its subscriptions: it follows names, switches whole versions, and drops old ones."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from processes import REPOSITORY, Done, Megalfs, ask, wait_until
 __all__ = ["lan"]
 
 
-# Wishes, and is gone before anybody can ask whose the connection is.
+# Subscribes, and disconnects before the node can look up the connection's owner.
 HANGS_UP = """
 import socket
 body = b"{\\"names\\":[\\"m\\"],\\"who\\":\\"\\",\\"until\\":null,\\"dir\\":\\"\\",\\"again\\":true}"
@@ -32,7 +32,7 @@ for _ in range(50):
 
 
 def test_a_machine_keeps_what_fits(new_node: Callable[[str], Megalfs]) -> None:
-    """One publisher, one machine: newer versions come, a quota holds, and only wishes count."""
+    """One publisher, one machine: newer versions come, a quota holds, and only subscriptions count."""
     store, gpu = new_node("store"), new_node("gpu")
     for version, name in enumerate("ab"):
         write_model(store.directory / name, version)
@@ -67,7 +67,7 @@ def test_a_machine_keeps_what_fits(new_node: Callable[[str], Megalfs]) -> None:
 
 
 def test_killed_at_any_moment_it_goes_on(new_node: Callable[[str], Megalfs]) -> None:
-    """While a version arrives, at the switch, and while the old one goes: started again, it ends by itself."""
+    """The node dies during a fetch, a switch or a removal. After a restart it finishes by itself."""
     store, gpu = new_node("store"), new_node("gpu")
     model, size = store.directory / "m", 60_000_000
     (model / "small").mkdir(parents=True)
@@ -115,7 +115,7 @@ def test_killed_at_any_moment_it_goes_on(new_node: Callable[[str], Megalfs]) -> 
 
 
 def test_old_and_strange_records_change_nothing(new_node: Callable[[str], Megalfs]) -> None:
-    """Somebody tells an older record, and a stranger has the same name: one warning of each."""
+    """A peer sends an older record, and a stranger has the same name. Each causes one warning."""
     store, stranger, gpu = new_node("store"), new_node("stranger"), new_node("gpu")
     (store.directory / "m").write_text("first")
     store.ok("publish", "m", "--name", "m")
@@ -175,7 +175,7 @@ def test_a_full_disk_keeps_what_it_has(new_node: Callable[[str], Megalfs], tmp_p
 
 
 def test_all_users_of_a_machine_have_one_node(lan: Lan) -> None:
-    """The service keeps models for everybody: all see them, root and the group `megalfs` say which."""
+    """The service keeps models for all users. Only root and the group `megalfs` choose them."""
     gpu = lan.make("gpu", user=4001)
     # The environment's Python may lie in root's home.
     libraries = Path(pytest.__file__).parents[1]
@@ -207,7 +207,7 @@ def test_all_users_of_a_machine_have_one_node(lan: Lan) -> None:
     assert types("eve", "megalfs status").out.startswith("ready on ")
     assert types("eve", "megalfs drop m").code == 7
     assert types("root", "megalfs drop m").code == 0
-    # Whoever hangs up at once is not taken for root, whom the kernel names as the owner of closed sockets.
+    # A client that hangs up at once is not taken for root, though the kernel lists closed sockets as root's.
     types("eve", f"/usr/bin/python3 -c '{HANGS_UP}'")
     assert types("eve", "megalfs keep").out == ""
 

@@ -33,7 +33,7 @@ from megalfs.store.ingest import publish
 from megalfs.store.root import Root
 
 NEWCOMERS = 24
-CLOSE_S = 5  # a handshake with somebody who says nothing takes ten
+CLOSE_S = 5  # a handshake with a silent peer takes 10 s
 
 
 def node_in(directory: Path, key: SigningKey = SigningKey(bytes(32))) -> PeerNode:  # noqa: B008 - a value
@@ -48,7 +48,7 @@ def test_an_expected_peer_that_says_nothing_does_not_hold_up_the_end(tmp_path: P
         with socket.create_server(("127.0.0.1", 0)) as mute:
             mute.setblocking(False)
             place = HostPort("127.0.0.1", mute.getsockname()[1])
-            reach.name([place])  # as the user does who types it
+            reach.name([place])  # as if the user had typed it
             node.hub.expect([place])
             caller, _ = await loop.sock_accept(mute)
             with caller:
@@ -62,7 +62,7 @@ def test_an_expected_peer_that_says_nothing_does_not_hold_up_the_end(tmp_path: P
 
 
 def test_who_was_silent_is_dialled_again_but_not_waited_for(tmp_path: Path) -> None:
-    """Of two trackers one is off: each question to both would wait for it. It is found when it is back."""
+    """One of two trackers is down, and must not delay each request. It is found when it is back."""
 
     async def run() -> None:
         here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there")
@@ -104,7 +104,7 @@ def test_an_expected_session_has_a_lane_and_is_the_one_that_connect_gives(tmp_pa
 
 
 def test_who_dials_again_chooses_which_session_stays(tmp_path: Path) -> None:
-    """By another address, or since the first one is dead and only he knows it."""
+    """The peer uses another address, or only the peer knows that the first session is dead."""
 
     async def run() -> None:
         here, there = node_in(tmp_path / "here", SigningKey(b"h" * 32)), node_in(tmp_path / "there")
@@ -123,7 +123,7 @@ def test_who_dials_again_chooses_which_session_stays(tmp_path: Path) -> None:
 
 
 def test_who_somebody_is_tls_has_proven_and_no_message_says(tmp_path: Path) -> None:
-    """A stranger claims another node's instance: that opens no closed node, and bans nobody but himself."""
+    """A stranger claims another node's instance. That opens no closed node, and bans only the stranger."""
 
     async def run() -> None:
         there, closed = node_in(tmp_path / "there"), node_in(tmp_path / "closed")
@@ -148,7 +148,7 @@ def test_who_somebody_is_tls_has_proven_and_no_message_says(tmp_path: Path) -> N
 
 
 def test_who_says_that_he_listens_at_a_named_place_is_not_taken_for_who_does(tmp_path: Path) -> None:
-    """Another user of that machine, or whoever shares its address behind a gateway."""
+    """Another user of that machine, or a machine with the same address behind NAT."""
 
     async def run() -> None:
         here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there", SigningKey(b"t" * 32))
@@ -282,7 +282,7 @@ def test_of_nodes_that_come_together_each_hears_of_all_others(tmp_path: Path) ->
             await node.close()
         return heard[:1]
 
-    assert asyncio.run(run()) == [set()]  # nobody tells a node of those that it is connected to
+    assert asyncio.run(run()) == [set()]  # a node is not told of its connected peers
 
 
 def test_who_begins_to_wait_at_a_relay_is_found_there_by_the_others(tmp_path: Path) -> None:

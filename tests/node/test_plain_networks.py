@@ -1,4 +1,4 @@
-"""In a network that both ends call their own, open files travel as they are; what is private never does."""
+"""Public files travel unencrypted in a network that both ends trust. Private files never do."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ __all__ = ["lan"]
 
 OURS = "env MEGALFS_PLAIN_NETWORKS=10.77.0.0/16"
 SIZE = 6_000_000
-# A router that translates nothing and changes what plain lanes bring: those whose ticket begins with 0 M L 2 and has
-# mode 0. A TCP header has 32 bytes here.
+# A router without NAT that corrupts plain lanes: those whose ticket begins with 0 M L 2 and has mode 0. A TCP header
+# has 32 bytes here.
 SPOILING = """
 flush ruleset
 table ip spoiling {
@@ -26,7 +26,7 @@ table ip spoiling {
 
 
 def pull(ann: Machine, bob: Machine, name: str, *, environ: str) -> bytes:
-    """What somebody in the network hears while a file comes."""
+    """What an eavesdropper captures during a pull."""
     oid = ann.ok(f"sha256sum {name}").out.split()[0]
     with capture(ann) as heard:
         bob.ok(f"{environ} megalfs pull {oid} --peer {ann.address} --no-discover -o {name}")
@@ -52,7 +52,7 @@ def test_open_files_are_sent_as_they_are_where_both_ends_say_so(lan: Lan) -> Non
 
 
 def test_who_spoils_an_open_path_has_nobody_banned(lan: Lan) -> None:
-    """Both ends see the same addresses, so it is their own path, it seems: what came wrong is asked for sealed."""
+    """Both ends see the same addresses, and trust the path. Corrupted pieces are requested again sealed."""
     ann, bob = lan["ann"], behind_gateway(lan, "bob", 1)
     gate = lan["gate1"]
     (gate.home / "rules").write_text(SPOILING)

@@ -42,7 +42,7 @@ async def keep(path: Path) -> None:
 
 
 async def pull(path: Path) -> None:
-    """By name, of a peer."""
+    """Pulls by name from a peer."""
     async with running(path / "store") as store:
         publish(store, path / "a" / "weights", b"a" * 1000, name="a/")
         with Store(Root.open(path / "gpu", create=True)) as here:
@@ -89,7 +89,7 @@ async def hub_weights(path: Path) -> None:
 
 
 async def hub_gateway(path: Path) -> None:
-    """What one node knows of the Hub, another one is told while the Hub is away."""
+    """While the Hub is down, one node tells another what it knows of the Hub."""
 
     def gateway(name: str) -> Callable[..., HubGateway]:
         return lambda node: HubGateway(node, HfCache(path / name), {})

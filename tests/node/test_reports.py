@@ -18,7 +18,7 @@ RUNS = 300
 
 
 def session(number: int) -> Session:
-    """Nobody looks into it here: its number says which lane reported."""
+    """A placeholder that is never read here. Its number identifies the reporting lane."""
     return cast(Session, number)
 
 

@@ -1,4 +1,4 @@
-"""What is published stays served whatever is done to its file; where that cannot be, node and puller are told."""
+"""A published file stays served whatever is done to it. If that is impossible, node and client are told."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ DEEDS: dict[str, Callable[[Path], object]] = {
 
 @pytest.fixture
 def files(tmp_path: Path) -> dict[str, Path]:
-    """A file for each deed."""
+    """One file for each kind of change."""
     (tmp_path / "models").mkdir()
     made = {name: tmp_path / "models" / f"{name}.bin" for name in DEEDS}
     for number, path in enumerate(made.values()):
@@ -76,7 +76,7 @@ def _answer(seeder: Running, path: str) -> tuple[int, str]:
 def test_a_file_that_was_touched_is_served(
     new_node: Callable[[str], Megalfs], files: dict[str, Path]
 ) -> None:
-    """Nobody pulls when it happens; then again while the node is down."""
+    """The files change while no pull runs, and again while the node is down."""
     node = new_node("seeder")
     seeder = node.seed(*files.values())
     for name, deed in DEEDS.items():

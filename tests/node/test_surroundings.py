@@ -16,7 +16,7 @@ CONTENT = bytes(range(256)) * 1000
 
 @pytest.fixture
 def alone(new_node: Callable[[str], Megalfs]) -> Megalfs:
-    """A machine with no interface that is up, where settings are as they come."""
+    """A machine with default settings and no interface that is up."""
     if subprocess.run(["unshare", "-n", "true"], capture_output=True, check=False).returncode:
         pytest.skip("no network namespace (needs root and unshare)")
     node = new_node("alone")

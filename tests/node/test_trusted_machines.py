@@ -1,4 +1,4 @@
-"""Machines that have the secret of a cluster read what is private on each of them; nobody else hears of it."""
+"""Machines with a cluster's secret read each other's private files. Other nodes never learn of them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def secret(tmp_path: Path, new_node: Callable[[str], Megalfs]) -> str:
 
 
 def restrict(node: Megalfs, *oids: str) -> None:
-    """As what came with a password."""
+    """Like a file that was fetched with a password."""
     repos = Repos(Root.open(node.root, create=False))
     for oid in oids:
         repos.access.set_readers(Oid.parse(oid), [NodeKey.parse(node.ok("auth", "show").out.strip())])

@@ -110,7 +110,7 @@ class _OlderAnswer(Struct):
 def test_a_tracker_hears_of_everything_it_takes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_older: bool
 ) -> None:
-    """Directories and named files first, where it takes only a part; and then the node says so."""
+    """If a tracker accepts only a part, directories and named files go first, and the node says so."""
     monkeypatch.setattr(announcer, "BLOBS_PER_PART_MAX", 6)
     monkeypatch.setattr(announcer, "NAMES_PER_PART_MAX", 3)
 
@@ -154,7 +154,7 @@ def test_a_machine_with_many_names_is_shown_by_an_older_tracker() -> None:
 
 
 def test_two_machines_with_one_key_both_say_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One began as a copy of the other. A root that moved gets a new key when the machine before is up."""
+    """One root began as a copy of the other. A moved root gets a new key if its previous machine is up."""
     monkeypatch.setattr(twins, "FIRST_S", 0.1)
     monkeypatch.setattr(twins, "LOOK_S", 0.2)
 
@@ -186,7 +186,7 @@ def test_two_machines_with_one_key_both_say_so(tmp_path: Path, monkeypatch: pyte
 
 
 def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """What can change does, what cannot is named, and faulty settings change nothing."""
+    """Reloadable settings change, the others are reported, and faulty settings change nothing."""
 
     async def run() -> None:
         services = [keeper(tmp_path / "cache")]

@@ -1,4 +1,4 @@
-"""What somebody gains with tickets, tokens and addresses that are not meant for him: nothing, and nobody is blamed."""
+"""An attacker gains nothing from others' tickets, tokens and addresses, and no peer is blamed."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_relay_sends_us_to_no_door_of_its_choice(place: str, relay: str) -> No
 def test_who_is_called_by_way_of_a_relay_sends_the_caller_to_no_door_either(
     monkeypatch: pytest.MonkeyPatch, port_min: int
 ) -> None:
-    """He says where the two could meet: at a port that no node may have, nobody knocks."""
+    """The peer proposes an address for hole punching. A port that no node may have is not dialled."""
     monkeypatch.setattr(relaying, "PORT_MIN", port_min)
 
     async def run() -> None:
@@ -124,7 +124,7 @@ def test_a_relay_joins_each_call_once_and_only_with_who_waits() -> None:
                     return await loop.sock_recv(sock, 1) == b""
 
         mine, its = pair()
-        relay.call_lane(its, CALL_MAGIC + EVE.raw)  # who does not wait
+        relay.call_lane(its, CALL_MAGIC + EVE.raw)  # a node that does not wait
         assert await is_hung_up(mine)
         caller, its = pair()
         relay.call_lane(its, CALL_MAGIC + BOB.raw)
@@ -136,7 +136,7 @@ def test_a_relay_joins_each_call_once_and_only_with_who_waits() -> None:
         answering, its = pair()
         relay.ring(its, RING_MAGIC + token)
         async with asyncio.timeout(10):
-            assert await loop.sock_recv(answering, 1)  # who calls, and from where
+            assert await loop.sock_recv(answering, 1)  # the caller and its address
         mine, its = pair()
         relay.ring(its, RING_MAGIC + token)
         assert await is_hung_up(mine)
@@ -197,7 +197,7 @@ def test_a_forged_ticket_uses_up_no_count_and_a_late_one_opens_nothing(tmp_path:
 
 @pytest.mark.parametrize("is_exposed", [True, False])
 def test_nobody_is_blamed_for_what_came_in_the_clear(is_exposed: bool) -> None:
-    """Whoever sits on the path of a plain lane writes there what he likes."""
+    """An on-path attacker can write anything into a plain lane."""
     ours, theirs = socket.socketpair()
     ended: list[MegalfsError | None] = []
 

@@ -1,4 +1,4 @@
-"""A real forge for tests: Gitea with a database of its own, on loopback, and somebody who may do everything there."""
+"""A real forge for tests: Gitea on loopback, with its own database and an administrator."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ ROOT_PATH = {home}/log
 
 @dataclass(frozen=True)
 class Gitea:
-    """Where it is, and how its owner logs in."""
+    """Gitea's address, and its owner's login."""
 
     address: str
     ssh_port: int
@@ -82,7 +82,7 @@ class Gitea:
 
     @property
     def url(self) -> str:
-        """Of its front page, without a slash."""
+        """The URL of the front page, without a trailing slash."""
         return f"http://{self.address}"
 
     def api(self, method: str, path: str, **body: object) -> Any:
@@ -93,16 +93,16 @@ class Gitea:
         return reply.json() if reply.body else None
 
     def new_repository(self, name: str, *, is_private: bool = False) -> str:
-        """An empty repository of the owner; its URL has his login."""
+        """Creates an empty repository of the owner. Its URL includes the login."""
         self.api("POST", "/user/repos", name=name, private=is_private)
         return f"http://{self.user}:{self.password}@{self.address}/{self.user}/{name}.git"
 
 
 @contextmanager
 def running_gitea() -> Iterator[Gitea]:
-    """Starts one from nothing; whatever it wrote is gone afterwards."""
+    """Starts a fresh Gitea, and removes its files afterwards."""
     program = need(GITEA) / "gitea"
-    # It runs as nobody where the tests run as root, which it refuses: so its files are where nobody may go.
+    # Gitea refuses to run as root, so it then runs as `nobody`. That user must be able to reach its files.
     home = Path(tempfile.mkdtemp(prefix="megalfs-gitea-"))
     user = "nobody" if os.geteuid() == 0 else None
     try:

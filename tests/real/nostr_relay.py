@@ -1,4 +1,4 @@
-"""Two Nostr relays that others wrote, for tests, and somebody who writes there with a library of others."""
+"""Two third-party Nostr relays for tests, and a client that writes to them with a third-party library."""
 
 from __future__ import annotations
 
@@ -31,28 +31,28 @@ verification: {{nip05_verification: disabled}}
 
 
 class Relay:
-    """A relay, and somebody who has never heard of megalfs."""
+    """A relay, and a client that does not use megalfs."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.keys = nostr.Keys.generate()
 
     def events(self, **wanted: object) -> list[Any]:
-        """What it has that fits a filter, by kind."""
+        """The relay's events that match a filter, by kind."""
         answers = asyncio.run(self._ask(["REQ", "x", {"kinds": KINDS} | wanted]))
         return sorted(
             (answer[2] for answer in answers if answer[0] == "EVENT"), key=lambda each: each["kind"]
         )
 
     def write(self, kind: int, content: str, *tags: list[str]) -> str:
-        """An event of that somebody; returns its id."""
+        """Publishes an event as that client, and returns its id."""
         made = nostr.EventBuilder(nostr.Kind(kind), content).tags([nostr.Tag.parse(tag) for tag in tags])
         event = json.loads(made.finalize(self.keys).as_json())
         assert asyncio.run(self._ask(["EVENT", event]))[0][2] is True
         return str(event["id"])
 
     async def _ask(self, message: list[object]) -> list[Any]:
-        """What it answers, up to the end of what it has stored."""
+        """The relay's answers, up to the end of its stored events."""
         async with aiohttp.ClientSession() as session, session.ws_connect(self.url) as socket:
             await socket.send_json(message)
             answers: list[Any] = []

@@ -1,7 +1,7 @@
-"""Programs and libraries of others, which tests here run beside megalfs: each is fetched once and kept in `.cache`.
+"""Third-party programs and libraries for these tests. Each is fetched once and kept in `.cache`.
 
-A registry is asked for a package by its name, three times. What cannot be had skips the tests that need it, with the
-reason; where CI=true, only a registry that does not answer does, and everything else fails them.
+A package is requested by name, up to three times. If it is unavailable, the tests that need it are skipped with the
+reason. With CI=true they are skipped only if the registry does not answer, and fail otherwise.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _SILENCE = re.compile(
 
 @dataclass(frozen=True)
 class Part:
-    """What a registry is asked for, and the program by which it is known to be there."""
+    """What to request from a registry, and the program that shows that it is installed."""
 
     registry: str
     packages: tuple[str, ...]
@@ -46,7 +46,7 @@ class Part:
 
 
 def debian(package: str, program: str) -> Part:
-    """A program of the system, wherever that has it from."""
+    """A system program, however it was installed."""
     return Part("Debian", (package,), program)
 
 
@@ -95,7 +95,7 @@ TRANSFORMERS = pip("hf", "transformers>=5", "torch==2.13.0")
 
 
 class MissingError(Exception):
-    """A part cannot be had."""
+    """A part is unavailable."""
 
 
 class SilentError(MissingError):

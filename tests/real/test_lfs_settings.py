@@ -36,7 +36,7 @@ POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{OID}\nsize 1
 
 
 class Repository:
-    """A work tree whose user has a home of his own, and no megalfs."""
+    """A work tree whose user has a separate home and no megalfs."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.home, self.top = directory / "home", directory / "work"
@@ -103,7 +103,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
 
 
 class LoggingServer(BaseHTTPRequestHandler):
-    """An LFS server that wants a login, has nothing, and writes down who asks; a proxy for every host as well."""
+    """An empty LFS server that requires a login and records requests. It is also a proxy for every host."""
 
     asked: ClassVar[list[dict[str, str]]] = []
     wants_login: ClassVar[bool] = True

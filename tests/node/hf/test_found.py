@@ -1,4 +1,4 @@
-"""Models that lay in the Hub's cache before megalfs came: who gets them, and whose they stay."""
+"""Models that were in the Hub's cache before megalfs: which peers get them, and who owns the files."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_strangers_get_it_once_its_user_loads_it_and_the_hub_shows_it_to_everybo
         assert await has(ours, node, WEIGHTS)
         assert not await has(stranger, node, WEIGHTS)
         assert not node.may_read(None, oid)
-        assert (await get(node, INFO)).status == 200  # all that a client asks who has it
+        assert (await get(node, INFO)).status == 200  # the only request of a client that has it
         while not node.may_read(None, oid):  # noqa: ASYNC110 - the Hub is asked meanwhile
             await asyncio.sleep(0.01)
         assert await has(stranger, node, WEIGHTS)

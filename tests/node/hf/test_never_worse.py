@@ -47,7 +47,7 @@ def play(
 
 
 def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) -> None:
-    """Or in whose place something else lies: what the Hub sends goes on to the client."""
+    """Also when another file is in its place. The node forwards the Hub's bytes to the client."""
     (tmp_path / "ann").mkdir()
     (tmp_path / "ann" / "hub").write_text("a file")
 
@@ -88,7 +88,7 @@ def test_a_disk_that_fills_in_the_middle(
 
 
 def test_what_everybody_sees_is_not_all_that_somebody_sees(tmp_path: Path, upstream: StandInHub) -> None:
-    """A list of models has the private ones of who asks."""
+    """A list of models includes the caller's private ones."""
 
     async def scene(node: PeerNode) -> None:
         lists = [
@@ -127,7 +127,7 @@ def test_kinds_of_repositories_and_clients(tmp_path: Path, upstream: StandInHub)
 
 
 def test_a_mirror_sends_its_clients_to_its_storage(tmp_path: Path, upstream: StandInHub) -> None:
-    """The user named the mirror; its redirects lead to this machine, where nobody else may send us."""
+    """The user named the mirror, so it may redirect to this machine. No other server may."""
     tokens = []
 
     class Storage(BaseHTTPRequestHandler):
@@ -155,7 +155,7 @@ def test_a_mirror_sends_its_clients_to_its_storage(tmp_path: Path, upstream: Sta
 
 
 def test_the_list_that_is_kept(tmp_path: Path, upstream: StandInHub) -> None:
-    """What the Hub said without a token is all that other users hear while it is away."""
+    """While the Hub is down, other users get only the answers that it gave without a token."""
 
     async def scene(node: PeerNode) -> None:
         path = "/api/models/acme/minilm"

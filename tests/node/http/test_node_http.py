@@ -286,7 +286,7 @@ def test_announce_and_peers(scene: Scene) -> None:
     wait_until(lambda: peers() == [], "the tracker forgets who left")
 
 
-# Who may ask.
+# Access control.
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What strangers send to a node: it answers everybody else meanwhile, and believes none of it."""
+"""Hostile requests: the node trusts none of them, and keeps answering other clients."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_name_that_a_stranger_announces_is_nobody_elses_word(
     assert ask(tracker.address, "/v1/names?name=llama").json() == []
     for path in ("/v1/names?name=new", "/v1/names?name=new&key=any", f"/v1/names/{EVIL.public}/new"):
         assert ask(node.address, path).body in {b"[]", b"megalfs: no such name here\n"}
-    (told,) = ask(tracker.address, "/v1/names?name=new&key=any").json()  # to whoever asks for others' words
+    (told,) = ask(tracker.address, "/v1/names?name=new&key=any").json()  # on request for other keys' records
     assert told["key"] == str(EVIL.public)
     puller = stage.node("puller")
     argv = ["--peer", node.address, "--tracker", f"http://{tracker.address}", "--no-discover"]
@@ -97,7 +97,7 @@ def test_json_that_only_costs_is_refused(node: Running, path: str, bomb: bytes) 
 
 
 def test_who_takes_nothing_holds_up_nobody(node: Running) -> None:
-    """Sixteen that ask for small files and never read the answer; then one who does."""
+    """Sixteen clients request small files and never read the response. Then one client does read."""
     oid = hashlib.sha256(SMALL).digest()
     body = oid * 256
     head = f"POST /v1/files HTTP/1.1\r\nHost: {node.address}\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -113,7 +113,7 @@ def test_who_takes_nothing_holds_up_nobody(node: Running) -> None:
 
 
 def test_a_large_manifest_as_json_is_made_as_it_is_taken(stage: Stage) -> None:
-    """A hundred bytes ask for megabytes: sixty at once do not keep others waiting, nor fill the memory."""
+    """A 100-byte request asks for megabytes. Sixty at once neither block other clients nor fill the memory."""
     seeder = stage.node("many chunks")
     with (seeder.directory / "sparse.bin").open("wb") as file:
         file.truncate(400 << 20)
@@ -152,7 +152,7 @@ def test_a_node_answers_while_a_thousand_signatures_are_checked(tracker: Running
 
 
 def test_a_host_name_that_only_a_dead_resolver_knows(lan: Lan) -> None:
-    """Whether `evil.example` is this machine takes the resolver ten seconds to say; others are answered meanwhile."""
+    """Resolving `evil.example`, to see if it is local, takes ten seconds. Other clients are served meanwhile."""
     ann = lan["ann"]
     etc = Path("/etc/netns") / ann.host.name
     (etc / "hosts").write_text("127.0.0.1 localhost\n")

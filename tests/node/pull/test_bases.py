@@ -27,7 +27,7 @@ def pulled(machine: Machine, link: str, *flags: str) -> dict[str, Any]:
 
 
 def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
-    """By what the summary and the link count; each version is the base of the next."""
+    """Measured by the summary and on the link. Each version is the base of the next."""
     ann, bob = lan["ann"], lan["bob"]
     before = make_model(ann.home / "v1.safetensors", 32, deviation=0.059)
     size = before.stat().st_size
@@ -50,7 +50,7 @@ def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
 
 @pytest.mark.parametrize("whose", ["ann", "bob"], ids=["the sender's", "the receiver's"])
 def test_a_base_that_is_not_what_it_was_costs_time_only(lan: Lan, whose: str) -> None:
-    """Damaged without a trace: only wrong bytes show it, and nobody is to blame for them."""
+    """The base is silently damaged. Only wrong bytes show it, and no peer is blamed."""
     ann, bob = lan["ann"], lan["bob"]
     before = make_model(ann.home / "v1.safetensors", 12)
     manifest = manifest_of(before)

@@ -53,7 +53,7 @@ def found_in(directory: Path) -> dict[str, bytes]:
 
 
 def whole_in(directory: Path) -> dict[str, bytes]:
-    """As `found_in`, without temporary files; those may have their names, or be gone, by the time they are read."""
+    """As `found_in`, without temporary files, which may be renamed or gone before they are read."""
     names = [path.relative_to(directory) for path in directory.rglob("*") if not path.name.startswith(".")]
     return {str(name): (directory / name).read_bytes() for name in names if (directory / name).is_file()}
 
@@ -91,14 +91,14 @@ def test_a_directory_of_small_files_travels_in_few_answers_and_on_from_there(sta
     assert list(summary["bytes_by_peer"]) == [seeder.address]  # type: ignore[call-overload]
     assert 0 < requests_of(seeder) < 20
     assert sum(path.is_file() for path in first.root.rglob("*")) < 16
-    # What came so is held like anything else: it is there for the next one when the seeder is gone.
+    # Files pulled in bulk are served like any others: the next node gets them when the seeder is gone.
     link = seeder.link
     seeder.stop()
     served = first.serve("node", "start")
     done = pull_tree(second, link, "--peer", served.address)
     assert done.code == 0, done.err
     assert found_in(second.directory / "many") == contents
-    # And it needs no network where it is already.
+    # Files that are already here need no network.
     again = pull_tree(second, link, "--peer", served.address)
     assert again.records[-1]["bytes_fetched"] == 0
     copied = pull_tree(second, link, "--peer", served.address, "-o", "copy")
@@ -191,7 +191,7 @@ def test_wrong_bytes_cost_the_liar_and_come_from_another(stage: Stage) -> None:
 
 @contextmanager
 def older_node(seeder: Running) -> Iterator[str]:
-    """What a node was before it could be asked for many files: the rest is passed on."""
+    """Imitates an older node without bulk requests. It forwards all other requests."""
 
     class Older(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -211,7 +211,7 @@ def older_node(seeder: Running) -> Iterator[str]:
             self.end_headers()
 
         def log_message(self, *_args: object) -> None:
-            """Quiet."""
+            """Logs nothing."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Older) as server:
         thread = threading.Thread(target=server.serve_forever)

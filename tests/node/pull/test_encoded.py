@@ -1,4 +1,4 @@
-"""Weights cross a link in fewer bytes than they have, and nobody has to ask for it."""
+"""Weights are compressed on the link by default."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MIB = 1 << 20
 
 
 def test_weights_cross_a_link_in_fewer_bytes(lan: Lan) -> None:
-    """By what the link counts; a second machine gets them from the first as well, and a file of noise as it is."""
+    """Measured on the link. The first machine also compresses for a second one. Noise travels uncompressed."""
     ann, bob, carol = lan["ann"], lan["bob"], lan["carol"]
     model = make_model(ann.home / "model.safetensors", 24)
     noise = ann.home / "noise.bin"
@@ -43,7 +43,7 @@ def test_weights_cross_a_link_in_fewer_bytes(lan: Lan) -> None:
 
 
 def test_status_says_in_how_many_bytes_files_travelled() -> None:
-    """Where nothing came in fewer bytes, it says one number."""
+    """The summary has one number if nothing was compressed."""
     state: dict[str, object] = {
         "running": True, "draining": False, "ready": True, "host": "10.77.0.1", "port": 7427, "key": "k", "pid": 1,
         "uptime_s": 5, "blobs": 1, "sessions": 1, "bytes_out": 9 * MIB, "bytes_out_wire": 6 * MIB,

@@ -94,7 +94,7 @@ def test_what_a_node_needs(machine: Megalfs, hub: StandInHub, tmp_path: Path) ->
 
 @pytest.mark.parametrize("is_named", [True, False], ids=["named", "of our cluster"])
 def test_from_a_neighbour(machine: Megalfs, hub: StandInHub, tmp_path: Path, *, is_named: bool) -> None:
-    """Whose word counts: a part proves nothing of itself."""
+    """Trust: an excerpt cannot be proven by itself."""
     other = Megalfs(tmp_path / "bob", environ=machine.environ | {"HF_HOME": str(tmp_path / "bob/hf")})
     try:
         if is_named:
@@ -128,7 +128,7 @@ def test_what_cannot_be(machine: Megalfs) -> None:
 
 
 def test_a_neighbour_that_has_other_bytes(machine: Megalfs, hub: StandInHub, tmp_path: Path) -> None:
-    """Its manifest is true, and so it is found out; the rest comes from the Hub."""
+    """The peer's manifest is true, so its wrong bytes are detected. The rest comes from the Hub."""
     liar, name = Megalfs(tmp_path / "eve"), "model-00001-of-00002.safetensors"
     path = liar.directory / name
     path.write_bytes(FILES[name])

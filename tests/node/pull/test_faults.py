@@ -1,4 +1,4 @@
-"""Faults of peers, of the disk, and of the user's patience: each ends well or with one clear line and its code."""
+"""Peer faults, disk faults and interrupts: each pull succeeds, or ends with one clear line and its code."""
 
 from __future__ import annotations
 
@@ -98,9 +98,9 @@ def test_one_killed_one_lying_one_stalled(scene: Scene) -> None:
 def test_who_spoils_lanes_costs_time_and_harms_nobody(
     scene: Scene, spoil: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody on the path; lanes are sealed, since the two ends do not find each other on one machine.
+    """An on-path attacker. Lanes are sealed, since the two ends do not see each other as local.
 
-    The third time one end does, and calls with a plain lane: it is refused, and the next one is sealed.
+    In the third case one end does, and opens a plain lane. That lane is refused, and the next one is sealed.
     """
     monkeypatch.setattr(hub, "machine_proof", lambda *_: os.urandom(32))
     if spoil == "refused":
@@ -138,7 +138,7 @@ def test_only_liars(scene: Scene) -> None:
 
 
 def test_a_peer_whose_proofs_are_false(scene: Scene) -> None:
-    """Its bytes are right: when nobody else has them, they come as a stream and are proven as a whole."""
+    """The peer's bytes are right. If no other peer has them, they are streamed and proven as a whole."""
     liar = serve_odd(scene.stage.node("prover"), scene.model, scene.true, "send_false_proofs")
     for others in ((), ("--peer", scene.slow.address)):
         leecher = scene.stage.node("leecher")
@@ -156,7 +156,7 @@ def test_a_disk_that_forgot_is_noticed_by_the_node_or_by_those_who_ask_it(scene:
 
 
 def test_a_peer_that_counts_in_chunks(scene: Scene) -> None:
-    """One of a version before there were parts takes no part in the swarm; its file comes as a stream."""
+    """A peer of a version without parts does not join the swarm. Its file comes as a stream."""
     old = serve_odd(scene.stage.node("old"), scene.model, scene.true, "count_chunks")
     leecher = scene.stage.node("leecher")
     done = pull(leecher, scene.oid, "--peer", old.address)
@@ -280,7 +280,7 @@ def test_the_disk_fills_in_the_middle(scene: Scene, small_disk: Path) -> None:
 
 
 def test_a_directory_that_does_not_fit(scene: Scene, small_disk: Path) -> None:
-    """Each of its files would: it is refused before the first byte, and nothing is left behind."""
+    """Each file alone would fit. The directory is refused before the first byte, and nothing is left behind."""
     shards = scene.stage.node("publisher").directory / "shards"
     shards.mkdir()
     for number in range(3):
@@ -300,7 +300,7 @@ def test_a_directory_that_cannot_be_made(scene: Scene) -> None:
 
 
 def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
-    """Shares follow what each has to give; the one that is limited most gives no more than it was allowed."""
+    """Each peer's share follows its capacity. The most limited peer stays within its limit."""
     limits = {"quick": "8M", "as quick": "8M", "narrow": "2M"}
     seeders = {
         name: scene.stage.node(name).serve("seed", scene.model, "--limit-up", limit)

@@ -1,6 +1,6 @@
-"""A manifest is not trusted because somebody served it: each part of one forged, each way to meet it.
+"""A peer's manifest is untrusted. The tests forge each part of one, and deliver it in each way.
 
-The true bytes arrive whenever anybody has them, the forged manifest goes, and no honest peer is blamed.
+The true bytes arrive if any peer has them, the forged manifest is dropped, and no honest peer is blamed.
 """
 
 from __future__ import annotations
@@ -105,13 +105,13 @@ def test_beside_a_true_one(scene: Scene) -> None:
 
 
 def test_first(scene: Scene) -> None:
-    """Whom the user named is waited for when the only one who answers lies, and what came until then is kept."""
+    """If the only peer that answers lies, the pull waits for the peers that the user named, and keeps its bytes."""
 
     def check(leecher: Megalfs, manifest: Manifest, forger: str) -> None:
         with proxy(scene.seeder.address, is_closed=True) as late:
             argv = [scene.link(manifest, forger), "--peer", late.address, "-o", "got.bin", "--no-discover"]
             pulling = leecher.start("--verbose", "pull", *argv, "--json")
-            found_out = (f"{manifest.id} is false", f"peer {forger}: ")  # who lacks such bytes hangs up
+            found_out = (f"{manifest.id} is false", f"peer {forger}: ")  # a peer without such bytes hangs up
             wait_until(lambda: any(each in pulling.err for each in found_out), "the forger came to nothing")
             late.open()
             done = pulling.wait()

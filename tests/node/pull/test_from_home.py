@@ -1,4 +1,4 @@
-"""Files between machines whose gateways let nobody in, with a tracker between them that is their relay."""
+"""Pulls between machines behind NAT, with a tracker as their relay."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_what_one_home_serves_others_pull_and_pass_on(lan: Lan) -> None:
     assert len(heard[0]) < LARGE_BYTES // 5, "it passed the relay though the two can meet"
     assert SMALL.encode() not in heard[0]
 
-    # Who pulled it is found by way of the tracker, and reached by way of the relay.
+    # A node that pulled the file is found through the tracker, and reached through the relay.
     bob.start("megalfs seed model --tracker http://hub:7427", until="ctrl-c stops")
     listed = f"curl -s http://localhost:7427/v1/peers/{Link.parse(link).oid}"
     wait_until(lambda: hub.ok(listed).out.count(".megalfs") == 2, "the tracker knows both relayed addresses")

@@ -1,4 +1,4 @@
-"""A blob that nobody has yet: several machines pull it from its origin, and one copy leaves that."""
+"""Several machines pull a blob that no node has yet, and its origin sends one copy."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ IS_LONG = "SIM_SEEDS" in os.environ  # `make sim` sets it
 __all__ = ["lan"]  # a fixture
 
 SIZE = (256 if IS_LONG else 16) * MIB
-RATE = 12 * MIB  # of the origin, to all together
+RATE = 12 * MIB  # the origin's total, to all nodes
 RATE_FIRST = RATE / 24
-# Since all have met. Who gets no core for 2 s is replaced, and what was on its way comes again: `test_sim_growing.py`
-# counts closer.
+# Counted once all nodes have met. A reader that gets no CPU for 2 s is replaced, and its bytes in transit are sent
+# again. `test_sim_growing.py` has tighter limits.
 COPIES_MAX = 1.1 if IS_LONG else 1.25
 
 
@@ -46,9 +46,10 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
 
 
 def begin(stage: Stage, origin: Origin, content: bytes, count: int) -> list[Running]:
-    """So many nodes that begin to pull it at once and hear of each other from a tracker; most comes once they have.
+    """Starts `count` pulls at once, which meet through a tracker. Most bytes come after they have met.
 
-    What the origin sent before is not counted: each reads until then, and a busy machine needs long for that.
+    Earlier bytes from the origin are not counted: each node reads for itself until then, and that takes long on a busy
+    machine.
     """
     origin.limiter = RateLimiter(RATE_FIRST)
     tracker = stage.node("tracker").serve("tracker")
@@ -73,7 +74,7 @@ def peers_of(pulling: Running) -> int:
 
 
 def check_done(pulls: list[Running], content: bytes) -> list[int]:
-    """All ended well; how much each read of the origin."""
+    """Checks that all pulls succeeded. Returns how much each read from the origin."""
     read = []
     for pulling in pulls:
         done = pulling.wait()
@@ -91,7 +92,7 @@ def test_four_nodes_take_one_copy(stage: Stage) -> None:
 
 
 def test_who_reads_for_all_is_killed(stage: Stage) -> None:
-    """Another one goes on where nobody has the bytes; the one that was killed finds what it had."""
+    """Another node continues with the bytes that no node has. The killed node recovers what it had."""
     content = random.Random(2).randbytes(SIZE)
     with plain_origin({"/model": content}) as origin:
         pulls = begin(stage, origin, content, 3)

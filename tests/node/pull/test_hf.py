@@ -48,7 +48,7 @@ def machine(tmp_path: Path, hub: StandInHub) -> Iterator[Megalfs]:
 
 
 def machine_of(directory: Path, hub: StandInHub, **environ: str) -> Megalfs:
-    """One whose user's Hub is the stand-in."""
+    """A machine whose user has the stand-in as the Hub."""
     return Megalfs(directory, environ={"HF_ENDPOINT": hub.url, "HF_HOME": str(directory / "hf"), **environ})
 
 
@@ -112,7 +112,7 @@ def test_gated_files_stay_with_who_was_let_in(tmp_path: Path, machine: Megalfs, 
         node = reader.serve("node", "start")
         oid = hub.repositories["models/acme/gated"].files["model.safetensors"].oid
         assert machine.run("pull", oid, "--peer", node.address).code == 3
-        reader.ok("pull", "hf://acme/open", "--no-discover")  # where the same file is for everybody
+        reader.ok("pull", "hf://acme/open", "--no-discover")  # the same file is public there
         machine.ok("pull", oid, "--peer", node.address)
     finally:
         reader.close()

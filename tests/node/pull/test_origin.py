@@ -205,7 +205,7 @@ def test_a_server_that_closes_idle_connections_without_a_word() -> None:
 
 
 def test_a_slow_server_gives_signs_of_life() -> None:
-    """Long before a piece is whole: who hears nothing takes it for silent, and asks for the same again."""
+    """Progress comes long before a piece is whole. Otherwise the origin would seem silent, and be asked again."""
     from megalfs.net import reach
     from megalfs.net.limiter import RateLimiter
     from megalfs.net.webseed import Origin
@@ -298,7 +298,7 @@ def test_an_endless_redirect(scene: Scene) -> None:
 
 
 def test_a_proxy_is_named_when_it_refuses(scene: Scene) -> None:
-    """Who is to blame is the proxy, and who named it is a variable."""
+    """The error names the proxy, and the variable that set it."""
     link = f"megalfs:{scene.oid}?size={len(scene.content)}"
     argv = [link, "--origin", "http://models.example/m"]
     for environ, code, words in (

@@ -75,7 +75,7 @@ def verified(pulling: Running) -> int:
 
 
 def interrupted(scene: Scene, node: Megalfs, *, at: int) -> int:
-    """Pulls from the slow seeder and kills the pull once so many bytes are verified; how many it said."""
+    """Pulls from the slow seeder, kills the pull at this many verified bytes, and returns its last count."""
     pulling = start(node, scene.oid, *scene.slow)
     wait_until(lambda: verified(pulling) >= at, f"{at} bytes verified")
     pulling.kill()
@@ -139,7 +139,7 @@ def partial_of(node: Megalfs) -> tuple[Path, Path]:
 
 @pytest.mark.parametrize(("loss", "code"), [("killed", 5), ("removed", 3)])
 def test_the_last_source_is_lost(scene: Scene, loss: str, code: int) -> None:
-    """Nobody is left to ask: what came stays, the error says so, and the same command goes on."""
+    """No source is left. The received bytes stay, the error says so, and the same command resumes."""
     node, seeder = scene.stage.node("left alone"), scene.stage.node("mortal")
     model = seeder.directory / "model.safetensors"
     model.write_bytes(scene.content)
@@ -159,15 +159,15 @@ def test_the_last_source_is_lost(scene: Scene, loss: str, code: int) -> None:
 
 
 def is_free(port: int) -> bool:
-    """Whether nobody listens there."""
+    """Whether the port is free."""
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) != 0
 
 
 def test_a_lost_source_is_waited_for_longer_than_a_first_one(scene: Scene) -> None:
-    """The only seeder restarts: that takes longer than anybody waits for a peer that never was there."""
+    """The only seeder restarts. That takes longer than a pull waits for a peer that it has never reached."""
     seeder = scene.stage.node("restarts")
-    # Below the ports that clients get: one that dials it while nobody listens could be given that very port.
+    # Below the ephemeral ports: a client that dials a closed port among them could be given that same port.
     address = next(f"127.0.0.1:{port}" for port in range(20_000, 30_000) if is_free(port))
     first = seeder.serve("seed", scene.model, "--limit-up", "8M", listen=address)
     node = scene.stage.node("patient")
@@ -224,7 +224,7 @@ def test_git_does_not_take_a_partial(scene: Scene) -> None:
 
 
 def test_a_garbage_sidecar(scene: Scene) -> None:
-    """Nothing it says is believed; every piece of the partial is looked at."""
+    """The sidecar is not trusted, so every piece of the partial is checked."""
     node = scene.stage.node("garbage")
     before = interrupted(scene, node, at=8 * MIB)
     _, state = partial_of(node)

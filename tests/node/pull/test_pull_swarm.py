@@ -50,7 +50,7 @@ def start(scene: Scene, node: Megalfs, *argv: object) -> Running:
 
 
 def finished(scene: Scene, node: Megalfs, pulling: Running) -> Done:
-    """Its end, which must be a good one."""
+    """Waits for the pull, which must succeed."""
     done = pulling.wait()
     assert done.code == 0, done.err
     assert (node.directory / "got.bin").read_bytes() == scene.content
@@ -59,7 +59,7 @@ def finished(scene: Scene, node: Megalfs, pulling: Running) -> Done:
 
 
 def from_others(done: Done, seeder: Running) -> int:
-    """Bytes that came from anybody but the seeder."""
+    """Bytes from sources other than the seeder."""
     by_peer: dict[str, int] = done.records[-1]["bytes_by_peer"]  # type: ignore[assignment]
     return sum(count for name, count in by_peer.items() if name != seeder.address)
 
@@ -91,7 +91,7 @@ def test_who_cannot_be_reached_serves_over_what_it_dialled(scene: Scene) -> None
     port = free_port()
     two = start(scene, open_, scene.link, "--listen", f"127.0.0.1:{port}", "--linger", "6")
     wait_until(lambda: verified(two) > 0, "the open one has begun")
-    # Nobody can dial it: it says that it listens where nobody does.
+    # The leecher cannot be dialled, since it advertises a closed port.
     argv = [scene.link, "--peer", f"127.0.0.1:{port}", "--advertise", "127.0.0.1:9"]
     one = start(scene, hidden, *argv)
     done = finished(scene, open_, two)
@@ -100,7 +100,7 @@ def test_who_cannot_be_reached_serves_over_what_it_dialled(scene: Scene) -> None
 
 
 def test_two_leechers_that_never_meet(scene: Scene) -> None:
-    """What the seeder gave one of them spreads to nobody: it must go to the other, not to the same one again."""
+    """A run granted to one leecher cannot spread. The seeder must send it to the other, not the same one."""
     nodes = [scene.stage.node(f"apart {number}") for number in range(2)]
     pulls = [start(scene, node, scene.link, "--listen", "127.0.0.1:0") for node in nodes]
     for node, pulling in zip(nodes, pulls, strict=True):

@@ -1,4 +1,4 @@
-"""Every form of TARGET, whose word about a name is followed, and what a pull will not overwrite."""
+"""Every form of TARGET, which keys are trusted for a name, and what a pull will not overwrite."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_a_pointer_with_the_wrong_size_is_not_filled(scene: Scene) -> None:
     before = path.read_bytes()
     done = leecher.run("pull", path, *scene.peer, "--no-discover", "--json", "--wait-peers", "1")
     error = error_of(done, 4)
-    assert error["rejected"] == {}  # who sends the right bytes is not to blame
+    assert error["rejected"] == {}  # a peer with the right bytes is not blamed
     assert path.read_bytes() == before
     assert litter(leecher.directory) == []
 
@@ -247,7 +247,7 @@ def test_a_new_version_takes_away_what_the_old_one_had(new_node: Callable[[str],
     found = sorted(path.relative_to(got).as_posix() for path in got.rglob("*") if path.is_file())
     assert found == ["edited", "kept", "mine", "turns/into"]
     assert (got / "edited").read_text() == "my work"
-    # Nobody is there any more: a name is a name, and nothing done is no success.
+    # No peer is left. The target is still read as a name, and a pull that did nothing fails.
     server.stop()
     assert leecher.run(*argv, "--wait-peers", "1").code == 5
     assert leecher.run("pull", "bert", "--no-discover").code == 3
@@ -295,7 +295,7 @@ def test_missing_parent_directories_are_made(
 
 @pytest.mark.parametrize("name", ["tiny.json", "sharded"])
 def test_a_stranger_chooses_no_name_with_a_dot(scene: Scene, name: str) -> None:
-    """~/.profile and ~/.ssh would be obeyed: such a name needs the user's own word."""
+    """Programs obey ~/.profile and ~/.ssh, so the user must give such a name explicitly."""
     leecher = scene.stage.node("dot")
     link = str(scene.records[name]["link"]).replace(f"name={name}", "name=.profile")
     assert "name=.profile" in link
@@ -322,7 +322,7 @@ def test_a_tree_brings_no_repository(scene: Scene, path: str) -> None:
 def test_a_directory_that_is_swapped_for_a_link_meanwhile(
     new_node: Callable[[str], Megalfs], size: int
 ) -> None:
-    """Who may write in the target would have files written outside of it."""
+    """Otherwise a user with write access to the target could have files written outside it."""
     node, leecher = new_node("publisher"), new_node("leecher")
     for number in range(6):
         folder = node.directory / "tree" / f"d{number}"
@@ -461,7 +461,7 @@ def test_a_name_under_another_key_than_asked_for(scene: Scene, names: Names) -> 
 
 
 def test_a_trusted_key_does_not_forbid_others(scene: Scene, names: Names) -> None:
-    """trusted_keys adds to whom we believe; only --key narrows it."""
+    """trusted_keys adds trusted keys. Only --key narrows them."""
     leecher = scene.stage.node("trusts one", MEGALFS_TRUSTED_KEYS=names.one_key)
     assert pull_name(leecher, "--peer", names.two.address).code == 0
     assert got(leecher) == b"secon"
@@ -514,7 +514,7 @@ def test_a_named_tree_after_an_interrupted_pull(scene: Scene) -> None:
     assert (leecher.directory / "sharded" / "a.bin").read_bytes() == b"a" * 100_000
 
 
-# What stands at the target.
+# Existing files at the target.
 
 
 def test_an_unknown_file_is_kept_without_force(scene: Scene) -> None:

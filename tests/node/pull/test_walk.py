@@ -1,4 +1,4 @@
-"""Whoever follows `megalfs pull OID` from argv to the name meets the files in the order that DESIGN.md has."""
+"""`megalfs pull OID` enters the source files in the order of DESIGN.md, from argv to the final name."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from processes import REPOSITORY, Megalfs
 
-# Prints each file of megalfs when the first function of it is called; class bodies and modules are no calls.
+# Prints each file of megalfs when its first function is called. Class bodies and modules do not count.
 FOLLOW = """
 import os, sys, threading
 from megalfs import cli

@@ -27,7 +27,7 @@ Makers = tuple[Callable[..., P2pNode], Callable[..., P2pNode]]
 def pair(
     request: pytest.FixtureRequest, last: Path, tmp_path: Path
 ) -> Iterator[tuple[Callable[..., P2pNode], Callable[..., P2pNode]]]:
-    """Makes nodes by name: of the version that gives, and of the one that takes."""
+    """Makes nodes by name, in the sender's version and in the receiver's."""
     made = []
 
     def maker(version: str) -> Callable[..., P2pNode]:
@@ -53,7 +53,7 @@ def content(node: Megalfs, version: int) -> None:
 def test_machines_of_both_keep_a_model(
     pair: Makers,
 ) -> None:
-    """Pulls, names, trackers, wishes and the fleet."""
+    """Pulls, names, trackers, subscriptions and the fleet."""
     gives, takes = pair
     store, head = gives("store"), takes("head").megalfs
     tracker = f"http://{head.serve('tracker').address}"
@@ -98,7 +98,7 @@ def test_repositories_between_both(pair: Makers) -> None:
 
 
 def test_a_root_of_the_last_version_is_taken_over(last: Path, tmp_path: Path) -> None:
-    """The node is stopped, the package replaced, the node started: what it had is there, and is served; and back."""
+    """A node keeps and serves its content across a stop, an upgrade and a start, and across the downgrade."""
     node = Megalfs(tmp_path / "node", environ={"PYTHONPATH": str(last)})
     try:
         content(node, 1)

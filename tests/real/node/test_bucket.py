@@ -1,4 +1,4 @@
-"""A cluster starts from a bucket, on a real S3 server: whoever filled it is gone."""
+"""A cluster starts from a bucket on a real S3 server, after the node that filled it is gone."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_cluster_starts_from_a_bucket(new_node: Callable[[str], Megalfs], s3: 
 
 
 def test_a_bucket_that_others_filled(megalfs: Megalfs, s3: str) -> None:
-    """Files under their names, as `aws s3 sync` leaves them; and a bucket that lets nobody in."""
+    """Files under their names, as `aws s3 sync` leaves them; and a bucket that denies all access."""
     data = Random(1).randbytes(200_000)
     client = boto3.client("s3", endpoint_url=s3, region_name="us-east-1", **ARGUMENTS)
     client.put_object(Bucket="models", Key="team/model.bin", Body=data)
@@ -119,7 +119,7 @@ def test_what_changes_while_it_is_sent_is_not_there(
 
 
 class Instance(BaseHTTPRequestHandler):
-    """Tells programs on an EC2 instance who they are, as the documentation of IMDSv2 has it."""
+    """Stands in for the EC2 metadata service, following the documentation of IMDSv2."""
 
     def do_PUT(self) -> None:
         self.answer("token")
@@ -140,7 +140,7 @@ class Instance(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def log_message(self, *_: object) -> None:
-        """Not of interest."""
+        """Logs nothing."""
 
 
 def test_the_role_of_an_instance_opens_it(megalfs: Megalfs, s3: str) -> None:

@@ -32,7 +32,7 @@ def test_names_of_others_are_text_on_the_page(megalfs: Megalfs) -> None:
 
 
 def test_the_page_fits_desks_and_phones(megalfs: Megalfs) -> None:
-    """By day and by night. The pictures stay in the test's directory, for whoever changes the page."""
+    """In light and dark mode. The screenshots stay in the test's directory, for work on the page."""
     for name in ("llama-4-scout", "minilm"):
         (megalfs.directory / name).write_bytes(name.encode() * 1_000_000)
         megalfs.ok("publish", name, "--name", name)

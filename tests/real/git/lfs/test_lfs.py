@@ -86,7 +86,7 @@ def test_a_fresh_clone_needs_nothing_but_the_install(new_person: NewPerson) -> N
     for name, data in files.items():
         assert (clone / name).read_bytes() == data
     assert bob.git("status", "--porcelain", cwd=clone) == ""
-    # A linked work tree has its objects in the common directory; a new version comes from whoever has it.
+    # A linked work tree has its objects in the common directory. A new version comes from any peer with it.
     bob.commit(clone, {"a.bin": content(1, 3_000_000) + b"more"})
     bob.git("push", "origin", "main", cwd=clone)
     bob.git("worktree", "add", "-q", "--detach", "../tree", "HEAD~1", cwd=clone)
@@ -166,7 +166,7 @@ def test_one_object_that_nobody_has(new_person: NewPerson) -> None:
     assert ann.address in message
     assert "git lfs push --all" in message
     assert "EOF" not in done.err
-    # Once somebody has it, the same command completes.
+    # Once a peer has the object, the same command completes.
     ann.ok("publish", work / "3.bin")
     bob.git("lfs", "pull", cwd=clone)
     assert (clone / "3.bin").read_bytes() == files["3.bin"]
@@ -299,7 +299,7 @@ def until_complete(out: IO[bytes]) -> Iterator[dict[str, Any]]:
 
 
 def test_progress_is_told_while_a_file_comes(new_person: NewPerson) -> None:
-    """Spoken to as git-lfs does: something at once, then all along, never backwards, the size at the end."""
+    """Drives the agent as git-lfs does. Progress starts at once, continues, never falls, and ends at the size."""
     ann, bob = new_person("ann", MEGALFS_LIMIT_UP="4M").install(), new_person("bob").install()
     work, data = ann.new_repository(), content(15, 8_000_000)
     ann.commit(work, {"a.bin": data})
@@ -383,9 +383,9 @@ def test_a_large_object_is_synced_after_git_lfs_has_it(new_person: NewPerson) ->
 
 
 def test_a_trusted_signature_saves_our_proof(new_person: NewPerson) -> None:
-    """As `pull`: git-lfs hashes every object again, so ours would be the second hash of a second hash.
+    """As in `pull`, the proof is skipped: git-lfs hashes every object again anyway.
 
-    A manifest whose chaining state is wrong shows who looked: only who proves finds it out.
+    A manifest with a wrong chaining state shows whether the proof ran, since only the proof detects it.
     """
     ann = new_person("ann").install()
     key = ann.ok("auth", "init").out.strip()
@@ -435,7 +435,7 @@ def test_git_never_waits_for_the_node(new_person: NewPerson) -> None:
     ann.commit(work, {"a.bin": content(11, 50_000)})
     started = time.monotonic()
     ann.git("push", "origin", "main", cwd=work)
-    assert time.monotonic() - started < 25  # git waits 30 s for a stderr that somebody holds open
+    assert time.monotonic() - started < 25  # git waits 30 s for a stderr that is held open
     assert ann.node is not None
     pid = ann.node["owner"]["pid"]  # type: ignore[index]
     held = [entry.readlink() for entry in Path(f"/proc/{pid}/fd").iterdir() if entry.name in {"0", "1", "2"}]
@@ -444,7 +444,7 @@ def test_git_never_waits_for_the_node(new_person: NewPerson) -> None:
 
 
 def test_objects_have_the_modes_that_git_gives_its_own(new_person: NewPerson) -> None:
-    """The user's umask, or who else the repository is shared with."""
+    """The mode follows the user's umask, or the repository's sharing setting."""
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository()
     ann.commit(work, {"a.bin": content(1, 10_000), "b.bin": content(2, 2_000_000)})

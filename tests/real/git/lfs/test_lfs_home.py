@@ -1,4 +1,4 @@
-"""A push that means that somebody else has it: homes that are nodes, reached over what the pusher dialled."""
+"""A push succeeds once the home node has the objects. The home uses the connection that the pusher opened."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["new_person"]
 
 pytestmark = requires_git_lfs
 NewPerson = Callable[..., Person]
-# Nobody can dial back: the home sees 127.0.0.1 and our port, and nothing listens there.
+# The home cannot dial back: it sees 127.0.0.1 and our port, and nothing listens there.
 BEHIND_NAT = {"MEGALFS_LISTEN": "127.0.0.2:0"}
 
 
@@ -43,7 +43,7 @@ def test_from_behind_nat_only_missing_chunks_travel(new_person: NewPerson) -> No
     ann.commit(work, {"a.bin": changed})
     ann.git("push", "origin", "main", cwd=work)
     assert len(data) < received(node) < len(data) + 2_200_000
-    # Her node is gone; the home has her signature too, for whoever trusts her key.
+    # Her node is gone. The home also has her signature, for clients that trust her key.
     ann.kill_node()
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     assert (bob.directory / "clone/a.bin").read_bytes() == changed
@@ -81,7 +81,7 @@ def cut_off(new_person: NewPerson) -> Iterator[Push]:
 
 
 def test_a_push_goes_on_where_the_home_was_killed(new_person: NewPerson) -> None:
-    """The first push fails, in words; the second sends what is missing."""
+    """The first push fails with a message. The second sends what is missing."""
     with cut_off(new_person) as push:
         assert push.git.wait(60) != 0
     said = (push.ann.directory / "git-running.log").read_text()

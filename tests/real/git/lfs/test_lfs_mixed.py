@@ -21,7 +21,7 @@ NewPerson = Callable[..., Person]
 
 
 def plain_repository(person: Person) -> Path:
-    """A work tree that tracks `*.bin`, with a bare remote, as anybody makes it."""
+    """An ordinary work tree that tracks `*.bin`, with a bare remote."""
     person.git("init", "-q", "--bare", person.directory / "work.git")
     person.git("init", "-q", "work")
     work = person.directory / "work"
@@ -31,7 +31,7 @@ def plain_repository(person: Person) -> Path:
 
 
 def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path) -> None:
-    """Who has no megalfs notices nothing; locks are where they were; nothing that was pushed is lost to anybody."""
+    """Users without megalfs notice nothing. Locks stay in place, and every user gets all pushed objects."""
     server, tracker = new_person("server").serve("node", "start"), new_person("tracker").serve("tracker")
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
     work, old, new = plain_repository(ann), content(1, 300_000), content(2, 200_000)
@@ -55,7 +55,7 @@ def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path)
     assert "a.bin" in eve.git("lfs", "locks", cwd=clones[1])
     assert "a.bin" in ann.git("lfs", "locks", cwd=work)
     assert "Unlocked a.bin" in bob.git("lfs", "unlock", "a.bin", cwd=clones[0])
-    # Who begins with megalfs elsewhere, and has a clone that lacks nothing, keeps his locks.
+    # A user who starts with megalfs elsewhere, and has a complete clone, keeps the locks.
     eve.install()
     assert "type that again" in eve.try_git("lfs", "lock", "a.bin", cwd=clones[1]).err
     assert "Locked a.bin" in eve.git("lfs", "lock", "a.bin", cwd=clones[1])
@@ -114,7 +114,7 @@ def test_a_push_reaches_the_server_of_its_remote(named: str, remote: str, expect
 
 
 def test_commits_from_before_the_repository_asked_for_megalfs(new_person: NewPerson, tmp_path: Path) -> None:
-    """With a remote that is no LFS server, where no old commit says where its files are."""
+    """The remote is not an LFS server, and no old commit says where its files are."""
     tracker = new_person("tracker").serve("tracker")
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
     work, versions = plain_repository(ann), [content(seed, 150_000) for seed in range(3)]
@@ -143,7 +143,7 @@ def test_commits_from_before_the_repository_asked_for_megalfs(new_person: NewPer
     # Locks need a server: here the tracker keeps them.
     assert "Locked a.bin" in bob.git("lfs", "lock", "a.bin", cwd=bob.directory / "clone")
     assert "a.bin" in ann.git("lfs", "locks", cwd=work)
-    # git-lfs asks only the remote for an old commit, and that may have no object: `megalfs pull` tells it whom to ask.
+    # For an old commit git-lfs asks only the remote, which may lack the object. `megalfs pull` gives it a source.
     (ann.directory / "work.git/lfs").rename(tmp_path / "lfs")
     late = new_person("late").install()
     old = late.directory / "old"

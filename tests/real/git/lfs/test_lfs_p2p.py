@@ -191,7 +191,7 @@ def has_copy(person: Peer, files: dict[str, bytes]) -> bool:
 
 
 def test_a_copy_has_the_large_files_too(new: New) -> None:
-    """Nobody ever cloned; the owner is killed; who comes then gets everything from the node that kept a copy."""
+    """The owner is killed before any clone. A later client gets everything from the node that kept a copy."""
     ann = new("ann").with_node()
     work = ann.repository(FILES)
     ann.git("branch", "other", cwd=work)
@@ -201,7 +201,7 @@ def test_a_copy_has_the_large_files_too(new: New) -> None:
     bob = new("bob").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
     wait_until(lambda: has_copy(bob, files), "what both branches name")
     ann.node_running.kill()
-    # By the copy's own key, by somebody who runs no node.
+    # A user without a node clones by the copy's own key.
     carol = new("carol")
     carol.git("clone", "-q", f"{bob.url()}?addr={bob.addr}", "clone")
     assert (carol.directory / "clone" / "a.bin").read_bytes() == FILES["a.bin"]
@@ -209,7 +209,7 @@ def test_a_copy_has_the_large_files_too(new: New) -> None:
     carol.git("checkout", "-q", "other", cwd=carol.directory / "clone")
     assert (carol.directory / "clone" / "dir/b.bin").read_bytes() == FILES["dir/b.bin"]
     assert carol.git("lfs", "fsck", cwd=carol.directory / "clone").strip() == "Git LFS fsck OK"
-    # By the owner's key, by somebody whose node knows the copy.
+    # A user whose node knows the copy clones by the owner's key.
     dave = new("dave").with_node("--bootstrap-node", f"{bob.key}@{bob.addr}")
     wait_until(lambda: "work" in dave.run("repo", "list").out, "known")
     assert "is away" in dave.git("clone", ann.url(), "clone")
@@ -255,7 +255,7 @@ def knows_both(person: Peer) -> bool:
 
 
 def test_over_http_git_lfs_alone_is_enough(new: New, new_person: Callable[..., Person]) -> None:
-    """`git clone http://node/work.git`, by somebody without megalfs: the node is the LFS server."""
+    """A user without megalfs runs `git clone http://node/work.git`. The node is the LFS server."""
     ann, dan = new("ann").with_node(), new_person("dan")
     ann.share(ann.repository(FILES))
     dan.git("clone", "-q", f"http://{ann.node_running.address}/work.git", "clone")
@@ -275,7 +275,7 @@ def test_a_closed_swarm_answers_its_members_only(new: New) -> None:
 
 
 def test_large_files_of_a_private_repository_are_for_its_readers_at_once(new: New) -> None:
-    """Whoever knows the SHA-256 gets nothing from the owner or from who pushed, also after a restart."""
+    """The SHA-256 alone gets nothing from the owner or the pusher, also after a restart."""
     ann = new("ann")
     bob, carol, eve = new("bob"), new("carol"), new("eve")
     bare = ann.directory / "work.git"
@@ -315,7 +315,7 @@ NO_FILES = {"GIT_LFS_SKIP_SMUDGE": "1"}
 
 
 def is_given(node: Peer, data: bytes) -> bool:
-    """Whether somebody without a key, who knows the SHA-256, gets a file of a node."""
+    """Whether a client with the SHA-256 and no key gets a file from a node."""
     url = f"http://127.0.0.1:{node.node_running.ready['port']}/v1/file/{oid_of(data)}"
     try:
         with urllib.request.urlopen(url, timeout=10) as answer:
@@ -370,7 +370,7 @@ def test_pulling_pruning_and_uploads_over_http_keep_it_private(new: New) -> None
     assert {name: (clone / name).read_bytes() for name in FILES} == FILES
     assert not any(is_given(node, data) for node in (ann, bob) for data in FILES.values())
 
-    # The reader's copy counts for the owner, who may let his own go.
+    # The reader's copy counts for the owner, who may then delete the local one.
     bob.commit(clone, {"a.bin": content(9, 5000)})
     assert "removed" in bob.ok("lfs", "prune", "--verify-swarm", "--min-copies", 1, cwd=clone).err
 
@@ -396,14 +396,14 @@ def batch(node: Peer, operation: str, data: bytes) -> dict[str, Any]:
 
 
 def asks(node: Peer, data: bytes) -> bool:
-    """Whether a stranger gets a file of a shared repository, who knows its SHA-256 and asks as git-lfs does."""
+    """Whether a stranger with the SHA-256 gets a file of a shared repository by asking as git-lfs does."""
     is_offered = "actions" in batch(node, "download", data)
     assert is_offered == is_given(node, data)
     return is_offered
 
 
 def test_a_large_file_that_no_branch_names_stays_where_it_is(new: New) -> None:
-    """It may be of a stash, or taken back, before or after somebody got it."""
+    """The file may belong to a stash, or be withdrawn before or after a client got it."""
     ann, eve = new("ann"), new("eve")
     old, stashed, hasty = (content(seed, 50_000) for seed in (1, 2, 3))
     work = ann.repository({"a.bin": old})

@@ -55,7 +55,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     bob.git("clone", "-q", ann.directory / "work.git", "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
     done = bob.ok("pull", ".", "--json", cwd=clone)
     assert f"{s3}/models/team/{oid_of(changed)}" in done.out
-    assert "X-Amz" not in done.out + done.err  # who has a signed URL may read
+    assert "X-Amz" not in done.out + done.err  # a signed URL grants read access
     assert (clone / "a.bin").read_bytes() == changed
     # What the bucket has is not sent again: a push of everything, from a root that knows nothing.
     shutil.rmtree(ann.root)

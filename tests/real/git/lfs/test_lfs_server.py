@@ -153,7 +153,7 @@ def test_what_somebody_else_has_locked_is_not_pushed(new_person: NewPerson) -> N
 
 @requires_git_lfs
 def test_an_allow_list_and_a_token(new_person: NewPerson) -> None:
-    """A node that answers only to listed keys: who has no key, but a token, reads, writes and locks with it."""
+    """On a node with an access list, a client with a token and no key can read, write and lock."""
     listed = new_person("listed").ok("auth", "init").out.strip()
     node = new_person("node", MEGALFS_ALLOW_KEYS=listed)
     server = node.serve("node", "start")
@@ -202,7 +202,7 @@ def test_an_allow_list_and_a_token(new_person: NewPerson) -> None:
 
 @requires_git_lfs
 def test_hybrid_mode_moves_only_chunks_that_the_server_lacks(new_person: NewPerson) -> None:
-    """The server offers `megalfs` to whoever has it; one without it clones all the same."""
+    """The server offers `megalfs` to clients that have it. Other clients can still clone."""
     node = new_person("node")
     server = node.serve("node", "start")
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
@@ -316,7 +316,7 @@ def test_a_push_that_nobody_could_find_fails(new_person: NewPerson) -> None:
 
 @requires_git_lfs
 def test_the_server_that_a_repository_had_is_an_origin(new_person: NewPerson) -> None:
-    """A team turns megalfs on: who clones needs no peer, and becomes one."""
+    """A team turns megalfs on. A clone needs no peer, and becomes one."""
     server = new_person("node").serve("node", "start")
     ann, bob, eve = new_person("ann"), new_person("bob").install(), new_person("eve").install()
     work, data = repository(ann, server), content(8, 900_000)
@@ -337,7 +337,7 @@ def test_the_server_that_a_repository_had_is_an_origin(new_person: NewPerson) ->
 
 
 class CountingServer(BaseHTTPRequestHandler):
-    """An LFS server that has objects, and counts the questions for them."""
+    """An LFS server that has objects, and counts the requests for them."""
 
     protocol_version = "HTTP/1.1"
     objects: ClassVar[dict[str, bytes]] = {}
@@ -368,7 +368,7 @@ class CountingServer(BaseHTTPRequestHandler):
 
 @requires_git_lfs
 def test_many_small_files_of_a_server_are_few_questions(new_person: NewPerson) -> None:
-    """One that is wrong there is asked for again, and named; the others come."""
+    """An object that is corrupt on the server is requested again, and reported. The others arrive."""
     ann, bob = new_person("ann"), new_person("bob").install()
     files = {f"{number}.bin": content(100 + number, 1000 + number) for number in range(120)}
     CountingServer.objects |= {oid_of(data): data for data in files.values()}
@@ -401,7 +401,7 @@ def test_many_small_files_of_a_server_are_few_questions(new_person: NewPerson) -
 
 
 class BusyServer(BaseHTTPRequestHandler):
-    """An LFS server that sends everybody away once, and says until when."""
+    """An LFS server that refuses each request once, and says when to retry."""
 
     objects: ClassVar[dict[str, bytes]] = {}
     asked: ClassVar[list[str]] = []
@@ -462,7 +462,7 @@ def prune(person: Person, work: Path) -> Done:
 
 @requires_git_lfs
 def test_the_server_vouches_only_for_what_it_has(new_person: NewPerson) -> None:
-    """`git lfs prune --verify-remote` deletes the last copy on its word."""
+    """`git lfs prune --verify-remote` trusts the server's answer, and deletes the last copy."""
     node, ann, bob = new_person("node"), new_person("ann"), new_person("bob")
     published, data = (
         node.directory / "own.bin",
@@ -473,7 +473,7 @@ def test_the_server_vouches_only_for_what_it_has(new_person: NewPerson) -> None:
     work = repository(ann, server)
     ann.commit(work, data)
     ann.git("push", "-q", "origin", "main", cwd=work)
-    # Whoever runs the node moves his own file: what was pushed is the node's to keep.
+    # The node's operator moves a file of their own. The node must still keep what was pushed.
     published.unlink()
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     assert (bob.directory / "clone/own.bin").read_bytes() == data["own.bin"]
@@ -495,14 +495,14 @@ def test_the_server_vouches_only_for_what_it_has(new_person: NewPerson) -> None:
 
 @requires_git_lfs
 def test_the_last_copy_is_not_pruned(new_person: NewPerson) -> None:
-    """git-lfs takes it for a proof that an agent starts; ours starts when somebody else has the objects."""
+    """git-lfs treats an agent's start as proof. Our agent starts only if another node has the objects."""
     tracker = new_person("tracker").serve("tracker")
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository(tracker=f"http://{tracker.address}")
     data = {"a.bin": content(1, 5000), "b.bin": content(2, 400_000)}
     ann.commit(work, data)
     ann.git("push", "-q", "origin", "main", cwd=work)
-    # as of a host that keeps no large files
+    # like a host that keeps no large files
     shutil.rmtree(ann.directory / "work.git/lfs", ignore_errors=True)
     ann.git("rm", "-q", *data, cwd=work)
     ann.git("commit", "-qm", "nothing", cwd=work)

@@ -47,7 +47,7 @@ def test_uninstall_leaves_the_configuration_as_it_was(new_person: NewPerson, fla
 
 @requires_git_lfs
 def test_other_remotes_keep_their_transfers(new_person: NewPerson) -> None:
-    """Only a URL that is spelled as nobody else does leads to the agent."""
+    """Only the unusual spelling `httpS://` selects the agent."""
     ann = new_person("ann").install()
     ann.git("init", "-q", "repo")
     cwd = ann.directory / "repo"
@@ -78,7 +78,7 @@ def test_init_repo(new_person: NewPerson) -> None:
     head = ann.git("rev-parse", "HEAD", cwd=work)
     ann.ok("lfs", "init-repo", cwd=work)
     assert ann.git("rev-parse", "HEAD", cwd=work) == head
-    # A home is where everybody may look, and where this clone pushes.
+    # A home is where all clones may fetch, and where this clone pushes.
     home = "s3://models/team"
     ann.ok("lfs", "init-repo", "--home", home, cwd=work)
     assert RepositoryFile.parse(committed.read_text()).servers == (home,)
@@ -95,7 +95,7 @@ def test_init_repo(new_person: NewPerson) -> None:
     assert ann.run("lfs", "init-repo", "--name", "../x", cwd=work).code == 2
     assert ann.run("lfs", "init-repo", "--peer", "169.254.169.254:80", cwd=work).code == 2
     assert ann.run("lfs", "init-repo", cwd=ann.directory).code == 3
-    # Another server only when that is said. A node stands in for one; without any the URL says what is missing.
+    # The server changes only on request. A node can stand in for one. With neither, the URL says what is missing.
     ann.ok("lfs", "init-repo", "--server", "http://127.0.0.1:8/x/info/lfs", "--force", cwd=work)
     assert url() == "httP://127.0.0.1:8/x/info/lfs"
     ann.git("remote", "remove", "origin", cwd=work)
@@ -109,7 +109,7 @@ def test_init_repo(new_person: NewPerson) -> None:
 @requires_git_lfs
 @pytest.mark.parametrize("is_lfs", [True, False])
 def test_a_server_that_only_ssh_names_stays_the_server(new_person: NewPerson, is_lfs: bool) -> None:
-    """As of a Gitea on a port of its own: nobody listens where git-lfs would look for one without ssh."""
+    """Like a Gitea on its own port: nothing listens where git-lfs would look without ssh."""
     ann = new_person("ann")
     ssh = ann.directory / "ssh"
     ssh.write_text(
@@ -228,7 +228,7 @@ def recorder(location: str | None = None) -> Iterator[tuple[str, list[bytes]]]:
 
 @requires_git_lfs
 def test_peers_of_a_repository_are_asked_as_strangers(new_person: NewPerson) -> None:
-    """Who does not prove that he is a node learns nothing, not even our key, and leads us nowhere."""
+    """A server that does not prove to be a node learns nothing, not even our key, and cannot redirect us."""
     with recorder() as (inside, asked_inside), recorder(f"http://{inside}/secret") as (outside, asked):
         ann = new_person("ann").install()
         work = ann.new_repository(peer=outside)
@@ -238,14 +238,14 @@ def test_peers_of_a_repository_are_asked_as_strangers(new_person: NewPerson) -> 
         assert done.code != 0
         assert ".megalfs.toml in the work tree" in done.err
         assert asked
-        # TLS, whose first words say nothing of us, or nothing at all.
+        # Each connection sent nothing, or a first TLS message that does not identify us.
         assert all(each[:1] in {b"\x16", b""} for each in asked), asked
         assert asked_inside == []
 
 
 @requires_git_lfs
 def test_a_storage_that_cannot_be_written_is_said_in_words(new_person: NewPerson) -> None:
-    """A full disk, a repository of somebody else: git-lfs says only `EOF` of an agent that ends."""
+    """A full disk, or another user's repository. git-lfs reports only `EOF` when an agent exits."""
     ann = new_person("ann").install()
     work = ann.new_repository()
     ann.commit(work, {"a.bin": content(1, 10_000)})

@@ -22,7 +22,7 @@ __all__ = ["new_person"]
 pytestmark = requires_git_lfs
 NewPerson = Callable[..., Person]
 FILES = {"a.bin": content(1, 900_000), "data/b.bin": content(2, 70_000), "data/run.bin": content(3, 5_000)}
-# A filter that fails whenever git asks it: what git shows then, it knew without looking into files.
+# A filter that always fails, so git's output shows what git knows without reading files.
 NO_FILTER = ("-c", "filter.lfs.process=", "-c", "filter.lfs.clean=false", "-c", "filter.lfs.required=true")
 
 
@@ -51,11 +51,11 @@ def test_pull_does_what_git_lfs_pull_does(new_person: NewPerson) -> None:
     assert objects_in(clone / ".git") == {oid_of(data) for data in FILES.values()}
     assert bob.git(*NO_FILTER, "status", "--porcelain", cwd=clone) == ""
     bob.git("lfs", "fsck", cwd=clone)
-    # As after `git lfs pull`: megalfs brought nothing, and `data` is no name.
+    # As after `git lfs pull`: megalfs fetched nothing, and `data` is not a published name.
     shutil.rmtree(bob.root / "places")
     bob.ok("repair")
     bob.ok("pull", "data", cwd=clone)
-    # git-lfs has them now: another branch and back, with nobody to ask.
+    # git-lfs has the objects now, so switching branches and back needs no source.
     ann.kill_node()
     bob.git("checkout", "-q", "HEAD~1", cwd=clone)
     bob.git("checkout", "-q", "main", cwd=clone)
@@ -111,11 +111,11 @@ def test_prune_removes_only_what_others_show(new_person: NewPerson) -> None:
     ann.git("push", "-q", "origin", "main", cwd=work)
     held = objects_in(work / ".git")
     ann.git("config", "megalfs.peer", bob.address, cwd=work)
-    ann.git("config", "--add", "megalfs.peer", ann.address, cwd=work)  # this node itself is no copy
+    ann.git("config", "--add", "megalfs.peer", ann.address, cwd=work)  # this node does not count as a copy
     prune = ("lfs", "prune", "--verify-swarm", "--min-copies")
     assert "would remove 1 of 3" in ann.ok(*prune, 1, "--dry-run", cwd=work).err
     assert "removed 0 of 3" in ann.ok(*prune, 2, cwd=work).err
-    # One wrong byte in the other copy: this small, every piece is drawn.
+    # One wrong byte in the other copy. The file is so small that every piece is sampled.
     copy = bob.root / "lfs" / oid_of(FILES["a.bin"])
     flip(copy, 700_000)
     assert "would remove 0 of 3" in ann.ok(*prune, 1, "--dry-run", cwd=work).err
@@ -162,7 +162,7 @@ def test_an_index_of_every_kind(new_person: NewPerson, version: int, object_form
 
 
 def test_an_index_is_younger_than_its_entries(tmp_path: Path) -> None:
-    """Of the same second, git would read every file again: on a file system's clock that second ends late."""
+    """git rereads files from the same second as the index. On a file system's clock that second ends late."""
     index = tmp_path / "index"
     index.touch()
     second = int(index.stat().st_mtime)

@@ -1,4 +1,4 @@
-"""A Nostr relay of others has a repository's issues, readable by other programs, and brings what these write."""
+"""A third-party Nostr relay carries a repository's issues to other programs, and brings their notes back."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_patches_of_other_programs(ann: P2pNode, relay: Relay) -> None:
 
 
 def test_commits_that_lie_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path) -> None:
-    """Bob offers what he has pushed to a server: where that is, is his word; the commit is the one that he signed."""
+    """Bob offers a commit that he pushed to a server. The location is only his claim; the commit is signed."""
     work = ann.repository()
     ann.share(work)
     bob = P2pNode(tmp_path / "bob", GIT_SSL_NO_VERIFY="1")
@@ -138,7 +138,7 @@ def test_commits_that_lie_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path
     done = ann.megalfs.ok("patch", "merge", offered[:7], cwd=work)
     assert ann.head(work) == tip, done.err
 
-    # His is a fork of hers, as its first commit shows: what is reported there, she hears.
+    # The first commit shows that his repository is a fork of hers, so she gets the reports made there.
     wait_until(lambda: len(ann.megalfs.ok("repo", "list", "--json").records) == 2, "Ann's node knows his")
     fork = ["u", f"p2p://{bob.key}/pack/tiny.git"]
     relay.write(

@@ -66,7 +66,7 @@ def new_gateway(tmp_path: Path, upstream: StandInHub) -> Iterator[NewGateway]:
 
 @pytest.fixture
 def cluster(new_gateway: NewGateway, tmp_path: Path) -> Iterator[Cluster]:
-    """So many nodes of one cluster, which tell one tracker."""
+    """Starts several nodes of one cluster, which announce to one tracker."""
     tracker = Megalfs(tmp_path / "tracker")
 
     def make(count: int, *, owns_tracker: bool = False) -> list[tuple[Running, HfClient]]:
@@ -162,13 +162,13 @@ def test_private_models_are_for_their_owner(
 
 def test_work_goes_on_when_the_hub_is_away(cluster: Cluster, upstream: StandInHub, tmp_path: Path) -> None:
     (anns, ann), (bobs, bob) = cluster(2)
-    guest = hf_client(tmp_path / "guest", f"http://{anns.address}")  # whose cache is no business of the node
+    guest = hf_client(tmp_path / "guest", f"http://{anns.address}")  # the node does not manage this cache
     guest.ok("hf", "download", "acme/minilm")
     missing = "/api/models/acme/minilm/tree/main/additional_chat_templates"  # transformers looks for it
     assert ask(anns.address, missing).status == 404
     upstream.is_down = True
     assert ask(bobs.address, missing).status == 404
-    # What nobody asked yet, and others ask in other words, follows from what is known.
+    # The node derives answers to new or differently phrased requests from what it knows.
     found = ask(bobs.address, "/api/models/acme/minilm/tree/main?recursive=false&expand=false").json()
     assert {entry["path"] for entry in found} == {path.partition("/")[0] for path in FILES}
     (pooling,) = ask(bobs.address, "/api/models/acme/minilm/tree/main/1_Pooling").json()
@@ -241,7 +241,7 @@ def test_what_nobody_has_is_said_while_the_client_listens(
 def test_a_slow_neighbour_that_has_it_is_enough(
     new_gateway: NewGateway, upstream: StandInHub, tmp_path: Path, *, is_ours: bool
 ) -> None:
-    """What ours sends is shown at once, a stranger's in the end; the Hub gives signs of life."""
+    """A cluster peer's bytes are passed on at once, a stranger's at the end. The Hub's keep the client alive."""
     home = Megalfs(tmp_path / "ann")
     home.ok("auth", "new-cluster", "secret")
     secret = str(tmp_path / "ann" / "secret") if is_ours else ""
@@ -320,7 +320,7 @@ def test_a_killed_node_goes_on_where_it_was(new_gateway: NewGateway, upstream: S
 
 
 def test_a_wrong_byte_stays_in_no_cache(new_gateway: NewGateway, upstream: StandInHub) -> None:
-    """The client has taken it, and checks nothing; it gets no last byte before the whole is proven."""
+    """The client has accepted the bytes and checks nothing. It gets the last byte only after the proof."""
     upstream.flips = 5 << 20
     _, client = new_gateway()
     client.run("hf", "download", "acme/minilm")
@@ -377,7 +377,7 @@ def test_what_vllm_asks(new_gateway: NewGateway, upstream: StandInHub) -> None:
     assert snapshot(client, "acme/tiny") == TINY
     count = sent(node)
     client.ok("python", "-c", VLLM_LOAD)
-    assert sent(node) == count + 1  # the header, which nobody keeps
+    assert sent(node) == count + 1  # the header, which is not stored
 
 
 @pytest.mark.long
@@ -389,7 +389,7 @@ def test_what_transformers_asks(new_gateway: NewGateway, upstream: StandInHub) -
 
 
 def test_a_web_page_makes_a_browser_here_fetch_nothing(new_gateway: NewGateway, upstream: StandInHub) -> None:
-    """Neither by a picture or a frame of an address here, nor under a name that its author says is 127.0.0.1."""
+    """Neither by an image or frame with a local address, nor by a name that its author resolves to 127.0.0.1."""
     address = new_gateway()[0].address
     link, picture = (
         {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": mode} for mode in ("navigate", "no-cors")
