@@ -89,7 +89,7 @@ def test_a_stranger_does_not_lead_us_to_this_machine(new_node: Callable[[str], M
         assert puller.run("pull", OID, "--tracker", f"http://{tracker.address}", *wait).code != 0
         assert ask(tracker.address, f"/v1/peers/{OID}").json()["peers"]
         assert not inner.called
-        puller.run("pull", OID, "--peer", inner.address, *wait)  # the user's own address is dialled
+        puller.run("pull", OID, "--peer", inner.address, *wait)  # the user's peer is dialled
         assert inner.called
 
 

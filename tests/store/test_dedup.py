@@ -179,7 +179,7 @@ def test_bench_holds_every_promise_on_a_small_model() -> None:
         names.add(name.split()[0])
         if case.limit is not None:
             assert cost(case.before, case.after) <= case.limit, name
-    assert names >= {"b1", "a2", "f", "d1", "d2", "e1", "e2", "e3", "c", "g", "h", "i"}  # issue 3, point 7
+    assert names >= {"b1", "a2", "f", "d1", "d2", "e1", "e2", "e3", "c", "g", "h", "i"}  # the required cases
 
 
 def test_a_pull_of_version_2_fetches_what_changed_and_no_more(

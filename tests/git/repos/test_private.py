@@ -283,7 +283,7 @@ def test_a_private_repository_is_opened_again(new: New) -> None:
 
 
 def test_what_was_open_becomes_private_in_copies_too(new: New) -> None:
-    """The member's copy is older than the access list that names this reader."""
+    """The member's copy is older than the access list, which includes the member."""
     owner = new("owner")
     member = new("member", "--bootstrap-node", owner.bootstrap)
     path = owner.repository()

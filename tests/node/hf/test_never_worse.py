@@ -47,7 +47,7 @@ def play(
 
 
 def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) -> None:
-    """Also when another file is in its place. The node forwards the Hub's bytes to the client."""
+    """Also when a file is in the cache's place. The node forwards the Hub's bytes to the client."""
     (tmp_path / "ann").mkdir()
     (tmp_path / "ann" / "hub").write_text("a file")
 

@@ -205,7 +205,7 @@ def test_a_server_that_closes_idle_connections_without_a_word() -> None:
 
 
 def test_a_slow_server_gives_signs_of_life() -> None:
-    """Progress comes long before a piece is whole. Otherwise the origin would seem silent, and be asked again."""
+    """Progress comes long before a piece is whole, or the origin would seem silent and be asked again."""
     from megalfs.net import reach
     from megalfs.net.limiter import RateLimiter
     from megalfs.net.webseed import Origin
