@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import threading
+import time
 from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import TYPE_CHECKING, Annotated
 
@@ -159,9 +160,13 @@ class Announcer:
             await wait_at_most(STORE_POLL_S, self._wake)
 
     async def _announce_to_all(self) -> float:
-        began = self._loop.time()
-        said, private = await asyncio.to_thread(self._announcements)
-        self._look_s = self._loop.time() - began
+        def scan() -> tuple[list[TrackerAnnouncement], list[TrackerAnnouncement]]:
+            began = time.thread_time()  # waits for a lock or a core must not lengthen the pause
+            found = self._announcements()
+            self._look_s = time.thread_time() - began
+            return found
+
+        said, private = await asyncio.to_thread(scan)
         intervals = await asyncio.gather(*(self._announce(each, said) for each in self._settings.trackers))
         for tracker in self._settings.trackers:
             if await self._is_ours(tracker):

@@ -513,7 +513,7 @@ def test_the_last_copy_is_not_pruned(new_person: NewPerson) -> None:
     assert objects_in(work / ".git") == {oid_of(each) for each in data.values()}
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     bob.git("checkout", "-q", "HEAD~1", cwd=bob.directory / "clone")
-    assert prune(ann, work).code == 0
+    wait_until(lambda: prune(ann, work).code == 0, "bob's node announces its copies", timeout_s=20)
     assert objects_in(work / ".git") == set()
 
 
