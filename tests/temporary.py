@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -29,6 +30,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_sessionfinish(session: pytest.Session) -> None:
     if DIRECTORY in session.config.stash and not session.testsfailed:
         remove(session.config.stash[DIRECTORY])
+        # Killed nodes leave empty marks of their ports. A running node holds a lock on its mark (`net/reach.py`).
+        for mark in Path("/var/tmp").glob("megalfs-*/ports/*"):
+            with suppress(OSError), mark.open() as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                mark.unlink()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
