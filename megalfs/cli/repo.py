@@ -367,8 +367,7 @@ def _note_reach(context: Context, place: dict[str, Any]) -> None:
     if not place["public"]:
         context.ui.note(
             f"only this network reaches {' and '.join(place['addresses'])}; to be reachable from anywhere,"
-            " join a node that has"
-            " relay = true: megalfs node start --bootstrap-node KEY@HOST:PORT"
+            " join a node that has relay = true: megalfs node start --bootstrap-node KEY@HOST:PORT"
         )
 
 

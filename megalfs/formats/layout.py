@@ -16,7 +16,7 @@ from msgspec import Struct
 from megalfs.formats.ids import SIZE_MAX
 
 HEADER_BYTES_MAX = 16 << 20  # a GGUF with 256k tokens has about 8 MiB
-TENSORS_MAX = 200_000  # same
+TENSORS_MAX = 200_000  # the largest models have about 100,000
 DIMENSIONS_MAX = 32
 TENSOR_NAME_BYTES_MAX = 1024
 REGIONS_MAX = 1 << 21  # two million regions of 256 KiB are 512 GiB; more would not fit a manifest

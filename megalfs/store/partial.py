@@ -471,11 +471,11 @@ class Partial:
             return
         with suppress(OSError):
             if self._is_ours():
-                no_neighbours = replace(self._state.owner, pid=0)
+                no_owner = replace(self._state.owner, pid=0)
                 claimed, records = self._claimed().to_bytes(), bytes(self._records)
                 overwrite(
                     self._state_fd,
-                    replace(self._state, owner=no_neighbours, claimed=claimed, records=records),
+                    replace(self._state, owner=no_owner, claimed=claimed, records=records),
                 )
         for fd in (self._state_fd, self.fd, self._directory_fd):
             os.close(fd)

@@ -100,7 +100,10 @@ def test_init_repo(new_person: NewPerson) -> None:
     assert url() == "httP://127.0.0.1:8/x/info/lfs"
     ann.git("remote", "remove", "origin", cwd=work)
     ann.git("rm", "-q", ".lfsconfig", ".megalfs.toml", cwd=work)
-    assert "clones ask only whom" in ann.ok("lfs", "init-repo", "--name", "a/b", cwd=work).err
+    assert (
+        "clones ask only the sources in their user's settings"
+        in ann.ok("lfs", "init-repo", "--name", "a/b", cwd=work).err
+    )
     assert url() == "httP://127.0.0.1:9/this-repository-needs-megalfs/a/b"
     ann.ok("lfs", "init-repo", "--name", "a/b", "--tracker", "http://127.0.0.1:6", cwd=work)
     assert url() == "httP://127.0.0.1:6/a/b.git/info/lfs"
