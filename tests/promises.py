@@ -93,7 +93,8 @@ class _Scene:
         self._ask_the_hub()
         self._look_at_repositories(work)
         bob.megalfs.environ["MEGALFS_PEERS"] = ann.running.address
-        self._type(bob, "pull", published["link"])
+        # Without a limit, the pull may end before its first progress record.
+        self._type(bob, "pull", published["link"], "--limit-down", "1M")
         self._type(bob, "pull", "megalfs:" + "0" * 64, "--wait-peers", "0", code=None)
         self._look_at_files()
 
@@ -111,7 +112,14 @@ class _Scene:
         for words in ("pin", "unpin"):
             self._type(ann, words, "file")
         self._type(ann, "keep", "m")
-        wait_until(lambda: self._ask("/v1/fleet").json()["events"], "the tracker hears of the kept model")
+
+        def is_reported() -> bool:
+            fleet = self._ask("/v1/fleet").json()
+            return bool(fleet["events"]) and any(
+                kept["have"] for node in fleet["nodes"] for kept in node["kept"]
+            )
+
+        wait_until(is_reported, "the tracker hears of the kept model")
         self._type(ann, "fleet", *tracker, code=None)
         self._type(ann, "drop", "m")
         self._type(bob, "repair")
