@@ -25,6 +25,7 @@ from megalfs.node.threads import for_asker
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
+    from megalfs.formats.ids import Oid
     from megalfs.git.repos.bundle_sources import BundleSources
     from megalfs.net.p2p.stream import Stream
     from megalfs.node.node import PeerNode
@@ -60,13 +61,14 @@ class NoteSync:
 
     def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, sources: BundleSources) -> None:
         self.listener: Callable[[RepoId], None] = lambda _: None  # called when a repository has new notes
-        self.exchanged: Callable[[NodeKey, RepoId], None] = lambda *_: None  # called when a peer answered
+        # Called after an exchange, with the bundles of the user's patches whose notes the peer has now.
+        self.exchanged: Callable[[NodeKey, RepoId, set[Oid]], None] = lambda *_: None
         self._node = node
         self._repos = repos
         self._p2p = p2p
         self._sources = sources
         self._rng = node.swarms.make_rng()
-        self._talks: dict[RepoId, _ExchangeState] = {}
+        self._states: dict[RepoId, _ExchangeState] = {}
         self._room = asyncio.Semaphore(EXCHANGES_MAX)
         self._wake = asyncio.Event()
         self._tasks = Tasks()
@@ -91,14 +93,14 @@ class NoteSync:
 
     def met(self, peer: NodeKey) -> None:
         """Retries the exchanges that a peer did not answer, now that it is back."""
-        for talk in self._talks.values():
-            if peer in talk.silent:
-                talk.due_s = 0.0
+        for state in self._states.values():
+            if peer in state.silent:
+                state.due_s = 0.0
                 self._wake.set()
 
     def _network_changed(self) -> None:
-        for talk in self._talks.values():
-            talk.due_s, talk.failures = 0.0, 0
+        for state in self._states.values():
+            state.due_s, state.failures = 0.0, 0
         self._wake.set()
 
     async def _look_for_ever(self) -> None:
@@ -118,70 +120,75 @@ class NoteSync:
         interval_s = max(self._node.settings.sync_interval_s, EACH_S_MIN * len(discussed))
         next_s = now + interval_s
         for repo, count in discussed:
-            talk = self._talks.setdefault(repo.id, _ExchangeState())
-            if talk.count != count:
-                talk.count, talk.due_s = count, 0.0
+            state = self._states.setdefault(repo.id, _ExchangeState())
+            if state.count != count:
+                state.count, state.due_s = count, 0.0
                 self.listener(repo.id)
-            if now >= talk.due_s and not talk.lock.locked():
-                talk.due_s = now + interval_s
+            if now >= state.due_s and not state.lock.locked():
+                state.due_s = now + interval_s
                 self._tasks.start(self.sync(repo))
-            if talk.due_s > now:  # otherwise it is checked again when its running exchange ends
-                next_s = min(next_s, talk.due_s)
+            if state.due_s > now:  # otherwise it is checked again when its running exchange ends
+                next_s = min(next_s, state.due_s)
         return next_s - now
 
     # --- asking ----------------------------------------------------------------------------------------------
 
     async def sync(self, repo: Repo) -> int:
         """Exchanges a repository's notes with its peers. Returns the number of new notes."""
-        talk = self._talks.setdefault(repo.id, _ExchangeState())
-        async with talk.lock:
-            peers = await asyncio.to_thread(self._sync_peers, repo, talk)
-            answers = await asyncio.gather(*(self._try(peer, repo) for peer in peers))
-            talk.silent = {peer for peer, came in zip(peers, answers, strict=True) if came is None}
-            talk.failures = talk.failures + 1 if peers and len(talk.silent) == len(peers) else 0
-            if talk.failures:
+        state = self._states.setdefault(repo.id, _ExchangeState())
+        async with state.lock:
+            peers = await asyncio.to_thread(self._sync_peers, repo, state)
+            # Read first: a patch that is opened during the exchange reaches the peer only with the next one.
+            bundles = await asyncio.to_thread(self._own_bundles, repo)
+            answers = await asyncio.gather(*(self._try(peer, repo, bundles) for peer in peers))
+            state.silent = {peer for peer, received in zip(peers, answers, strict=True) if received is None}
+            state.failures = state.failures + 1 if peers and len(state.silent) == len(peers) else 0
+            if state.failures:
                 pause_s = min(
-                    self._node.settings.sync_interval_s, RETRY_S_MIN * 2.0 ** min(talk.failures, 16)
+                    self._node.settings.sync_interval_s, RETRY_S_MIN * 2.0 ** min(state.failures, 16)
                 )
-                talk.due_s = self._node.now() + pause_s
-        if any(answers) or talk.failures or talk.due_s <= self._node.now():
+                state.due_s = self._node.now() + pause_s
+        if any(answers) or state.failures or state.due_s <= self._node.now():
             self.wake()  # forward the received notes, and any written meanwhile
-        return sum(came or 0 for came in answers)
+        return sum(received or 0 for received in answers)
 
-    def _sync_peers(self, repo: Repo, talk: _ExchangeState) -> list[NodeKey]:
-        others = [key for key in (*self._sources.holders(repo.id), *talk.askers) if key != repo.creator]
+    def _sync_peers(self, repo: Repo, state: _ExchangeState) -> list[NodeKey]:
+        others = [key for key in (*self._sources.holders(repo.id), *state.askers) if key != repo.creator]
         others = [key for key in dict.fromkeys(others) if self._repos.access.may_read(key, repo.id)]
         self._rng.shuffle(others)
         return [key for key in (repo.creator, *others[:OTHERS_MAX]) if key != self._p2p.key]
 
-    async def _try(self, peer: NodeKey, repo: Repo) -> int | None:
-        """How many notes came from a peer; None when it did not answer."""
+    def _own_bundles(self, repo: Repo) -> set[Oid]:
+        return self._repos.notes(repo).bundles(by=self._p2p.key)
+
+    async def _try(self, peer: NodeKey, repo: Repo, bundles: set[Oid]) -> int | None:
+        """Returns the number of notes received from a peer, or None if it did not answer."""
         try:
             async with self._room, asyncio.timeout(EXCHANGE_S_MAX):
-                came = await self._exchange(peer, repo)
+                received = await self._exchange(peer, repo)
         except (PolicyError, RemoteProtocolError) as error:
             log.warning("notes of %s from %s: %s", repo.name, peer, error)
             return 0
         except (MegalfsError, TimeoutError) as error:
             log.debug("no notes of %s from %s: %s", repo.name, peer, error)
             return None
-        self.exchanged(peer, repo.id)
-        if came:
-            log.info("%d notes of %s came from %s", came, repo.name, peer)
-        return came
+        self.exchanged(peer, repo.id, bundles)
+        if received:
+            log.info("received %d notes of %s from %s", received, repo.name, peer)
+        return received
 
     async def _exchange(self, peer: NodeKey, repo: Repo) -> int:
         port = self._p2p.address.port if self._p2p.address else 0
         remote = await self._p2p.open(peer, SERVICE, f"{repo.id}#{port}")
         try:
-            talk = exchange(await asyncio.to_thread(self._repos.notes, repo))
-            step: bytes | int = await asyncio.to_thread(next, talk)
+            steps = exchange(await asyncio.to_thread(self._repos.notes, repo))
+            step: bytes | int = await asyncio.to_thread(next, steps)
             while isinstance(step, bytes):
                 await remote.stream.send(step)
                 reply = await remote.stream.receive()
                 if not reply:
                     raise TemporaryError(f"{peer.peer_id} broke off")
-                step = await asyncio.to_thread(_go_on, talk, reply)
+                step = await asyncio.to_thread(_next_step, steps, reply)
             await remote.stream.finish()
             return step
         finally:
@@ -200,14 +207,14 @@ class NoteSync:
             await stream.refuse(error)
             return
         await stream.accept()
-        askers = self._talks.setdefault(repo, _ExchangeState()).askers
+        askers = self._states.setdefault(repo, _ExchangeState()).askers
         askers.pop(stream.peer, None)
         askers[stream.peer] = None
         if len(askers) > ASKERS_MAX:
             del askers[next(iter(askers))]
         while request := await stream.receive():
-            reply, came = await for_asker(answer, notes, request)
-            if came:
+            reply, received = await for_asker(answer, notes, request)
+            if received:
                 self.wake()
             await stream.send(reply)
         await stream.finish()
@@ -225,9 +232,9 @@ class NoteSync:
         return self._repos.notes(repo)
 
 
-def _go_on(talk: Generator[bytes, bytes, int], reply: bytes) -> bytes | int:
-    """The next request, or how many notes came in all."""
+def _next_step(steps: Generator[bytes, bytes, int], reply: bytes) -> bytes | int:
+    """The next request, or the total number of received notes."""
     try:
-        return talk.send(reply)
+        return steps.send(reply)
     except StopIteration as ended:
         return int(ended.value)

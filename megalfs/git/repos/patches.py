@@ -158,7 +158,7 @@ class PatchKeeper:
                 async with asyncio.timeout(BUNDLE_S_MAX):
                     await self._fetch(row, item, bundle, path, offerer)
             except TimeoutError as error:
-                raise TemporaryError("its bundle comes too slowly") from error
+                raise TemporaryError("the download of its bundle timed out") from error
             await asyncio.to_thread(self._hold, row, bundle.oid)
         return path
 
@@ -190,26 +190,25 @@ class PatchKeeper:
 
     # --- nodes that cannot be dialled -----------------------------------------------------------------------
 
-    def met(self, peer: NodeKey, repo: RepoId) -> None:
+    def met(self, peer: NodeKey, repo: RepoId, bundles: set[Oid]) -> None:
         """Offers the user's patch bundles to a peer that has their notes, since it may be unable to dial us."""
-        self._tasks.start(self._offer_bundles(peer, repo))
+        self._tasks.start(self._offer_bundles(peer, repo, bundles))
 
-    async def _offer_bundles(self, peer: NodeKey, repo: RepoId) -> None:
+    async def _offer_bundles(self, peer: NodeKey, repo: RepoId, bundles: set[Oid]) -> None:
         try:
-            held = await asyncio.to_thread(self._held, repo)
+            held = await asyncio.to_thread(self._held, repo, bundles)
             if any((peer, oid) not in self._offered for oid in held):
                 await self._transfer.offer_bundles(peer, repo, held)
         except MegalfsError as error:
-            log.debug("%s takes no patches of %s: %s", peer, repo, error)
+            log.debug("%s did not accept the patches of %s: %s", peer, repo, error)
             return
         if len(self._offered) > OFFERED_MAX:
             self._offered.clear()
         self._offered |= {(peer, oid) for oid in held}
 
-    def _held(self, repo: RepoId) -> set[Oid]:
+    def _held(self, repo: RepoId, bundles: set[Oid]) -> set[Oid]:
         row = self._repos.find(repo)
-        ours = self._repos.notes(row).bundles(by=self._node.key.public) if row else ()
-        return {oid for oid in ours if row and self._hold(row, oid)}
+        return {oid for oid in bundles if row and self._hold(row, oid)}
 
     async def _accept_bundles(self, stream: Stream) -> None:
         """Fetches the missing bundles that a peer offers.

@@ -1,0 +1,62 @@
+"""A node that cannot be dialled offers the bundles of its user's patches."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from helpers_p2p import P2pNode
+from nodes import running
+from processes import wait_until
+
+from megalfs.errors import TemporaryError
+from megalfs.formats.hostport import HostPort
+from megalfs.git.repos.note_sync import NoteSync
+from megalfs.git.repos.service import repo_layer
+from megalfs.git.repos.transfer import BundleTransfer
+from megalfs.node.p2p import P2pOptions
+from megalfs.node.threads import in_daemon_thread
+
+
+def test_a_patch_opened_during_an_exchange_is_offered_after_its_note(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The owner ignores a bundle whose note it lacks, and each bundle is offered only once."""
+    ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
+    bob.megalfs.environ, work = bob.git_environ, bob.directory / "work"
+    exchange = NoteSync._exchange
+
+    async def exchange_then_open(*args):
+        received = await exchange(*args)
+        await in_daemon_thread(bob.megalfs.ok, "patch", "open", cwd=work)
+        return received
+
+    async def refuse(_, stream):
+        await stream.refuse(TemporaryError("cannot be dialled"))
+
+    monkeypatch.setattr(BundleTransfer, "_answer_bundle", refuse)
+    monkeypatch.setattr(NoteSync, "start", lambda _: None)  # the test starts each exchange
+
+    async def run(tip: str) -> None:
+        services = [repo_layer(P2pOptions(addr=HostPort("127.0.0.1", 0)))]
+        async with running(bob.megalfs.root, services=services) as node:
+            (layer,) = node.services
+            (repo,) = layer.repos.all()
+            for each in (exchange_then_open, exchange):
+                monkeypatch.setattr(NoteSync, "_exchange", each)
+                before = set(layer.patches._tasks._running)
+                await layer.notes.sync(repo)
+                await asyncio.gather(*layer.patches._tasks._running - before)
+            await in_daemon_thread(
+                wait_until, lambda: tip in ann.git("for-each-ref", cwd=shared).out, "Ann has the patch"
+            )
+
+    with closing(ann), closing(bob):
+        shared = ann.repository(bare=True)
+        ann.share(shared, "--name", "tiny")
+        ann.start()
+        bob.git("clone", "-q", ann.url(), "work")
+        bob.megalfs.ok("patch", cwd=work)
+        asyncio.run(run(bob.commit(work, "fix.txt", "fixed\n")))
