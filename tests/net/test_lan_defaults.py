@@ -57,12 +57,12 @@ def test_a_pull_goes_on_from_another_address(lan: Lan) -> None:
     """From wifi to cable: TCP would keep the old connections for many minutes, and nothing would come by them."""
     ann, bob = lan["ann"], lan["bob"]
     ann.ok("head -c 30000000 /dev/urandom > model.bin")
-    link = ann.start("megalfs seed model.bin", until="ctrl-c stops").out.strip()
+    link = ann.start("megalfs seed model.bin", until="megalfs pull").out.strip()
     pulling = bob.terminal(f"megalfs pull {link} --limit-down 2M", columns=100)
 
     def percent() -> int:
         """What is here while a peer sends."""
-        assert pulling.process.poll() is None, "it ended without that peer"
+        assert pulling.process.poll() is None, f"the pull ended early: {pulling.lines}"
         found = [re.search(r"(\d+)%.* peers=1", line) for line in pulling.lines]
         return max((int(each[1]) for each in found if each), default=0)
 

@@ -25,7 +25,7 @@ def test_what_one_home_serves_others_pull_and_pass_on(lan: Lan) -> None:
         each.environ["MEGALFS_CLUSTER_SECRET"] = str(hub.home / "secret")
     hub.start("megalfs tracker", until="tracker on")
     ann.ok(f"mkdir model; head -c {LARGE_BYTES} /dev/urandom > model/large; echo {SMALL} > model/small")
-    seeding = ann.start("megalfs seed model --tracker http://hub:7427", until="ctrl-c stops")
+    seeding = ann.start("megalfs seed model --tracker http://hub:7427", until="megalfs pull")
     link = seeding.out.strip()
 
     with capture(hub) as heard:
