@@ -33,4 +33,4 @@ groups:
       - alert: MegalfsWrongBytes
         expr: increase(megalfs_pieces_rejected_total[15m]) > 0
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }} was sent wrong bytes: a disk or memory fails, or somebody attacks"}
+        annotations: {summary: "{{ $labels.instance }} was sent wrong bytes: the cause is a failing disk, failing memory or an attack"}

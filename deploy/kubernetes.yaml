@@ -102,7 +102,7 @@ spec:
   nodeSelector: {nvidia.com/gpu.present: "true"}
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   initContainers:
-    - name: weights # waits until the node of this machine has a whole version
+    - name: weights # waits until the node of this machine has a complete version
       image: busybox:1.36
       command: [sh, -c, 'until wget -qO- "http://$HOST_IP:7427/readyz?name=llama-4-scout"; do sleep 2; done']
       env: [{name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}]

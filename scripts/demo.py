@@ -130,7 +130,7 @@ def show_resume(node: Node, record: dict[str, Any], peers: list[Node]) -> None:
             if verified > KILL_SHARE * record["size"]:
                 break
         process.kill()
-    expect(not (node.directory / "model.safetensors").exists(), "a file was visible before it was whole")
+    expect(not (node.directory / "model.safetensors").exists(), "a file was visible before it was complete")
     done = node.run_json(*argv[:-1])[-1]
     check_sha256(Path(done["files"][0]["path"]), record["oid"])
     kept = min(1.0, (record["size"] - done["bytes_fetched"]) / verified)
@@ -278,7 +278,7 @@ def check_sha256(path: Path, oid: str) -> None:
         found = hashlib.file_digest(file, "sha256").hexdigest()
     expect(found == oid, f"{path} has SHA-256 {found}, expected {oid}")
     if path.name == "model.safetensors" and path.parent.name == "E":
-        say("verify", f"hashlib says SHA-256 {found[:32]}..., as published")
+        say("verify", f"hashlib computes SHA-256 {found[:32]}..., as published")
 
 
 def expect(is_true: bool, message: str) -> None:
@@ -288,7 +288,7 @@ def expect(is_true: bool, message: str) -> None:
 
 
 def fail(message: str) -> NoReturn:
-    """One line, exit 1."""
+    """Prints one line and exits with 1."""
     raise SystemExit(f"demo: {message}")
 
 

@@ -90,7 +90,7 @@ def error_of(done: Done, code: int) -> dict[str, Any]:
     assert done.code == code, (done.code, done.err, done.out)
     assert "Traceback" not in done.err
     lines = [line for line in done.err.splitlines() if not line.startswith("megalfs: hint: ")]
-    assert lines, "it failed without a word"
+    assert lines, "it failed without a message"
     assert all(line.startswith("megalfs: ") for line in lines), done.err
     last = done.records[-1]
     assert (last["event"], last["code"]) == ("error", code)
@@ -124,7 +124,7 @@ def adopt(root: Path, path: Path, manifest: Manifest) -> None:
 
 
 def flip(path: Path, *offsets: int) -> None:
-    """Flips one byte at each offset, and keeps the file's times: what a bad disk does."""
+    """Flips one byte at each offset, and keeps the file's times, as a bad disk would."""
     before = path.stat()
     with path.open("r+b") as file:
         for offset in offsets:
@@ -312,7 +312,7 @@ def insist(_: str) -> None:
     from megalfs.store.open_blob import OpenBlob
 
     def spoil(self: OpenBlob) -> None:
-        """Nothing."""
+        """Does nothing."""
 
     OpenBlob.spoil = spoil  # type: ignore[method-assign]
 
@@ -449,7 +449,7 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 20
 
     def log_message(self, format: str, *arguments: object) -> None:
-        """Nothing on stderr."""
+        """Logs nothing."""
 
     def do_GET(self) -> None:
         origin = self.origin
@@ -564,7 +564,7 @@ class _Server(ThreadingHTTPServer):
         super().process_request(request, client_address)
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A client that leaves in the middle is what these tests are about."""
+        """Ignores errors: in these tests, clients often disconnect in the middle."""
 
 
 @contextmanager

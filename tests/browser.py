@@ -106,7 +106,7 @@ async def _tab(port: str) -> AsyncIterator[_Tab]:
 
 @contextmanager
 def _browser(profile: Path) -> Iterator[str]:
-    """A browser of our own, and the port on which it is driven."""
+    """Starts a browser, and yields its DevTools port."""
     program = need(CHROMIUM) / "chromium"
     shutil.rmtree(profile, ignore_errors=True)
     process = subprocess.Popen(

@@ -63,7 +63,7 @@ def wait_until(question: Callable[[], bool]) -> None:
 
 
 def start(code: str, *arguments: object) -> subprocess.Popen[str]:
-    """Another interpreter that runs `code`; it says what it did on stdout, line by line."""
+    """Starts another interpreter that runs `code` and reports on stdout, line by line."""
     environ = {**os.environ, "PYTHONPATH": f"{REPOSITORY}{os.pathsep}{REPOSITORY / 'tests'}"}
     return subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(code), *map(str, arguments)],

@@ -54,7 +54,7 @@ async def get(node: PeerNode, path: str, *, token: str = "", method: str = "GET"
 
 
 async def has(asker: PeerNode, node: PeerNode, content: bytes) -> bool:
-    """Whether a node gives another one a file, or will once it is hashed."""
+    """Whether a node serves a file to another node, now or once it is hashed."""
     wanted = WantedBlob(hashlib.sha256(content).digest())
     try:
         while True:

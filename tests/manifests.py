@@ -1,4 +1,4 @@
-"""What tests of manifests share: noise, and the manifest that a publisher would make of it."""
+"""Helpers for tests of manifests: random bytes, and the manifest that a publisher would make of them."""
 
 from __future__ import annotations
 

@@ -119,7 +119,7 @@ class _Scene:
                 kept["have"] for node in fleet["nodes"] for kept in node["kept"]
             )
 
-        wait_until(is_reported, "the tracker hears of the kept model")
+        wait_until(is_reported, "the tracker lists the kept model")
         self._type(ann, "fleet", *tracker, code=None)
         self._type(ann, "drop", "m")
         self._type(bob, "repair")
@@ -145,7 +145,9 @@ class _Scene:
         self._type(bob, "repo pull", "tiny")
 
     def _ask_for_files(self, oid: str, manifest: str, tree: str) -> None:
-        wait_until(lambda: self._ask("/v1/peers/{oid}", oid=oid).status == 200, "the node tells of itself")
+        wait_until(
+            lambda: self._ask("/v1/peers/{oid}", oid=oid).status == 200, "the node lists itself as a peer"
+        )
         for route in ("", "/chunks", "/manifests", "/have"):
             self._ask("/v1/file/{oid}" + route, oid=tree, query=f"manifest={manifest}" * (route == "/have"))
         self._ask("/v1/file/{oid}/chunks", oid=oid, accept="application/json")

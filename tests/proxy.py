@@ -1,4 +1,4 @@
-"""A TCP proxy that is bad in chosen ways: it stalls after so many bytes, or swallows connections whole.
+"""A TCP proxy with chosen faults: it refuses, stalls or cuts connections, or corrupts lanes.
 
 It stands in front of an honest node, so what a test sees is a bad path, not another program.
 """
@@ -28,7 +28,7 @@ class Proxy:
         passed: bytes that came from the server so far, over all connections.
         stall_after: bytes from the server after which one byte a second passes; None for never.
         cut_after: bytes from the server after which every connection ends at once; None for never.
-        heard: what passed, both ways, where that is a bytearray.
+        heard: if set to a bytearray, it collects the traffic in both directions.
         spoil_lanes: "cut" ends each lane after `LANE_BYTES` from the server, "flip" changes a bit there.
     """
 

@@ -1,4 +1,4 @@
-"""A stand-in for huggingface.co on loopback: as much of it as its clients ask for, with every byte counted.
+"""A stand-in for huggingface.co on loopback: the routes that its clients use, with every byte counted.
 
 Large files are redirected to a "CDN" under another host name by a signed URL, small ones by a relative redirect, as the
 real one does it.

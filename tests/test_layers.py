@@ -90,7 +90,7 @@ def test_imports_point_inward() -> None:
                 assert {parts[1], ".".join(parts[1:3])} & ALLOWED.get(layer, set()), where
 
 
-def test_no_circle_of_imports() -> None:
+def test_no_import_cycles() -> None:
     """Covers top-level, function-level and type-only imports: one of two modules must come first."""
     names = {
         ".".join(each.path.relative_to(REPOSITORY).with_suffix("").parts).removesuffix(".__init__"): each
@@ -124,7 +124,7 @@ def reach(module: str, imported: dict[str, set[str]]) -> set[str]:
 
 
 def test_processes_are_started_in_one_place() -> None:
-    """git runs with our settings or with the user's, and `git/gitcmd.py` knows both; the agent imports nothing."""
+    """`git/gitcmd.py` runs git with our settings or the user's. The agent is exempt: it imports nothing."""
     for path, _, tree in modules():
         if path.relative_to(PACKAGE).as_posix() not in {
             "git/gitcmd.py",
@@ -183,7 +183,7 @@ def test_functions_are_short() -> None:
                 assert lines <= FUNCTION_LINES_MAX, f"{name}:{node.lineno} {node.name} has {lines} lines"
 
 
-def test_every_module_says_what_it_is_for() -> None:
+def test_every_module_has_a_docstring() -> None:
     for path, text, tree in modules():
         assert not text or ast.get_docstring(tree), (
             f"{path.relative_to(REPOSITORY)} opens without a docstring"
@@ -216,7 +216,7 @@ def test_no_file_names_a_machine() -> None:
         assert found is None, f"{path.relative_to(REPOSITORY)} says {found and found[0]!r}"
 
 
-def test_comments_cite_what_is_here() -> None:
+def test_comments_cite_only_existing_documents() -> None:
     """A document that is named must be in the repository, or be a URL."""
     for path in tracked_texts():
         if path.suffix in {".py", ".c", ".h", ".toml"}:
@@ -251,7 +251,7 @@ DOCUMENTS = [
 DESIGN = (REPOSITORY / "DESIGN.md").read_text(encoding="utf-8")
 
 
-def test_links_in_documents_lead_somewhere() -> None:
+def test_link_targets_in_documents_exist() -> None:
     for document in DOCUMENTS:
         text = document.read_text(encoding="utf-8")
         for target in re.findall(r"\]\((?!https?:|#)([^)#]+)", text):
@@ -279,7 +279,7 @@ def test_the_tests_that_guard_each_kind_of_fault_exist() -> None:
         assert f"def {function}" in source, f"tests/README.md names {name}::{function}"
 
 
-def test_scripts_page_knows_every_exit_code() -> None:
+def test_scripts_page_lists_every_exit_code() -> None:
     text = (REPOSITORY / "docs" / "scripts.md").read_text(encoding="utf-8")
     table = {
         int(code) for cell in re.findall(r"^\| ([\d, ]+) \|", text, re.MULTILINE) for code in cell.split(",")

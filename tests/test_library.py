@@ -1,4 +1,4 @@
-"""`import megalfs`: the functions, in the surroundings that programs and notebooks bring."""
+"""`import megalfs`: the functions, as programs and notebooks call them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def link(home: Path) -> Iterator[str]:
         yield node.links[0]
 
 
-def test_the_page_does_what_it_says(tmp_path: Path) -> None:
+def test_the_examples_of_the_page_work(tmp_path: Path) -> None:
     """Runs the example verbatim. Its second block has a separate root, as on another machine."""
     blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     elsewhere = f"import os\nos.environ['MEGALFS_ROOT'] = {str(tmp_path / 'other')!r}\n"
@@ -75,7 +75,7 @@ def test_importing_it_loads_nothing() -> None:
     assert all(hasattr(megalfs, name) for name in dir(megalfs))
 
 
-def test_help_tells_all_of_it() -> None:
+def test_help_lists_every_public_name() -> None:
     shown = pydoc.plain(pydoc.render_doc(megalfs))
     assert [name for name in megalfs.__all__ if f" {name}(" not in shown and not name.startswith("__")] == []
 
@@ -102,11 +102,11 @@ def test_a_pull_where_an_event_loop_runs_and_from_threads(
     assert capfd.readouterr() == ("", "")
 
 
-class Enough(Exception):  # noqa: N818 - it is none
+class Enough(Exception):  # noqa: N818 - not an error
     """The caller has seen enough."""
 
 
-def test_who_cancels_or_raises_ends_the_work_and_loses_nothing(home: Path, link: str) -> None:
+def test_cancelling_or_raising_stops_the_work_and_keeps_received_bytes(home: Path, link: str) -> None:
     def stop(_: Snapshot) -> None:
         raise Enough
 
@@ -139,7 +139,7 @@ def test_who_cancels_or_raises_ends_the_work_and_loses_nothing(home: Path, link:
     assert megalfs.pull(link, "x.bin", root=home / "slow").tally.bytes_reused > 0
 
 
-def test_what_is_for_some_is_not_for_others(home: Path) -> None:
+def test_a_file_with_readers_is_hidden_from_other_clients(home: Path) -> None:
     (home / "plan.bin").write_bytes(b"plan" * 1000)
     reader = str(SigningKey(bytes(32)).public)
     with megalfs.Node(listen="127.0.0.1:0") as node:

@@ -41,7 +41,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]
         yield stand_in
 
 
-def test_calls_stay_as_they_are(hub: StandInHub, tmp_path: Path) -> None:
+def test_calls_written_for_huggingface_hub_work_unchanged(hub: StandInHub, tmp_path: Path) -> None:
     place = megalfs.snapshot_download("acme/minilm", allow_patterns=["*.json"], max_workers=4, etag_timeout=5)
     assert [path.name for path in Path(place).iterdir()] == ["config.json"]
     file = megalfs.hf_hub_download(repo_id="acme/minilm", filename="model.safetensors", subfolder="a")
@@ -53,7 +53,9 @@ def test_calls_stay_as_they_are(hub: StandInHub, tmp_path: Path) -> None:
         megalfs.snapshot_download("acme/minilm", allow_pattern="*")  # type: ignore[call-arg]
 
 
-def test_what_is_here_will_do(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_files_are_used_offline_and_while_the_hub_is_down(
+    hub: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(megalfs.NotFoundError, match="not on this disk"):
         megalfs.snapshot_download("acme/minilm", local_files_only=True)
     place = asyncio.run(megalfs.snapshot_download_async("acme/minilm"))
@@ -69,7 +71,7 @@ def test_what_is_here_will_do(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) 
         megalfs.snapshot_download("acme/other")
 
 
-def test_the_page_does_what_it_says(hub: StandInHub, tmp_path: Path) -> None:
+def test_the_examples_of_the_page_work(hub: StandInHub, tmp_path: Path) -> None:
     hub.add("acme/minilm", example())
     text = (REPOSITORY / "docs" / "models.md").read_text(encoding="utf-8")
     program = tmp_path / "page.py"
@@ -79,7 +81,7 @@ def test_the_page_does_what_it_says(hub: StandInHub, tmp_path: Path) -> None:
     assert ([path.name for path in Path(place).iterdir()], shape) == (["config.json"], "(500, 500)")
 
 
-def test_only_the_tensors_that_are_asked_for(hub: StandInHub, tmp_path: Path) -> None:
+def test_only_requested_tensors_are_fetched(hub: StandInHub, tmp_path: Path) -> None:
     arrays = {f"h.{number}.w": np.full((500, 500), number, np.float32) for number in range(8)}
     files = {"a.safetensors": dict(list(arrays.items())[:5]), "b.safetensors": dict(list(arrays.items())[5:])}
     hub.add("acme/two", {name: safetensors.numpy.save(own, {"format": "pt"}) for name, own in files.items()})
@@ -137,7 +139,7 @@ def test_progress_and_dry_run(hub: StandInHub) -> None:
         ("acme/minlim", READER, "hint: check the name"),
     ],
 )
-def test_errors_explain_themselves_in_another_process(name: str, token: str | None, said: str) -> None:
+def test_pickled_errors_keep_their_message_and_hint(name: str, token: str | None, said: str) -> None:
     with pytest.raises(megalfs.MegalfsError) as caught:
         megalfs.hf_hub_download(name, "vocab.txt", token=token)
     copy = pickle.loads(pickle.dumps(caught.value))
@@ -179,7 +181,7 @@ def test_tensors_come_from_the_clients_cache(
     assert not hub.requests
 
 
-def test_the_clients_variables_are_read_as_they_read_them(
+def test_environment_variables_are_read_as_by_the_hubs_clients(
     hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     variables = {

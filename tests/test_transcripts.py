@@ -1,17 +1,17 @@
 """The pages for users are transcripts: each ```console block of README.md and docs/ is typed, and its output compared.
 
     ann$ megalfs pull minilm          a command on the machine `ann`, on a terminal
-    ~/model.safetensors               what stands there afterwards; `[..]` is anything within a line
+    ~/model.safetensors               its output; `[..]` is anything within a line
     ...                               any number of lines
 
 Each page has a LAN of its own, and each machine an address, a host name and a home, default settings and default ports:
 the page shows what a reader sees. Where no network namespaces can be made the tests skip, and say why.
 
-A command that is shown to say `ctrl-c stops` goes on in a terminal of its own until the page ends. A command must exit
+A command whose output has `ctrl-c stops` keeps running in its own terminal until the page ends. A command must exit
 with 0 unless it looks at `$?`. Keys, ids of repositories and commits differ on each machine: what a page shows is an
 example, and stands for what appeared in its place from there on. `~` is the home.
 
-Comments make what the page takes for granted, and readers do not see them:
+Comments, which readers do not see, set up what the page assumes:
 
     <!-- file: ann/model.bin 3000000 bytes -->
     <!-- hub: org/model for ann bob -->                  a Hub with this model, and its clients on these machines

@@ -162,7 +162,11 @@ def add_common(parser: argparse.ArgumentParser, *, is_main: bool = False) -> Non
         "-q", "--quiet", action="store_true", default=default(False), help=text("no progress, no notes")
     )
     group.add_argument(
-        "-v", "--verbose", action="store_true", default=default(False), help=text("say more on stderr")
+        "-v",
+        "--verbose",
+        action="store_true",
+        default=default(False),
+        help=text("print more details on stderr"),
     )
     group.add_argument("--debug", action="store_true", default=default(False), help=text("show tracebacks"))
 

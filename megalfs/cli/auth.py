@@ -53,7 +53,7 @@ def add_commands(commands: Commands) -> None:
 def _init(context: Context) -> int:
     root = context.root(create=True)
     _print(context, root.create_key().public)
-    context.ui.note(f"made a key in {root.host}; whoever reads it can sign as this node")
+    context.ui.note(f"made a key in {root.host}; anyone who reads it can sign as this node")
     return 0
 
 
@@ -101,7 +101,7 @@ def _export(context: Context) -> int:
         context.ui.record({"path": str(path), "ssh": ssh_public_key(private.public)})
     else:
         context.ui.result(ssh_public_key(private.public))
-        context.ui.note(f"whoever reads {path} can sign as this node")
+        context.ui.note(f"anyone who reads {path} can sign as this node")
         context.ui.note(f"git config gpg.format ssh; git config user.signingKey {path}; git push --signed")
     return 0
 

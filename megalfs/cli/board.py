@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 WAKE_S_MAX = 0.1  # do not wait for a busy node: it soon checks the table anyway
 _HELP = """
 
-# The first line says what it is about; the rest is the text. Lines that begin with '#' are left out, and an
-# empty message stops everything.
+# The first line is the subject; the rest is the text. Lines that begin with '#' are ignored, and an
+# empty message cancels the command.
 """
 
 
-class Desk:
+class Workspace:
     """The repository that a command works on, its notes, and the local author."""
 
     def __init__(self, context: Context, repos: Repos) -> None:
@@ -53,13 +53,13 @@ class Desk:
         elif self.tree is not None:
             self.repo = origin_of(repos, self.tree)
         else:
-            raise UsageError("which repository?", hint="type this in its work tree, or add --repo NAME")
+            raise UsageError("no repository is named", hint="type this in its work tree, or add --repo NAME")
         self.notes: RepoNotes = repos.notes(self.repo)
         is_kept = not self.repo.is_external or self.repo.is_followed
         self._is_new = repos.discuss(self.repo.id) and not is_kept
 
     @classmethod
-    def opened(cls, context: Context) -> closing[Desk]:
+    def opened(cls, context: Context) -> closing[Workspace]:
         """For a `with` statement."""
         from megalfs.store.repos import Repos
 
@@ -117,7 +117,9 @@ class Desk:
         if not wake_node(self._context.root(create=True), timeout_s=WAKE_S_MAX):
             self.ui.note("issues and patches are not synced until a node runs here: megalfs node start")
         elif self._is_new:
-            self.ui.note(f"what others said about {self.repo.name} is on its way: look again in a moment")
+            self.ui.note(
+                f"the issues and patches of {self.repo.name} are being fetched: try again in a moment"
+            )
 
     def check(self, author: Author | None) -> None:
         """Raises NotAuthorisedError unless the user may push to the repository, or is `author`."""
@@ -126,14 +128,14 @@ class Desk:
             raise NotAuthorisedError(
                 f"this is only for users who may push to {self.repo.name}"
                 + (", and for its author" if author else ""),
-                hint=f"its owner can let you: megalfs repo allow {self.repo.name} {own}",
+                hint=f"its owner can allow it: megalfs repo allow {self.repo.name} {own}",
             )
 
     @cached_property
     def _petnames(self) -> dict[NodeKey, str]:
         return {key: name for name, key in self.repos.nodes.names().items()}
 
-    def who(self, author: Author) -> str:
+    def author_name(self, author: Author) -> str:
         """The local petname of an author. Falls back to the author's own name and a distinguishing key prefix."""
         if author.node is not None and author.node in self._petnames:
             return self._petnames[author.node]
@@ -169,7 +171,7 @@ def add_repo(parser: argparse.ArgumentParser) -> None:
         "--repo",
         metavar="REPO",
         default=argparse.SUPPRESS,
-        help="a name or id (that of the work tree's origin)",
+        help="a name or id (default: the work tree's origin)",
     )
 
 
@@ -206,7 +208,7 @@ def message_of(context: Context) -> str:
     written = edit_as_user(_HELP)
     text = "\n".join(line for line in written.splitlines() if not line.startswith("#")).strip()
     if not text:
-        raise UsageError("nothing was written, and nothing is changed")
+        raise UsageError("the message is empty, so nothing is changed")
     return text
 
 
@@ -215,29 +217,30 @@ def message_of(context: Context) -> str:
 
 def list_items(context: Context, *, is_patch: bool) -> int:
     """Lists the open items, or all items with `--all`."""
-    with Desk.opened(context) as desk:
-        board = desk.look()
+    with Workspace.opened(context) as workspace:
+        board = workspace.look()
         ours = [item for item in board.items if item.is_patch is is_patch]
         shown = [item for item in ours if context.args.all or item.is_open]
         for item in shown:
-            context.ui.answer(_fields(item), _line(desk, item))
+            context.ui.answer(_fields(item), _line(workspace, item))
         noun, nouns = ("patch", "patches") if is_patch else ("issue", "issues")
         if not shown:
             more = f"; {count_text(len(ours), noun, nouns)} with --all" if ours else ""
-            context.ui.note(f"no open {nouns} of {desk.repo.name}{more}")
+            context.ui.note(f"no open {nouns} of {workspace.repo.name}{more}")
         if board.missing:
             context.ui.note(
                 f"{count_text(len(board.missing), 'note')} that other notes refer to did not arrive yet"
             )
         for author in board.forked:
+            name = workspace.author_name(author)
             context.ui.warn(
-                f"{desk.who(author)} uses one key on two machines, or sent conflicting notes to different peers"
+                f"{name} uses one key on two machines, or sent conflicting notes to different peers"
             )
     return 0
 
 
-def _line(desk: Desk, item: Item) -> str:
-    words = [f"by {desk.who(item.author)}"]
+def _line(workspace: Workspace, item: Item) -> str:
+    words = [f"by {workspace.author_name(item.author)}"]
     words += [count_text(len(item.comments), "comment")] if item.comments else []
     words += [*item.labels, *(["hidden"] if item.is_hidden else [])]
     return f"{item.short} {item.status:6} {item.subject}  {', '.join(words)}"
@@ -245,12 +248,12 @@ def _line(desk: Desk, item: Item) -> str:
 
 def show_item(context: Context) -> int:
     """One item with its text and comments."""
-    with Desk.opened(context) as desk:
-        item = desk.look().find(context.args.id)
+    with Workspace.opened(context) as workspace:
+        item = workspace.look().find(context.args.id)
         if context.ui.is_json:
             context.ui.record(_fields(item))
             return 0
-        context.ui.result(_line(desk, item))
+        context.ui.result(_line(workspace, item))
         for version in item.versions[-1:]:
             commits = (
                 f"{version.base[:12]}..{version.tip[:12]}" if version.tip else f"{len(version.mails)} mails"
@@ -260,7 +263,9 @@ def show_item(context: Context) -> int:
             _show_text(context, item.text)
         for comment in item.comments:
             context.ui.result("")
-            context.ui.result(f"{comment.id[:7]} by {desk.who(comment.author)}, {_time(comment.created)}")
+            context.ui.result(
+                f"{comment.id[:7]} by {workspace.author_name(comment.author)}, {_time(comment.created)}"
+            )
             _show_text(context, comment.text)
     return 0
 
@@ -329,52 +334,52 @@ def add_verbs(actions: Commands) -> None:
     label.add_argument("--undo", action="store_true", help="remove the labels")
 
 
-def _say(context: Context, make: Callable[[Item], Draft], *, author_may: bool = True) -> int:
+def _write_note(context: Context, make: Callable[[Item], Draft], *, author_may: bool = True) -> int:
     """Writes the note that `make` drafts for the item on the command line.
 
     Raises:
         NotAuthorisedError: the user lacks the right, so all nodes would ignore the note.
     """
-    with Desk.opened(context) as desk:
-        item = desk.board.find(context.args.id)
-        desk.check(item.author if author_may else None)
-        desk.write(make(item))
-        show_line(context, desk, item.id)
+    with Workspace.opened(context) as workspace:
+        item = workspace.board.find(context.args.id)
+        workspace.check(item.author if author_may else None)
+        workspace.write(make(item))
+        show_line(context, workspace, item.id)
     return 0
 
 
-def show_line(context: Context, desk: Desk, identity: str) -> None:
+def show_line(context: Context, workspace: Workspace, identity: str) -> None:
     """Prints the current state of an item."""
-    item = desk.board.find(identity)
-    context.ui.answer(_fields(item), _line(desk, item))
+    item = workspace.board.find(identity)
+    context.ui.answer(_fields(item), _line(workspace, item))
 
 
 def _comment(context: Context) -> int:
     from megalfs.core.repos.drafts import comment
 
-    with Desk.opened(context) as desk:
-        item = desk.board.find(context.args.id)
-        desk.write(comment(item, message_of(context)))
-        show_line(context, desk, item.id)
+    with Workspace.opened(context) as workspace:
+        item = workspace.board.find(context.args.id)
+        workspace.write(comment(item, message_of(context)))
+        show_line(context, workspace, item.id)
     return 0
 
 
 def _close(context: Context) -> int:
     from megalfs.core.repos.drafts import close
 
-    return _say(context, close)
+    return _write_note(context, close)
 
 
 def _reopen(context: Context) -> int:
     from megalfs.core.repos.drafts import reopen
 
-    return _say(context, reopen)
+    return _write_note(context, reopen)
 
 
 def _label(context: Context) -> int:
     from megalfs.core.repos.drafts import label
 
-    return _say(
+    return _write_note(
         context, lambda item: label(item, context.args.words, is_undone=context.args.undo), author_may=False
     )
 
@@ -383,10 +388,10 @@ def _hide(context: Context) -> int:
     from megalfs.core.repos.board import find_id
     from megalfs.core.repos.drafts import hide
 
-    with Desk.opened(context) as desk:
-        desk.check(None)
-        roots = {note.id: note.root or note.id for note in desk.notes.all()}
+    with Workspace.opened(context) as workspace:
+        workspace.check(None)
+        roots = {note.id: note.root or note.id for note in workspace.notes.all()}
         identity = find_id(roots, context.args.id)
-        desk.write(hide(identity, is_undone=context.args.undo))
-        show_line(context, desk, roots[identity])
+        workspace.write(hide(identity, is_undone=context.args.undo))
+        show_line(context, workspace, roots[identity])
     return 0

@@ -21,9 +21,9 @@ def add_commands(commands: Commands) -> None:
         actions, "show", _show, "every setting: what it means, its value, and where that comes from"
     )
     show.add_argument(
-        "--defaults", action="store_true", help="a file to begin with: every key at its default"
+        "--defaults", action="store_true", help="print a settings file with every key at its default"
     )
-    add_sharing(show, listen_help="this flag and those below: as `seed` and `pull` would take them")
+    add_sharing(show, listen_help="this flag and those below apply as in `seed` and `pull`")
 
 
 def _show(context: Context) -> int:

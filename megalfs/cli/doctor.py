@@ -100,7 +100,7 @@ def _scheduler() -> Finding:
     found = find_spec("megalfs.core.swarm.swarm")
     if found is not None and found.origin is not None and found.origin.endswith(".py"):
         fix = "reinstall megalfs with a C compiler and mypy available"
-        return Finding("scheduler", "note", "Python: a node of many peers takes more CPU", fix)
+        return Finding("scheduler", "note", "Python: a node with many peers takes more CPU", fix)
     return Finding("scheduler", "ok", "compiled")
 
 
@@ -154,7 +154,9 @@ def _index(root: Root) -> Finding:
 def _free_space(path: Path) -> Finding:
     free = shutil.disk_usage(path).free
     if free < FREE_BYTES_MIN:
-        return Finding("free-space", "note", f"{size_text(free)} at {path}", "free some, or move the root")
+        return Finding(
+            "free-space", "note", f"{size_text(free)} at {path}", "free some space, or move the root"
+        )
     return Finding("free-space", "ok", f"{size_text(free)} at {path}")
 
 
@@ -167,7 +169,9 @@ def _reflink(path: Path) -> Finding:
     from megalfs.store.link_file import link_file
 
     root, here = _nearest_parent(path), Path.cwd()
-    fix = "files that both need are copied; one file system with reflinks (XFS, Btrfs) would share them"
+    fix = (
+        "files that both places need are copied; one file system with reflinks (XFS, Btrfs) would share them"
+    )
     try:
         with tempfile.TemporaryDirectory(dir=root) as one, tempfile.TemporaryDirectory(dir=here) as two:
             source = Path(one) / "probe"
@@ -194,9 +198,7 @@ def _tracker(url: str) -> Finding:
     try:
         check_status(HttpClient().get(f"{url.rstrip('/')}/healthz").status, url)
     except MegalfsError as error:
-        fix = (
-            "compare the setting trackers with what megalfs tracker says there; a firewall must let TCP pass"
-        )
+        fix = "compare the setting trackers with the address that megalfs tracker prints; firewalls must allow TCP"
         return Finding("tracker", "bad", str(error), fix)
     return Finding("tracker", "ok", f"{url} answers")
 

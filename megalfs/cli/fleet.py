@@ -51,7 +51,7 @@ def _forget(context: Context) -> int:
             f"{name} reported a moment ago",
             hint="stop its node first; if the machine crashed, try again in 4 minutes",
         )
-    context.ui.answer(answer, f"{name} is forgotten")
+    context.ui.answer(answer, f"{name} is removed from the list")
     return 0
 
 
@@ -158,7 +158,7 @@ def _ask(context: Context) -> dict[str, Any]:
             error = failed
     for tracker in settings.trackers:
         try:
-            return _look(tracker, settings.read_token)
+            return _fetch_fleet(tracker, settings.read_token)
         except MegalfsError as failed:
             error = failed
     if error is None:
@@ -169,7 +169,7 @@ def _ask(context: Context) -> dict[str, Any]:
     raise error
 
 
-def _look(tracker: str, read_token: str) -> dict[str, Any]:
+def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:
     """Requests the document from the tracker over HTTP, as a browser would."""
     from pathlib import Path
 

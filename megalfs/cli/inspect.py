@@ -46,17 +46,15 @@ def add_commands(commands: Commands) -> None:
         commands,
         "gc",
         _gc,
-        "forget files that are gone, remove half-done pulls that nobody resumed for a week",
+        "forget files that are gone, remove partial pulls that were not resumed for a week",
     )
-    gc.add_argument("-n", "--dry-run", action="store_true", help="only say what would be forgotten")
-    rm = add_command(
-        commands, "rm", _rm, "delete a published or pulled file or directory, or a half-done pull"
-    )
+    gc.add_argument("-n", "--dry-run", action="store_true", help="only show what would be forgotten")
+    rm = add_command(commands, "rm", _rm, "delete a published or pulled file or directory, or a partial pull")
     rm.add_argument("targets", nargs="+", metavar="TARGET", help=TARGET_HELP)
     rm.add_argument("-f", "--force", action="store_true", help="also delete changed files, and every copy")
     text = "on a terminal: also a file that was published here and never pulled"
     rm.add_argument("--original", action="store_true", help=text)
-    rm.add_argument("-n", "--dry-run", action="store_true", help="only say what would be deleted")
+    rm.add_argument("-n", "--dry-run", action="store_true", help="only show what would be deleted")
     for name, run, text in (
         ("pin", _pin, "remember a file even when gc finds it gone"),
         ("unpin", _unpin, "undo pin"),
@@ -340,7 +338,7 @@ def _repair(context: Context) -> int:
             store.write_all_sidecars()
     context.ui.answer(
         {"blobs": count, "changed": len(suspects), "restored": restored},
-        f"{count_text(count, 'blob')} in the index; {restored} of {len(suspects)} that changed are whole",
+        f"{count_text(count, 'blob')} in the index; {restored} of {len(suspects)} changed blobs are intact",
     )
     return 0
 
@@ -369,7 +367,7 @@ def _rm(context: Context) -> int:
 
 
 def _refuse_original(store: Store, target: str, *, is_forced: bool) -> None:
-    """A person who wants to stop sharing must not lose the only copy."""
+    """A user who only wants to stop sharing must not lose the only copy."""
     import shlex
 
     from megalfs.node.pull.targets import to_remove
@@ -411,7 +409,7 @@ def _gc(context: Context) -> int:
         ui.answer(
             {"partial": str(path), "dry_run": is_dry}, f"{path} {'would be removed' if is_dry else 'removed'}"
         )
-    ui.note(f"{_freed(report)}; files of yours are never removed")
+    ui.note(f"{_freed(report)}; your own files are never removed")
     return 0
 
 

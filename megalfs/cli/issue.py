@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_many
-from megalfs.cli.board import Desk, add_family, add_message, add_repo, add_verbs, list_items, message_of
+from megalfs.cli.board import Workspace, add_family, add_message, add_repo, add_verbs, list_items, message_of
 from megalfs.cli.ui import count_text
 
 if TYPE_CHECKING:
@@ -41,10 +41,10 @@ def _list(context: Context) -> int:
 def _new(context: Context) -> int:
     from megalfs.core.repos.drafts import issue
 
-    with Desk.opened(context) as desk:
-        note = desk.write(issue(message_of(context), context.args.label))
-        short = desk.board.find(note.id).short
-        context.ui.answer({"id": note.id, "repo": str(desk.repo.id)}, short)
+    with Workspace.opened(context) as workspace:
+        note = workspace.write(issue(message_of(context), context.args.label))
+        short = workspace.board.find(note.id).short
+        context.ui.answer({"id": note.id, "repo": str(workspace.repo.id)}, short)
     return 0
 
 
@@ -53,9 +53,9 @@ def _export(context: Context) -> int:
     from megalfs.store.files import map_os_errors, write_atomic
 
     directory: Path = context.args.directory
-    with Desk.opened(context) as desk, map_os_errors(f"cannot write to {str(directory)!r}"):
+    with Workspace.opened(context) as workspace, map_os_errors(f"cannot write to {str(directory)!r}"):
         directory.mkdir(parents=True, exist_ok=True)
-        notes = desk.notes.all()
+        notes = workspace.notes.all()
         for note in notes:
             path = directory / f"{note.id}.json"
             if not path.exists():
@@ -71,15 +71,15 @@ def _import(context: Context) -> int:
     from megalfs.store.files import map_os_errors
 
     directory: Path = context.args.directory
-    with Desk.opened(context) as desk:
+    with Workspace.opened(context) as workspace:
         with map_os_errors(f"cannot read {str(directory)!r}"):
             texts = [
                 as_nostr(path.read_bytes().strip())
                 for path in sorted(directory.iterdir())
                 if path.suffix == ".json"
             ]
-        count = desk.notes.take(texts)
+        count = workspace.notes.take(texts)
         if count:
-            desk.wake()
+            workspace.wake()
     context.ui.answer({"notes": count}, f"{count_text(count, 'new note')} of {len(texts)}")
     return 0

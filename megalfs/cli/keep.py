@@ -54,14 +54,14 @@ def add_commands(commands: Commands) -> None:
         "--dir", type=Path, metavar="DIR", help="keep it there, such as /dev/shm/models (keep_dir)"
     )
     drop = add_command(
-        commands, "drop", _drop, "unsubscribe from names; files go with their last subscription"
+        commands, "drop", _drop, "unsubscribe from names; files are removed with their last subscription"
     )
     drop.add_argument(
         "names",
         nargs="*",
         type=kept_name,
         metavar="NAME",
-        help="a kept name (with --as: none for all of them)",
+        help="a kept name (with --as, the default is all names)",
     )
     drop.add_argument(
         "--as", dest="who", type=word, default="", metavar="WHO", help="the subscription's owner"
@@ -86,7 +86,7 @@ def _keep(context: Context) -> int:
         if kept["state"] == "ready":
             context.ui.answer(kept, str(kept["path"]))
             if kept["why"]:
-                context.ui.warn(f"{kept['name']}: {kept['why']}; what is here stays")
+                context.ui.warn(f"{kept['name']}: {kept['why']}; the local files stay")
     _raise_failures(context, post, [kept for kept in found if kept["state"] != "ready"], len(found))
     return 0
 

@@ -37,9 +37,9 @@ def add_commands(commands: Commands) -> None:
     _add_prune(actions)
     token = add_command(actions, "token", _token, "manage push tokens for this node's LFS server")
     token.add_argument(
-        "name", nargs="?", metavar="NAME", help="makes a token for NAME; without, lists the names"
+        "name", nargs="?", metavar="NAME", help="makes a token for NAME; without NAME, lists the names"
     )
-    token.add_argument("--revoke", action="store_true", help="take the token of NAME away")
+    token.add_argument("--revoke", action="store_true", help="revoke the token of NAME")
     text = "what git-lfs starts; speaks its protocol on stdin and stdout"
     add_command(actions, "agent", _agent, text, is_internal=True)
     text = "what the agent starts: the node of this root, on the first free port"
@@ -54,7 +54,9 @@ def add_commands(commands: Commands) -> None:
 
 
 def _add_init_repo(actions: Commands) -> None:
-    parser = add_command(actions, "init-repo", _init_repo, "commit what lets a plain git clone use the swarm")
+    parser = add_command(
+        actions, "init-repo", _init_repo, "commit the settings that let a plain git clone use the swarm"
+    )
     parser.add_argument("--name", default="", metavar="SWARM/REPO", help="the name for the objects")
     add_many(parser, "--tracker", http_url, "URL", "a tracker for finding peers")
     add_many(parser, "--peer", peer, "HOST:PORT", "a node to ask")
@@ -73,14 +75,16 @@ def _add_init_repo(actions: Commands) -> None:
 
 
 def _add_prune(actions: Commands) -> None:
-    parser = add_command(actions, "prune", _prune, "remove objects that git no longer needs and others hold")
+    parser = add_command(
+        actions, "prune", _prune, "remove objects that git no longer needs and other nodes hold"
+    )
     parser.add_argument(
         "--verify-swarm", action="store_true", required=True, help="ask every peer and tracker that is known"
     )
     parser.add_argument(
         "--min-copies", type=int, default=2, metavar="N", help="how many other nodes must have it (2)"
     )
-    parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be removed")
+    parser.add_argument("-n", "--dry-run", action="store_true", help="only show what would be removed")
 
 
 def _scope(context: Context) -> Scope:
@@ -214,7 +218,7 @@ def _token(context: Context) -> int:
 
     name, users = context.args.name, Users(context.root(create=True))
     if name is None and context.args.revoke:
-        raise UsageError("whose token is revoked?", hint="megalfs lfs token NAME --revoke")
+        raise UsageError("--revoke needs a NAME", hint="megalfs lfs token NAME --revoke")
     if name is None:
         for each in users.names():
             context.ui.result(each)

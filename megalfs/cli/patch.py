@@ -1,4 +1,4 @@
-"""`megalfs patch`: offer commits to a repository that you cannot push to, and take those of others."""
+"""`megalfs patch`: offer commits to a repository that you cannot push to, and merge the patches of others."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command
 from megalfs.cli.board import (
-    Desk,
+    Workspace,
     add_family,
     add_item,
     add_message,
@@ -34,11 +34,11 @@ def add_commands(commands: Commands) -> None:
     new = add_command(actions, "open", _open, "offer the commits of HEAD; prints the patch's id")
     add_message(new)
     add_repo(new)
-    update = add_command(actions, "update", _update, "offer other commits in place of the first ones")
+    update = add_command(actions, "update", _update, "replace the commits of a patch")
     add_item(update)
     add_message(update)
     add_verbs(actions)
-    add_item(add_command(actions, "checkout", _checkout, "look at a patch on a branch of its own"))
+    add_item(add_command(actions, "checkout", _checkout, "check out a patch on its own branch"))
     add_item(add_command(actions, "merge", _merge, "merge a patch into this branch, and push"))
 
 
@@ -49,22 +49,24 @@ def _list(context: Context) -> int:
 def _open(context: Context) -> int:
     from megalfs.core.repos.drafts import patch
 
-    with Desk.opened(context) as desk:
+    with Workspace.opened(context) as workspace:
         own = context.root(create=True).public_key()
         tip, branch = _head()
-        for item in desk.board.items:
+        for item in workspace.board.items:
             if item.is_patch and item.is_open and item.author.node == own and item.versions[-1].tip == tip:
                 raise UsageError(f"{item.short} offers these commits already", hint="git commit first")
-        version = _version(context, desk)
+        version = _version(context, workspace)
         message = message_of(context) if context.args.message else _message(version)
-        note = desk.write(patch(message, version, branch=branch, clone=_clone_url(desk, own)))
-        context.ui.answer({"id": note.id, "repo": str(desk.repo.id)}, desk.board.find(note.id).short)
+        note = workspace.write(patch(message, version, branch=branch, clone=_clone_url(workspace, own)))
+        context.ui.answer(
+            {"id": note.id, "repo": str(workspace.repo.id)}, workspace.board.find(note.id).short
+        )
     return 0
 
 
-def _clone_url(desk: Desk, own: NodeKey) -> str:
+def _clone_url(workspace: Workspace, own: NodeKey) -> str:
     """The URL from which Nostr clients fetch the commits."""
-    return f"p2p://{own.peer_id}/{desk.repo.id}"
+    return f"p2p://{own.peer_id}/{workspace.repo.id}"
 
 
 def _head() -> tuple[str, str]:
@@ -82,40 +84,42 @@ def _head() -> tuple[str, str]:
 def _update(context: Context) -> int:
     from megalfs.core.repos.drafts import update
 
-    with Desk.opened(context) as desk:
-        item, own = desk.patch(context.args.id), context.root(create=True).public_key()
+    with Workspace.opened(context) as workspace:
+        item, own = workspace.patch(context.args.id), context.root(create=True).public_key()
         if item.author.node != own:
             raise NotAuthorisedError(
-                f"{item.short} is a patch of {desk.who(item.author)}", hint="megalfs patch open"
+                f"{item.short} is a patch of {workspace.author_name(item.author)}", hint="megalfs patch open"
             )
-        version = _version(context, desk)
+        version = _version(context, workspace)
         if version.tip == item.versions[-1].tip:
             raise UsageError(f"{item.short} has these commits already", hint="git commit first")
         message = message_of(context) if context.args.message else ""
-        desk.write(update(item, version, message, clone=_clone_url(desk, own)))
-        show_line(context, desk, item.id)
+        workspace.write(update(item, version, message, clone=_clone_url(workspace, own)))
+        show_line(context, workspace, item.id)
     return 0
 
 
-def _version(context: Context, desk: Desk) -> PatchVersion:
+def _version(context: Context, workspace: Workspace) -> PatchVersion:
     """The commits of HEAD that the repository lacks."""
     from megalfs.git.repos.bundles import make_version
 
-    branch = _main_branch(desk)
+    branch = _main_branch(workspace)
     upstreams = [f"refs/remotes/origin/{branch}", "refs/remotes/origin/HEAD", f"refs/heads/{branch}"]
-    if context.args.persona and desk.tree is not None:
+    if context.args.persona and workspace.tree is not None:
         from megalfs.git.personas import Persona
 
         public = [
-            oid for signed in desk.repos.states.newest(desk.repo.id) for oid in signed.state.refs.values()
+            oid
+            for signed in workspace.repos.states.newest(workspace.repo.id)
+            for oid in signed.state.refs.values()
         ]
-        Persona(context.root_path).check_commits(desk.tree.git_dir, [_head()[0]], public)
-    return make_version(desk.repos, Path().absolute(), upstreams)
+        Persona(context.root_path).check_commits(workspace.tree.git_dir, [_head()[0]], public)
+    return make_version(workspace.repos, Path().absolute(), upstreams)
 
 
-def _main_branch(desk: Desk) -> str:
+def _main_branch(workspace: Workspace) -> str:
     """The branch of the repository's HEAD, or the work tree's branch while no state is known."""
-    states = desk.repos.states.newest(desk.repo.id)
+    states = workspace.repos.states.newest(workspace.repo.id)
     return states[0].state.branch.removeprefix("refs/heads/") if states else _head()[1]
 
 
@@ -136,10 +140,10 @@ def _message(version: PatchVersion) -> str:
 def _checkout(context: Context) -> int:
     from megalfs.git.gitcmd import git_as_user
 
-    with Desk.opened(context) as desk:
-        item = desk.patch(context.args.id)
-        tip = _fetch(desk, item)
-        if desk.is_at_home:  # a new branch here would be shared with all peers
+    with Workspace.opened(context) as workspace:
+        item = workspace.patch(context.args.id)
+        tip = _fetch(workspace, item)
+        if workspace.is_at_home:  # a new branch here would be shared with all peers
             git_as_user("checkout", "--quiet", "--detach", tip)
             context.ui.answer({"branch": None, "tip": tip}, tip)
             context.ui.note(
@@ -158,40 +162,40 @@ def _merge(context: Context) -> int:
     from megalfs.errors import StoreError
     from megalfs.git.gitcmd import git_as_user
 
-    with Desk.opened(context) as desk:
-        item = desk.patch(context.args.id)
-        desk.check(None)
-        tip = _fetch(desk, item)
+    with Workspace.opened(context) as workspace:
+        item = workspace.patch(context.args.id)
+        workspace.check(None)
+        tip = _fetch(workspace, item)
         try:
             git_as_user("merge", "--no-edit", "-m", f"Merge patch {item.short}: {item.subject}", tip)
         except StoreError as error:
             raise type(error)(
                 str(error), hint="git status shows it; once it is merged and pushed, the patch is closed"
             ) from error
-        if desk.is_at_home:
+        if workspace.is_at_home:
             context.ui.detail("this is the shared repository itself: nothing to push")
         else:
             git_as_user("push", "--quiet", "origin", "HEAD")
         commit, branch = _head()
-        if branch == _main_branch(desk):  # otherwise the patch stays open until this branch is merged
-            desk.write(merged(item, commit))
-        show_line(context, desk, item.id)
+        if branch == _main_branch(workspace):  # otherwise the patch stays open until this branch is merged
+            workspace.write(merged(item, commit))
+        show_line(context, workspace, item.id)
     return 0
 
 
-def _fetch(desk: Desk, item: Item) -> str:
+def _fetch(workspace: Workspace, item: Item) -> str:
     """Fetches the newest commits of a patch into the work tree, and returns their tip."""
     from megalfs.errors import IntegrityError, StoreError, TemporaryError
     from megalfs.git.gitcmd import git_as_user
 
     version, ref = item.versions[-1], f"refs/patches/{item.short}"
-    for known in filter(None, [version.tip, ref if desk.is_at_home and version.mails else ""]):
+    for known in filter(None, [version.tip, ref if workspace.is_at_home and version.mails else ""]):
         with suppress(StoreError):
             return git_as_user("rev-parse", "--verify", "--quiet", f"{known}^{{commit}}").decode().strip()
     if version.urls:
-        _fetch_elsewhere(desk, version)
-    elif desk.is_at_home:
-        raise TemporaryError(f"the commits of {item.short} did not come yet", hint="megalfs node start")
+        _fetch_elsewhere(workspace, version)
+    elif workspace.is_at_home:
+        raise TemporaryError(f"the commits of {item.short} have not arrived yet", hint="megalfs node start")
     else:
         git_as_user("fetch", "--quiet", "origin", ref)
     tip = git_as_user("rev-parse", "FETCH_HEAD").decode().strip()
@@ -200,13 +204,13 @@ def _fetch(desk: Desk, item: Item) -> str:
     return tip
 
 
-def _fetch_elsewhere(desk: Desk, version: PatchVersion) -> None:
+def _fetch_elsewhere(workspace: Workspace, version: PatchVersion) -> None:
     """Fetches a patch that was made with another program, from the URLs that its author gave."""
     from megalfs.errors import MegalfsError, TemporaryError
     from megalfs.git.gitcmd import git_as_user
     from megalfs.net.reach import check_unresolved
 
-    failure: MegalfsError = TemporaryError("its author does not say where its commits are")
+    failure: MegalfsError = TemporaryError("the patch names no URL for its commits")
     # After `megalfs lfs install`, git rewrites p2p://... to megalfs::p2p://..., which counts as another protocol.
     allowed = [f"protocol.{name}.allow=always" for name in ("https", "p2p", "megalfs")]
     settings = [word for each in ("protocol.allow=never", *allowed) for word in ("-c", each)]
@@ -214,7 +218,7 @@ def _fetch_elsewhere(desk: Desk, version: PatchVersion) -> None:
     for url in (each.partition("?")[0] for each in version.urls):
         try:
             check_unresolved(url)
-            desk.ui.note(f"fetching the commits from {url}, which the patch's author named")
+            workspace.ui.note(f"fetching the commits from {url}, which the patch's author named")
             git_as_user(*settings, "fetch", "--quiet", "--no-tags", "--", url, version.tip)
             return
         except MegalfsError as error:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
-    actions = add_group(commands, "name", "names for keys, which stand for them in p2p:// URLs", run=_list)
+    actions = add_group(commands, "name", "names for keys, for use in p2p:// URLs", run=_list)
     name = add_command(actions, "set", _set, "give a key a name")
     name.add_argument("name", type=word, metavar="NAME", help="such as ann, for p2p://ann/REPO")
     name.add_argument(
@@ -48,7 +48,7 @@ def _key_named(context: Context, name: str) -> NodeKey:
 
     with suppress(NotFoundError, KeyError), closing(Repos(context.root(create=False))) as repos:
         key = repos.nodes.names()[name]
-        if repos.registry_mark(name).exists():  # a stranger's submodule URL may have brought it
+        if repos.registry_mark(name).exists():  # it may stem from an untrusted submodule URL
             raise PolicyError(
                 f"the name {name} came from Bitcoin, where anyone can register a free name",
                 hint=f"if this is the key you mean: megalfs name set {name} {key}",
@@ -80,7 +80,7 @@ def _set(context: Context) -> int:
         if known not in {None, key} and not context.args.yes:
             raise PolicyError(
                 f"{name} is {known} until now, and not {key}",
-                hint="ask whose key it is; --yes when the new one is right",
+                hint="check whose key it is; add --yes if the new key is right",
             )
         repos.nodes.set_name(name, key)
         repos.registry_mark(name).unlink(missing_ok=True)

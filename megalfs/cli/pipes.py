@@ -111,7 +111,7 @@ def check_one_file(count: int) -> None:
     """Raises UsageError unless there is exactly one file for stdout."""
     if count != 1:
         raise UsageError(
-            f"-o - writes one file to stdout, and here are {count}", hint="-o DIR takes them all"
+            f"-o - writes one file to stdout, but there are {count}", hint="-o DIR takes them all"
         )
 
 

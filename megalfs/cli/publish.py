@@ -55,7 +55,7 @@ def add_commands(commands: Commands) -> None:
     add_many(
         parser, "--reader", reader, "KEY", "only this key may read it from now on (all: make it public again)"
     )
-    parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be published")
+    parser.add_argument("-n", "--dry-run", action="store_true", help="only show what would be published")
 
 
 def add_paths(parser: argparse.ArgumentParser, *, nargs: str) -> None:
@@ -79,7 +79,7 @@ def check_name(name: str | None, paths: Sequence[Path]) -> None:
 
         parse_name(name)
         if len(paths) != 1:
-            raise UsageError(f"--name names one PATH, here are {len(paths)}")
+            raise UsageError(f"--name takes one PATH, but there are {len(paths)}")
 
 
 def unpublished_here(context: Context) -> frozenset[str]:
@@ -102,7 +102,7 @@ def _publish(context: Context) -> int:
     if context.args.version is not None:
         raise UsageError("--version goes with --name, and without a PATH", hint="megalfs versions NAME")
     if not context.args.paths:
-        raise UsageError("say which PATH", hint="megalfs publish --help")
+        raise UsageError("a PATH is required", hint="megalfs publish --help")
     if not context.args.dry_run:
         return publish_paths(
             context,
@@ -247,5 +247,5 @@ def _summary(entry: PublishedPath, seconds: float) -> str:
     sources = ""
     if entry.readers:  # the list includes our own key
         others = len(entry.readers) - 1
-        sources = f", for {count_text(others, 'other key')} only" if others else ", for nobody else"
+        sources = f", for {count_text(others, 'other key')} only" if others else ", for this node's key only"
     return f"published {entry.path}: {size_text(entry.bytes_total)}, {what}, {pace}{sources}"

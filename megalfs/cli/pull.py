@@ -58,7 +58,7 @@ def add_commands(commands: Commands) -> None:
         type=seconds,
         default=0.0,
         metavar="SECONDS",
-        help="go on sharing afterwards, such as 30 or 10m (0)",
+        help="keep sharing afterwards, such as 30 or 10m (0)",
     )
     parser.add_argument(
         "--force", action="store_true", help="replace a file that was never published or pulled"
@@ -82,7 +82,7 @@ def add_commands(commands: Commands) -> None:
             metavar="A-B",
             help=f"fetch only these {name} of a model at hf://, such as {text}",
         )
-    parser.add_argument("-n", "--dry-run", action="store_true", help="only say what each TARGET is")
+    parser.add_argument("-n", "--dry-run", action="store_true", help="only show what each TARGET is")
     add_sharing(parser, listen_help="where to share meanwhile (ports 7427-7447, then any)")
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
 from megalfs.cli.arguments import add_command, add_group
-from megalfs.cli.board import Desk, add_repo
+from megalfs.cli.board import Workspace, add_repo
 from megalfs.cli.repo_find import dht_state
 from megalfs.errors import NotFoundError, PolicyError, TemporaryError, UsageError
 
@@ -50,16 +50,16 @@ def _add(context: Context) -> int:
         return _add_bridge(context, url)
     if urlsplit(url).scheme not in {"ws", "wss"} or not urlsplit(url).hostname:
         raise UsageError(f"not the URL of a relay: {url!r}", hint="wss://HOST")
-    with Desk.opened(context) as desk:
-        desk.repos.put_relay(RepoRelay(desk.repo.id, url, context.args.kind_111))
-        if desk.repo.is_external:
-            desk.wake()
+    with Workspace.opened(context) as workspace:
+        workspace.repos.put_relay(RepoRelay(workspace.repo.id, url, context.args.kind_111))
+        if workspace.repo.is_external:
+            workspace.wake()
         else:
-            urls = [relay.url for relay in desk.repos.relays() if relay.repo == desk.repo.id]
-            desk.write(Draft(ANNOUNCEMENT, "", announcement_tags(desk.repo, urls)))
-            if object_format(desk.repo.root) != "sha1":
+            urls = [relay.url for relay in workspace.repos.relays() if relay.repo == workspace.repo.id]
+            workspace.write(Draft(ANNOUNCEMENT, "", announcement_tags(workspace.repo, urls)))
+            if object_format(workspace.repo.root) != "sha1":
                 context.ui.warn("Nostr clients support only SHA-1 commits: branches are not published")
-    context.ui.answer({"repo": str(desk.repo.id), "url": url}, f"{desk.repo.name} {url}")
+    context.ui.answer({"repo": str(workspace.repo.id), "url": url}, f"{workspace.repo.name} {url}")
     return 0
 
 
@@ -71,12 +71,12 @@ def _add_dht(context: Context) -> int:
         raise PolicyError(
             f"with the setting {'socks' if settings.socks else 'allow_keys'} nothing is published in the DHT"
         )
-    with Desk.opened(context) as desk:
-        repo = _shared_here(context, desk)
-        if desk.repos.access.readers(repo.id):
+    with Workspace.opened(context) as workspace:
+        repo = _shared_here(context, workspace)
+        if workspace.repos.access.readers(repo.id):
             raise PolicyError("a private repository is never published in the DHT")
-        desk.repos.put_relay(RepoRelay(repo.id, DHT))
-        desk.wake()
+        workspace.repos.put_relay(RepoRelay(repo.id, DHT))
+        workspace.wake()
     context.ui.answer({"repo": str(repo.id), "url": DHT}, f"{repo.name} {DHT}")
     if settings.dht:
         context.ui.note(f"others type: git clone p2p://{repo.creator.peer_id}/{repo.name}")
@@ -90,21 +90,21 @@ def _add_bridge(context: Context, url: str) -> int:
 
     if context.args.kind_111:
         raise UsageError("--kind-111 is only for Nostr relays")
-    with Desk.opened(context) as desk:
-        if desk.repos.access.readers(desk.repo.id):
+    with Workspace.opened(context) as workspace:
+        if workspace.repos.access.readers(workspace.repo.id):
             raise PolicyError("a private repository posts no notices")
-        _bridge(context, desk, url).add(_read_token(), now_s())
-        desk.wake()
-    context.ui.answer({"repo": str(desk.repo.id), "url": url}, f"{desk.repo.name} {url}")
+        _bridge(context, workspace, url).add(_read_token(), now_s())
+        workspace.wake()
+    context.ui.answer({"repo": str(workspace.repo.id), "url": url}, f"{workspace.repo.name} {url}")
     return 0
 
 
-def _bridge(context: Context, desk: Desk, url: str) -> Bridge:
+def _bridge(context: Context, workspace: Workspace, url: str) -> Bridge:
     from megalfs.config import api_proxies
     from megalfs.git.repos.bridge import Bridge
     from megalfs.store.repos import RepoRelay
 
-    return Bridge(desk.repos, RepoRelay(desk.repo.id, url), api_proxies(context.environ))
+    return Bridge(workspace.repos, RepoRelay(workspace.repo.id, url), api_proxies(context.environ))
 
 
 def _read_token() -> str:
@@ -123,26 +123,28 @@ def _read_token() -> str:
     return text.strip()
 
 
-def _shared_here(context: Context, desk: Desk) -> Repo:
+def _shared_here(context: Context, workspace: Workspace) -> Repo:
     """The repository to publish in the DHT.
 
     A fork publishes itself, although its issues and patches go to its origin.
     """
     is_named = bool(getattr(context.args, "repo", None))
-    return (desk.repos.at(desk.tree.git_dir) if desk.tree and not is_named else None) or desk.repo
+    return (
+        workspace.repos.at(workspace.tree.git_dir) if workspace.tree and not is_named else None
+    ) or workspace.repo
 
 
 def _list(context: Context) -> int:
-    with Desk.opened(context) as desk:
-        if (repo := _shared_here(context, desk).id) in desk.repos.in_dht():
+    with Workspace.opened(context) as workspace:
+        if (repo := _shared_here(context, workspace).id) in workspace.repos.in_dht():
             why = dht_state(context)["problem"]
             fields = {"repo": str(repo), "url": "dht", "kind_111": False, "problem": why}
             context.ui.answer(fields, f"dht: {why}" if why else "dht")
-        problems = _problems(context, desk.repo.id)
-        bridges = [relay for relay in desk.repos.bridges() if relay.repo == desk.repo.id]
-        problems |= {relay.url: _bridge(context, desk, relay.url).problem() for relay in bridges}
-        for relay in [*desk.repos.relays(), *bridges]:
-            if relay.repo == desk.repo.id:
+        problems = _problems(context, workspace.repo.id)
+        bridges = [relay for relay in workspace.repos.bridges() if relay.repo == workspace.repo.id]
+        problems |= {relay.url: _bridge(context, workspace, relay.url).problem() for relay in bridges}
+        for relay in [*workspace.repos.relays(), *bridges]:
+            if relay.repo == workspace.repo.id:
                 why = problems.get(relay.url, "")
                 facts = {
                     "repo": str(relay.repo),
@@ -168,13 +170,16 @@ def _problems(context: Context, repo: RepoId) -> dict[str, str]:
 def _remove(context: Context) -> int:
     from megalfs.store.repos import BRIDGE_SCHEMES
 
-    with Desk.opened(context) as desk:
-        if context.args.url == "dht" and desk.repos.remove_relay(_shared_here(context, desk).id, "dht"):
-            desk.wake()
-        elif not desk.repos.remove_relay(desk.repo.id, context.args.url):
+    with Workspace.opened(context) as workspace:
+        if context.args.url == "dht" and workspace.repos.remove_relay(
+            _shared_here(context, workspace).id, "dht"
+        ):
+            workspace.wake()
+        elif not workspace.repos.remove_relay(workspace.repo.id, context.args.url):
             raise NotFoundError(
-                f"{context.args.url!r} is not a relay of {desk.repo.name}", hint="megalfs repo relay list"
+                f"{context.args.url!r} is not a relay of {workspace.repo.name}",
+                hint="megalfs repo relay list",
             )
         elif context.args.url.startswith(BRIDGE_SCHEMES):
-            _bridge(context, desk, context.args.url).forget()
+            _bridge(context, workspace, context.args.url).forget()
     return 0

@@ -143,7 +143,7 @@ def add_commands(commands: Commands) -> None:
     )
     add.add_argument("--path", type=Path, help=argparse.SUPPRESS)
     _add_sharing(add)
-    fork = add_command(actions, "fork", _fork, "share your own version of somebody's repository")
+    fork = add_command(actions, "fork", _fork, "share your own version of another user's repository")
     fork.add_argument("repo", nargs="?", metavar="REPO", help="p2p://..., or a name or id (this clone)")
     fork.add_argument("directory", nargs="?", type=Path, metavar="DIR", help="where it is cloned to")
     fork.add_argument("--repo-id", help=argparse.SUPPRESS)
@@ -172,9 +172,9 @@ def add_commands(commands: Commands) -> None:
         listing.add_argument(
             "keys", nargs="+", type=node_key, metavar="KEY", help="did:key:... or 12D3KooW..."
         )
-    remove = add_command(actions, "remove", _remove, "no longer share a repository; its files stay")
+    remove = add_command(actions, "remove", _remove, "stop sharing a repository; its files stay")
     remove.add_argument("repo", metavar="REPO", help="a name or id")
-    add_command(actions, "list", _list, "the repositories of this node, and those it heard of")
+    add_command(actions, "list", _list, "the repositories of this node, and those it knows from peers")
     pushes = add_command(actions, "log", _log, "who pushed what to a repository of this node")
     _add_repo(pushes, default="this one")
     clone = add_command(actions, "clone", _clone, "clone a repository from any peer that has it")
@@ -345,7 +345,7 @@ def _invite(context: Context) -> int:
             raise PolicyError(f"only the creator of {repo.name!r} invites others: {repo.creator}")
         if not repos.access.readers(repo.id):
             raise UsageError(
-                f"everybody may clone {repo.name}: nobody needs an invitation",
+                f"{repo.name} is public: cloning it needs no invitation",
                 hint=f"megalfs repo add --reader {own} makes it private",
             )
         repos.access.invite(repo.id, token, for_s=context.args.for_s)
@@ -356,7 +356,7 @@ def _invite(context: Context) -> int:
         return 0
     context.ui.result(f"git clone '{url}' {repo.name}")
     context.ui.note(
-        "send this line to one person: whoever types it first may read the repository from then on"
+        "send this line to one person: the first user who runs it may read the repository from then on"
     )
     _note_reach(context, place)
     return 0
@@ -402,7 +402,7 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
     with _open(context, create=False) as repos:
         repo = find_repository(repos, context.args.repo)
         if repo.is_external:
-            raise PolicyError(f"only the creator of {repo.name!r} says who may push: {repo.creator}")
+            raise PolicyError(f"only the creator of {repo.name!r} can grant push access: {repo.creator}")
         keys = writers = set(repos.access.writers(repo.id))
         listed = set(repos.access.readers(repo.id))
         keys = keys | set(context.args.keys) if is_added else keys - set(context.args.keys)
@@ -508,7 +508,7 @@ def _clone(context: Context) -> int:
         output: Path = context.args.directory or context.args.output or Path(repo.name)
         if output.exists():
             raise UsageError(f"{str(output)!r} exists", hint="name another directory after the repository")
-        _bring(context, repos, repo.id, lfs=context.args.lfs)
+        _fetch_newest(context, repos, repo.id, lfs=context.args.lfs)
         seq = clone_repository(repos, repo.id, output.absolute())
     if context.ui.is_json:
         context.ui.record({"repo": str(repo.id), "path": str(output.absolute()), "seq": seq})
@@ -536,7 +536,7 @@ def _pull(context: Context) -> int:
 
     with _open(context, create=False) as repos:
         repo = _find(context, repos)
-        _bring(context, repos, repo.id)
+        _fetch_newest(context, repos, repo.id)
         clones = repos.clones(repo.id)
         if not clones:
             raise NotFoundError(f"no clone of {repo.name!r} was made here", hint="megalfs repo clone")
@@ -625,7 +625,7 @@ def _find(context: Context, repos: Repos) -> Repo:
         repo for repo in repos.all() if repo.creator == url.peer and url.repo in {repo.name, str(repo.id)}
     ]
     if not found:
-        raise NotFoundError(f"this node has not heard of {url}", hint=f"git clone {shlex.quote(text)}")
+        raise NotFoundError(f"this node does not know {url}", hint=f"git clone {shlex.quote(text)}")
     return found[0]
 
 
@@ -637,10 +637,10 @@ def _repository_here(repos: Repos) -> Repo:
         with suppress(NotFoundError):
             own = (repo for repo in repos.all() if repo.path == str(tree.git_dir))
             return next(own, None) or origin_of(repos, tree)
-    raise UsageError("which repository?", hint="megalfs repo list shows them")
+    raise UsageError("no repository is named", hint="megalfs repo list shows them")
 
 
-def _bring(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = False) -> None:
+def _fetch_newest(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = False) -> None:
     """Fetches the newest state through the node. Falls back to the local copy if no peer is reachable."""
     try:
         _ask_sync(context, repo, lfs=lfs)
@@ -648,7 +648,7 @@ def _bring(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = False) -
         row = repos.find(repo)
         if row is None or not row.path:
             raise
-        context.ui.note(f"{error}; going on with what is here")
+        context.ui.note(f"{error}; using the local copy")
 
 
 # --- one object ---------------------------------------------------------------------------------------------

@@ -108,6 +108,6 @@ def _send_logs_to(ui: Ui) -> None:
     root = logging.getLogger()
     root.addHandler(_Messages(ui))
     logging.getLogger("megalfs").setLevel(logging.DEBUG if ui.is_verbose else logging.WARNING)
-    # Networks that disappear, and malformed requests from strangers, are not worth logging.
+    # Networks that disappear, and malformed requests from unknown clients, are not worth logging.
     for library in ("aiohttp", "zeroconf"):
         logging.getLogger(library).setLevel(logging.CRITICAL)

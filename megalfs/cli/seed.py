@@ -72,7 +72,7 @@ async def watch(context: Context, store: Store, watched: Sequence[Republisher], 
         if stop.is_set():
             raise CancelledByUserError("stopped", exit_code=0)
 
-    context.ui.note(f"watching: a change is published once the files have been still for {STILL_S:.0f} s")
+    context.ui.note(f"watching: a change is published once the files are unchanged for {STILL_S:.0f} s")
     pause_s = POLL_S
     while not await wait_at_most(pause_s, stop):
         started = time.monotonic()

@@ -34,9 +34,7 @@ def add_commands(commands: Commands) -> None:
     add_exclude(send)
     text = "where to listen (ports 7428-7447, then any)"
     send.add_argument("--listen", type=host_port, metavar="HOST:PORT", help=text)
-    receive = add_command(
-        commands, "receive", _receive, "fetch the file that a code of megalfs send stands for"
-    )
+    receive = add_command(commands, "receive", _receive, "fetch a file by its code from megalfs send")
     receive.add_argument("code", nargs="+", metavar="CODE", help="with dashes or spaces")
     text = "a file, a directory, or - for stdout (the sender's name for it, here)"
     receive.add_argument("-o", "--output", type=str, metavar="DEST", help=text)

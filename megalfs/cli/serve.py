@@ -58,7 +58,7 @@ def add_commands(commands: Commands) -> None:
 
 def _add_published(parser: argparse.ArgumentParser, *, nargs: str) -> None:
     add_paths(parser, nargs=nargs)
-    text = "publish PATH again whenever its files have changed and then been still for 10 s"
+    text = "publish PATH again whenever its files have changed and then stayed unchanged for 10 s"
     parser.add_argument("--watch", action="store_true", help=text)
 
 
@@ -67,7 +67,7 @@ def _add_node(commands: Commands, listen_help: str) -> None:
     start = add_command(actions, "start", _start, "serve what is published, until SIGTERM")
     _add_published(start, nargs="*")
     add_sharing(start, listen_help=listen_help)
-    start.add_argument("--alias", type=word, metavar="NAME", help="what this node calls itself")
+    start.add_argument("--alias", type=word, metavar="NAME", help="this node's display name")
     start.add_argument(
         "--addr",
         type=host_port,
@@ -121,7 +121,7 @@ def _prepare(context: Context) -> None:
     _begin_log(context, serves=False)
     allow_many_files()
     if megalfs_ext.kernels("sha256").default == "reference":
-        context.ui.warn("files are hashed in Python, a thousand times slower: megalfs doctor says what to do")
+        context.ui.warn("files are hashed in Python, a thousand times slower: megalfs doctor shows the fix")
     read_secrets(settings.cluster_secret)  # without the secret, its own cluster would not trust the server
 
 
@@ -264,7 +264,7 @@ def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: 
                 "pid": os.getpid(),
             }
         )
-    role = "tracker" if is_tracker else f"serving{_what(info.blobs)}"
+    role = "tracker" if is_tracker else f"serving{_served_text(info.blobs)}"
     address = context.settings().advertise or HostPort(reachable_host(info.host), info.port)
     ui.note(f"{role} on {address} as {info.key}; ctrl-c stops")
     if info.port != DEFAULT_PORT and (context.args.listen or context.settings().listen) is None:
@@ -278,7 +278,7 @@ def _print_ready(context: Context, store: Store, info: NodeInfo, *, is_tracker: 
             show_link(ui, blob.link, name=context.args.name)
 
 
-def _what(blobs: Sequence[PublishedLink]) -> str:
+def _served_text(blobs: Sequence[PublishedLink]) -> str:
     """` weights (2 files, 6.7 MiB)`. Several PATHs are counted instead of named. Empty without a PATH."""
     if not blobs:
         return ""

@@ -26,12 +26,12 @@ def add_commands(commands: Commands) -> None:
     text = "a file or directory, a published name, a link, or the first digits of a SHA-256"
     parser.add_argument("targets", nargs="+", metavar="TARGET", help=text)
     parser.add_argument(
-        "--name", action="store_true", help="each TARGET is a name: withdraw it, and go on serving its files"
+        "--name", action="store_true", help="each TARGET is a name: withdraw it, and keep serving its files"
     )
     parser.add_argument(
         "--to", type=bucket, metavar="URL", help="withdraw the names in s3://BUCKET/PREFIX too"
     )
-    parser.add_argument("-n", "--dry-run", action="store_true", help="only say what would be unpublished")
+    parser.add_argument("-n", "--dry-run", action="store_true", help="only show what would be unpublished")
 
 
 def _unpublish(context: Context) -> int:

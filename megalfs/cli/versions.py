@@ -47,7 +47,9 @@ def _versions(context: Context) -> int:
     name = context.args.name
     answer = _ask(context, name)
     if not answer["versions"]:
-        raise NotFoundError(f"no version of '{name}' was seen here", hint="ask where it is published or kept")
+        raise NotFoundError(
+            f"no version of '{name}' was seen here", hint="run this on a machine that publishes or keeps it"
+        )
     for version in answer["versions"]:
         context.ui.answer({"name": name, **version}, _line(version))
     if answer["older"]:
@@ -71,7 +73,7 @@ def _line(version: dict[str, Any]) -> str:
 
     machines = version["machines"]
     shown = ", ".join(machines[:SHOWN_MAX]) + ", ..." * (len(machines) > SHOWN_MAX)
-    where = f"on {count_text(len(machines), 'machine')}: {shown}" if machines else "whole on no machine"
+    where = f"on {count_text(len(machines), 'machine')}: {shown}" if machines else "complete on no machine"
     where += " (more machines may have it)" * version["is_partial_list"]
     date = datetime.fromtimestamp(version["seq"]).astimezone().strftime("%Y-%m-%d %H:%M")
     size = size_text(version["size"]) if version["size"] else "-"
@@ -94,7 +96,7 @@ def publish_version(context: Context, name: str, version: str) -> int:
         what = "no version" if not found else "more than one version"
         raise NotFoundError(f"{what} of '{name}' begins with {version}", hint=f"megalfs versions {name}")
     if not found[0]["machines"]:
-        raise NotFoundError(f"no machine has the version {version} of '{name}' whole any more")
+        raise NotFoundError(f"no machine has the version {version} of '{name}' in full any more")
     if context.args.dry_run:
         context.ui.answer({"name": name, "oid": found[0]["oid"], "dry_run": True}, _line(found[0]))
         return 0

@@ -52,7 +52,7 @@ class BulkConnection(Struct, eq=False):
                 if size is not None and content is None:
                     raise RemoteProtocolError(f"{self._host} ended its answer in the middle of a blob")
                 if content is not None and hashlib.sha256(content).digest() != oid.raw:
-                    raise IntegrityError(f"{self._host} has other bytes than {oid}")
+                    raise IntegrityError(f"{self._host} sent bytes that do not match {oid}")
                 yield oid, content
             body.end()
             response.close()  # an empty read1 leaves it open, which prevents the next request
@@ -126,7 +126,7 @@ class _Body:
             self._bytes += len(part)
             self._started_s += self._waited(len(part))  # our own limit is not the peer's fault
             if time.monotonic() - self._started_s > TIMEOUT_S + self._bytes / BYTES_PER_S_MIN:
-                raise TemporaryError("small files come too slowly")
+                raise TemporaryError("small files arrive too slowly")
             self._buffer, self._at = self._buffer[self._at :] + part, 0
         self._at += size
         return self._buffer[self._at - size : self._at]

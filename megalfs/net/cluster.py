@@ -83,6 +83,6 @@ def read_secrets(path: str) -> tuple[bytes, ...]:
     if not lines or not all(_SECRET.match(line) for line in lines):
         raise ConfigError(
             f"cluster_secret: {path!r} does not have 64 hex digits a line",
-            hint="megalfs auth new-cluster FILE writes a good one; a password could be guessed",
+            hint="megalfs auth new-cluster FILE writes a valid secret; a password could be guessed",
         )
     return tuple(map(bytes.fromhex, lines))

@@ -103,7 +103,7 @@ class DhtClient(asyncio.DatagramProtocol):
         self._start_again_at = 0.0
         raise TemporaryError(
             f"no node of the DHT answers (setting dht: {', '.join(map(str, self._start[:4]))})",
-            hint="check the addresses, and that this network lets UDP out",
+            hint="check the addresses, and that this network allows outgoing UDP",
         )
 
     async def _walk(self, search: Search, method: bytes, fields: Reply) -> None:

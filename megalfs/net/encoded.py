@@ -135,7 +135,7 @@ class EncodedLane(Lane):
         size, sent = _HEAD.unpack(head)
         has_base, size = size >= _HAS_BASE, size & (_HAS_BASE - 1)
         if not 0 < sent <= size <= BLOCK_BYTES_MAX:
-            raise RemoteProtocolError(f"a block of {size} bytes in {sent} on a lane")
+            raise RemoteProtocolError(f"an invalid block on a lane: {size} bytes encoded in {sent}")
         if not has_base:
             return size, sent, None
         self._lane.fill(base, progressed)

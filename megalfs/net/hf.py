@@ -114,7 +114,7 @@ class Hub(Struct, frozen=True):
         reply = self.ask(path)
         info = reply.read(_Info)
         if not is_commit(info.sha):
-            raise RemoteProtocolError(f"{self.url} says that {revision!r} is {info.sha[:80]!r}")
+            raise RemoteProtocolError(f"{self.url} resolves {revision!r} to {info.sha[:80]!r}")
         return Commit(info.sha, info.private or bool(info.gated), is_current=reply.url != FROM_CACHE)
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile]:
@@ -132,7 +132,7 @@ class Hub(Struct, frozen=True):
         """The bytes of a file that the Hub does not keep as a large one, checked against its git id."""
         reply = self.ask(repo.file_path(commit, file.path), bytes_max=SMALL_BYTES_MAX)
         if not file.has_content(reply.body):
-            raise IntegrityError(f"{self.url} has other bytes of {file.path!r} than its list says")
+            raise IntegrityError(f"{self.url} sent bytes of {file.path!r} that do not match its file list")
         return reply.body
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:

@@ -70,9 +70,7 @@ class Reply(Struct, frozen=True):
         try:
             return msgspec.json.decode(self.body, type=shape)
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-            raise RemoteProtocolError(
-                f"{self.url} answers with something else than it should: {error}"
-            ) from error
+            raise RemoteProtocolError(f"{self.url} sent a malformed answer: {error}") from error
 
 
 def parse_url(url: str) -> SplitResult:
@@ -109,7 +107,7 @@ def check_status(status: int, url: str) -> None:
     if status in {404, 410}:
         raise NotFoundError(f"{url} does not exist ({status})")
     if status in {401, 407}:
-        raise NotAuthorisedError(f"{url} wants a login ({status})")
+        raise NotAuthorisedError(f"{url} requires a login ({status})")
     if status in {403, 429, 451}:
         raise OriginRefusedError(f"{url} refused ({status})")
     if status >= 500 or status == 408:
@@ -199,7 +197,7 @@ class _NodeConnection(_PlainConnection):
 
 
 class HttpConnection:
-    """One kept-alive connection to one host, through a proxy where `proxies` says so."""
+    """One kept-alive connection to one host, through a proxy if `proxies` names one."""
 
     def __init__(
         self,
@@ -267,7 +265,9 @@ class HttpConnection:
 
     def _wants_login(self, proxy: Proxy) -> NotAuthorisedError:
         self.close()
-        return NotAuthorisedError(f"{proxy} wants a login", hint="http://USER:PASSWORD@HOST:PORT names one")
+        return NotAuthorisedError(
+            f"{proxy} requires a login", hint="http://USER:PASSWORD@HOST:PORT names one"
+        )
 
     def _send(
         self, method: str, target: str, body: bytes | Iterable[bytes] | None, headers: Mapping[str, str]
@@ -380,7 +380,7 @@ def follow(url: str, location: str, headers: Mapping[str, str]) -> tuple[str, di
     try:
         old, new = parse_url(url), parse_url(target)
     except UsageError as error:
-        raise RemoteProtocolError(f"{url} redirects to an unusable place: {error}") from error
+        raise RemoteProtocolError(f"{url} redirects to an unusable URL: {error}") from error
     if old.scheme == "https" and new.scheme == "http":
         raise RemoteProtocolError(f"{url} redirects from https to http")
     reach.lead(url, target)

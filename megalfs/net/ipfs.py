@@ -69,7 +69,7 @@ class IpfsNode:
             try:
                 if response.status == 500:  # kubo's status for every command that fails
                     said = re.search(r'"Message": ?"(.*?)",', response.read(1000).decode(errors="replace"))
-                    raise NotFoundError(f"{self._name} says: {said[1] if said else 'error'}")
+                    raise NotFoundError(f"{self._name} reports: {said[1] if said else 'error'}")
                 check_status(response.status, self._name)
                 while block := response.read(READ_BYTES):
                     size += len(block)

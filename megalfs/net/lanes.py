@@ -413,7 +413,7 @@ class SendLane(threading.Thread):
             sent = self._lane.send_file(fd, offset, wanted, upload.bases)
             self._limiter.give_back(wanted - sent + self._lane.bytes_saved - before)
             if sent == 0:
-                raise StoreError("the file ended before its pieces did")
+                raise StoreError("the file ends before the requested pieces")
             offset += sent
 
 

@@ -52,7 +52,7 @@ async def talk_with(url: str) -> AsyncIterator[RelayTalk]:
     import aiohttp
 
     async def refuse(*_: object) -> None:
-        raise ValueError("it sends us elsewhere")  # a redirect could lead to a local service
+        raise ValueError("it redirects elsewhere")  # a redirect could lead to a local service
 
     trace = aiohttp.TraceConfig()
     trace.on_request_redirect.append(refuse)
@@ -189,13 +189,13 @@ class RelayTalk:
         """
         text = await self._heard.get()
         if not text:
-            raise TemporaryError("it hung up")
+            raise TemporaryError("it closed the connection")
         with suppress(msgspec.DecodeError, RecursionError):
             message = msgspec.json.decode(text)
             kind = message[0] if isinstance(message, list) and message else None
             if isinstance(kind, str) and len(message) >= PARTS.get(kind, 1):
                 return list(message)
-        raise RemoteProtocolError(f"it says {text[:80]!r}, which is nothing that relays say")
+        raise RemoteProtocolError(f"it sent {text[:80]!r}, which is not a relay message")
 
 
 def _without_content(text: str) -> str:
@@ -218,4 +218,4 @@ def _check_login(reasons: Sequence[object]) -> None:
     """Raises NotAuthorisedError if a relay's refusal asks for a login."""
     reason = str(reasons[0])[:200] if reasons else ""
     if reason.startswith(LOGIN):
-        raise NotAuthorisedError(f"it wants a login, and megalfs has none: {reason}")
+        raise NotAuthorisedError(f"it requires a login, and megalfs has none: {reason}")

@@ -69,8 +69,8 @@ def lead(url: str, target: str) -> None:
     elif all(map(_is_public, sources)) and not is_named(target):
         if not all(map(_is_public, _addresses(target))):
             raise PolicyError(
-                f"{_key(url)[0]} is a public server, and redirects to the inner address {_key(target)[0]}",
-                hint="if it is your mirror, set hub_upstream to its inner address",
+                f"{_key(url)[0]} is a public server, and redirects to the internal address {_key(target)[0]}",
+                hint="if it is your mirror, set hub_upstream to its internal address",
             )
         _guides.add(_key(target))
 
@@ -118,7 +118,7 @@ def check_place(place: HostPort, address: str) -> None:
         )
     if fault is not None and not is_ours:
         raise PolicyError(
-            f"{place} is not called, since only others named it: {fault}",
+            f"{place} is not dialled, since you did not name it: {fault}",
             hint=f"if you trust that host, name it yourself, such as with --peer {place}",
         )
 
@@ -168,7 +168,7 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
 
 def listening(port: int) -> Callable[[], None]:
     """Marks `port` as a node's, for this user's other processes. Returns a function that removes the mark."""
-    if socks.server():  # a stranger who could lead one of the user's nodes to another would link the two
+    if socks.server():  # an attacker could link two nodes of this user by making one dial the other
         return lambda: None
     path = _mark_of(port)
     with suppress(OSError):

@@ -90,7 +90,7 @@ class Bucket(Struct, frozen=True):
             yield connect(urlsplit(self.url).netloc)
 
     def _at(self, name: str) -> dict[str, str]:
-        """The arguments that say which object is meant."""
+        """The request arguments that identify an object."""
         parts = urlsplit(self.url)
         return {"Bucket": parts.netloc, "Key": f"{parts.path.strip('/')}/{name}".lstrip("/")}
 

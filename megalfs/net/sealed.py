@@ -169,11 +169,11 @@ class Seal:
         """The data length in a block's header. Raises RemoteProtocolError if too large, before any data is read."""
         size = int.from_bytes(head, "big")
         if size > BLOCK_BYTES_MAX:
-            raise RemoteProtocolError(f"a block of {size} bytes on a lane")
+            raise RemoteProtocolError(f"a block on a lane is too long: {size} bytes")
         return size
 
     def open(self, head: bytes, sealed: memoryview, octets: memoryview) -> None:
-        """Reads the next block into `octets`, which has the size that `head` says.
+        """Reads the next block into `octets`, which has the size given in `head`.
 
         Raises:
             RemoteProtocolError: it is not the next block that the other end wrote.
@@ -184,13 +184,13 @@ class Seal:
         try:
             self._cipher.decrypt_into(nonce, sealed, head, octets)
         except InvalidTag as error:
-            raise RemoteProtocolError("a lane was changed on its way") from error
+            raise RemoteProtocolError("a lane was changed in transit") from error
         self.is_ended = not octets
 
     def _next_nonce(self, *, sends: bool) -> bytes:
         """A unique nonce for the next block. The lane counts as ended until the block is done, so errors are final."""
         if self.is_ended or sends != self._sends:
-            raise RemoteProtocolError("a lane goes on after its end, or in the wrong direction")
+            raise RemoteProtocolError("a lane is used after its end, or in the wrong direction")
         self.is_ended = True
         if self._count % KEY_BLOCKS == 0:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -76,9 +76,9 @@ class Control:
             TemporaryError: the peer disconnected or timed out.
         """
         if not await wait_at_most(HANDSHAKE_S_MAX, self._came):
-            raise TemporaryError("the peer said no hello in time")
+            raise TemporaryError("the peer sent no hello in time")
         if not self._early:
-            raise TemporaryError("the peer hung up before its hello")
+            raise TemporaryError("the peer disconnected before its hello")
         hello = self._early.pop(0)
         if isinstance(hello, Refuse):
             raise error_of(hello.kind, hello.reason)

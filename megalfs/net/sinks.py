@@ -167,7 +167,7 @@ class Receiver:
             else:
                 claim = growing.sign(piece, digest)
             if not growing.accept(piece, claim):
-                raise TemporaryError(f"piece {piece} of {growing.oid} is claimed to have other bytes, too")
+                raise TemporaryError(f"piece {piece} of {growing.oid} has conflicting claims")
             sink.write(start, view)
             self._progress.verified(growing.id, piece, 1)
         return True
@@ -189,7 +189,7 @@ class Receiver:
         self._fill(fill, sink, view)
         verifies = sink.proofs.verifies(stretch, view)
         if verifies is None:
-            raise TemporaryError(f"parts of chunk {stretch.chunk} came without a proof")
+            raise TemporaryError(f"parts of chunk {stretch.chunk} arrived without a proof")
         if not verifies:
             self._progress.corrupt(manifest.id, list(range(stretch.first, stretch.first + stretch.count)))
             return False

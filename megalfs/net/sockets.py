@@ -1,4 +1,4 @@
-"""Blocking TCP sockets as the data path wants them.
+"""Blocking TCP sockets, tuned for the data path.
 
 Bulk bytes move on plain blocking sockets in threads: 4.5 GB/s verified, where asyncio reached 3.7.
 asyncio is imported lazily: it takes 30 ms, and `megalfs publish` needs only `reachable_host`.
@@ -184,7 +184,7 @@ async def connect_again(sock: socket.socket | TransportSocket) -> socket.socket:
 
 
 def set_receive_timeout(sock: socket.socket) -> None:
-    """Lets a blocked receive return now and then with what has come; the socket stays a blocking one.
+    """Lets a blocked receive return periodically with the bytes received so far. The socket stays blocking.
 
     `settimeout` would make it non-blocking underneath and lose MSG_WAITALL.
     """

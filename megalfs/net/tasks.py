@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 async def wait_at_most(seconds: float, event: asyncio.Event) -> bool:
-    """Waits for an event; False when it did not come in time."""
+    """Waits for an event. Returns False on a timeout."""
     try:
         async with asyncio.timeout(seconds):
             return await event.wait()

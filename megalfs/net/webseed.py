@@ -87,7 +87,7 @@ class GarbledError(TemporaryError):
 
 def _broken_answer(url: str, error: Exception) -> TemporaryError:
     if "BAD_RECORD_MAC" in str(error):
-        return GarbledError(f"bytes from {url} were changed on the way")
+        return GarbledError(f"bytes from {url} were changed in transit")
     return TemporaryError(f"{url} stopped in the middle of an answer")
 
 
@@ -153,13 +153,13 @@ class Origin:
             raise NoRangeError(f"{self.name} ignores Range")
         if response.status == 416:
             self.close()
-            raise RemoteProtocolError(f"{self.name} has another size than {total} bytes")
+            raise RemoteProtocolError(f"{self.name} reports a size other than {total} bytes")
         check_status(response.status, self.name)
         match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
         self._check_encoding(response, match and match[3], total)
         if match is None or (int(match[1]), int(match[2])) != (offset, offset + size - 1):
             self.close()
-            raise RemoteProtocolError(f"{self.name} sent another range than asked")
+            raise RemoteProtocolError(f"{self.name} sent a range that was not requested")
         return self._same_file(response, total, match[3])
 
     def fetch_from(self, offset: int, *, total: int | None = None) -> tuple[http.client.HTTPResponse, int]:
@@ -176,7 +176,7 @@ class Origin:
         check_status(response.status, self.name)
         if response.status == 206:
             self.close()
-            raise RemoteProtocolError(f"{self.name} sent another range than asked")
+            raise RemoteProtocolError(f"{self.name} sent a range that was not requested")
         self._check_encoding(response, response.headers.get("Content-Length"), total)
         return response, 0
 

@@ -42,7 +42,7 @@ def assert_one_clear_line(done: Done, code: int) -> str:
     assert done.code == code, done.err
     assert "Traceback" not in done.err
     lines = done.err.splitlines()
-    assert lines, "it failed without a word"
+    assert lines, "it failed without a message"
     assert all(line.startswith("megalfs: ") for line in lines), done.err
     messages = [line for line in lines if not line.startswith("megalfs: hint: ")]
     assert len(messages) == 1, done.err
@@ -70,7 +70,7 @@ print(sorted(set({HEAVY!r}) & set(sys.modules)))
     assert heavy == "[]"
 
 
-def test_a_pull_that_nobody_calls_needs_no_http_server(tmp_path: Path) -> None:
+def test_a_pull_without_clients_does_not_import_the_http_server(tmp_path: Path) -> None:
     """Importing aiohttp costs 0.15 s, so a pull must not import it before a client connects."""
     code = "import sys, megalfs.cli.running, megalfs.node.api; print('aiohttp' in sys.modules)"
     done = subprocess.run(
@@ -255,7 +255,7 @@ def test_key_that_others_can_read(megalfs: Megalfs) -> None:
     assert_one_clear_line(megalfs.run("auth", "show"), 10)
 
 
-def test_root_flag_stands_before_and_after(megalfs: Megalfs, tmp_path: Path) -> None:
+def test_root_flag_works_before_and_after_the_command(megalfs: Megalfs, tmp_path: Path) -> None:
     megalfs.ok("auth", "init")
     own = megalfs.ok("auth", "show").out
     other = tmp_path / "other"
@@ -341,7 +341,7 @@ def test_publish_a_directory_is_one_record(megalfs: Megalfs) -> None:
     assert "kind=tree" in str(records[0]["link"])
 
 
-def test_publish_of_what_is_no_file(megalfs: Megalfs) -> None:
+def test_a_fifo_or_an_overlong_name_is_rejected(megalfs: Megalfs) -> None:
     os.mkfifo(megalfs.directory / "fifo")
     assert_one_clear_line(megalfs.run("publish", "fifo", timeout_s=20), 2)
     for argv in (["publish"], ["publish", "-n"], ["pull", "-n"], ["info"], ["verify"]):
@@ -353,13 +353,13 @@ def test_a_root_that_is_a_file(megalfs: Megalfs, model: Path) -> None:
     assert "model.bin" in assert_one_clear_line(done, 2)
 
 
-def test_a_name_leads_to_its_blob(megalfs: Megalfs, model: Path) -> None:
+def test_a_name_resolves_to_its_blob(megalfs: Megalfs, model: Path) -> None:
     record = megalfs.ok("publish", model, "--name", "org/model", "--json").records[0]
     assert f"key={megalfs.ok('auth', 'show').out.strip()}" in str(record["link"])
     assert megalfs.ok("info", "org/model", "--json").records[0]["oid"] == record["oid"]
 
 
-# What is there.
+# Inspecting the root.
 
 
 def test_ls_and_info(megalfs: Megalfs, model: Path) -> None:
@@ -371,7 +371,7 @@ def test_ls_and_info(megalfs: Megalfs, model: Path) -> None:
     assert str(published["oid"]) in megalfs.ok("info", model).out
 
 
-def test_two_roots_know_different_things(new_node: NewNode, model: Path) -> None:
+def test_two_roots_have_separate_indexes(new_node: NewNode, model: Path) -> None:
     one, two = new_node("one"), new_node("two")
     oid = one.ok("publish", model, "--json").records[0]["oid"]
     two.ok("auth", "init")
@@ -413,7 +413,7 @@ def test_gc_forgets_what_is_gone_and_keeps_pins(megalfs: Megalfs, model: Path) -
     assert megalfs.ok("ls").out == ""
 
 
-def test_gc_removes_a_partial_that_nobody_resumed(megalfs: Megalfs, new_node: NewNode, model: Path) -> None:
+def test_gc_removes_an_abandoned_partial(megalfs: Megalfs, new_node: NewNode, model: Path) -> None:
     """An interrupted pull leaves files beside the target, outside the root. `gc` finds them."""
     seeder = megalfs.serve("seed", model, "--limit-up", "100k")
     leecher = new_node("leecher")
@@ -468,7 +468,7 @@ def test_seed_status_and_stop(megalfs: Megalfs, model: Path) -> None:
     assert megalfs.ok("status", "--json").records[0]["running"] is False
 
 
-def test_seed_says_what_it_serves(megalfs: Megalfs, model: Path) -> None:
+def test_seed_reports_what_it_serves(megalfs: Megalfs, model: Path) -> None:
     several = megalfs.directory / "several"
     (several / "below").mkdir(parents=True)
     for name in ("one", "below/two"):
@@ -486,7 +486,7 @@ def test_seed_says_what_it_serves(megalfs: Megalfs, model: Path) -> None:
 @pytest.mark.parametrize(
     "argv", [["seed", "model.bin"], ["node", "start"], ["tracker"]], ids=lambda argv: argv[0]
 )
-def test_servers_end_well_on_sigterm(megalfs: Megalfs, model: Path, argv: list[str]) -> None:
+def test_servers_exit_cleanly_on_sigterm(megalfs: Megalfs, model: Path, argv: list[str]) -> None:
     assert model.exists()
     done = megalfs.serve(*argv).stop()
     assert done.code == 0
@@ -501,7 +501,7 @@ def test_a_taken_port(new_node: NewNode) -> None:
 
 @pytest.mark.parametrize("address", ["192.0.2.1:0", "no-such-host.invalid:0", f"{'a' * 70}.x:0"])
 @pytest.mark.parametrize("flag", ["--listen", "--addr"])
-def test_an_address_that_is_not_ours(megalfs: Megalfs, flag: str, address: str) -> None:
+def test_listening_on_a_foreign_address_is_a_usage_error(megalfs: Megalfs, flag: str, address: str) -> None:
     done = megalfs.run("node", "start", "--listen", "127.0.0.1:0", flag, address, timeout_s=30)
     assert address in assert_one_clear_line(done, 2)
     assert "another program" not in done.err
@@ -542,7 +542,7 @@ def test_pull_json(new_node: NewNode, model: Path) -> None:
     assert all(record["event"] == "progress" for record in done.records[:-1])
 
 
-def test_progress_comes_twice_a_second(new_node: NewNode, model: Path) -> None:
+def test_progress_is_reported_twice_a_second(new_node: NewNode, model: Path) -> None:
     server = new_node("seeder").seed(model)
     argv = ["pull", server.link, "--no-discover", "--limit-down", "1M", "--json", "-o", "copy.bin"]
     done = new_node("leecher").ok(*argv)
@@ -602,7 +602,7 @@ def test_a_pull_that_hashes_a_large_local_file_ends_on_a_signal(
     assert stranger.stat().st_size == size
 
 
-def test_pull_does_not_replace_a_stranger(new_node: NewNode, model: Path) -> None:
+def test_pull_replaces_an_unknown_file_only_with_force(new_node: NewNode, model: Path) -> None:
     server = new_node("seeder").seed(model)
     leecher = new_node("leecher")
     target = leecher.directory / "model.bin"
@@ -615,7 +615,7 @@ def test_pull_does_not_replace_a_stranger(new_node: NewNode, model: Path) -> Non
     assert target.read_bytes() == model.read_bytes()
 
 
-def test_pull_dry_run_asks_nobody(megalfs: Megalfs, model: Path) -> None:
+def test_pull_dry_run_describes_a_target_from_local_data(megalfs: Megalfs, model: Path) -> None:
     link = megalfs.ok("publish", model, "--json").records[0]["link"]
     found = megalfs.ok("pull", link, "--dry-run", "--json").records[0]
     assert (found["kind"], found["size"], found["held"]) == ("link", 3_000_000, True)
@@ -627,7 +627,7 @@ def test_pull_dry_run_asks_nobody(megalfs: Megalfs, model: Path) -> None:
 PAGE_BYTES = 4096
 
 
-def test_a_reader_that_leaves(megalfs: Megalfs) -> None:
+def test_a_closed_stdout_pipe_exits_silently_with_141(megalfs: Megalfs) -> None:
     for number in range(300):
         (megalfs.directory / f"file-{number}").write_bytes(b"%d" % number)
     megalfs.ok("publish", *(f"file-{number}" for number in range(300)))
@@ -637,14 +637,14 @@ def test_a_reader_that_leaves(megalfs: Megalfs) -> None:
     ) as process:
         assert process.stdout is not None
         assert process.stderr is not None
-        process.stdout.readline()  # a pipe that held all of it would let it end before we leave
+        process.stdout.readline()  # with a larger pipe, the command could finish before we close it
         process.stdout.close()
         err = process.stderr.read().decode()
         assert process.wait(30) == 141
     assert err == ""
 
 
-def test_debug_shows_where(megalfs: Megalfs) -> None:
+def test_debug_shows_the_traceback(megalfs: Megalfs) -> None:
     assert "Traceback" in megalfs.run("info", "missing", "--debug").err
     assert "Traceback" not in megalfs.run("info", "missing").err
 

@@ -46,12 +46,12 @@ def test_times(seconds: float, text: str) -> None:
     assert time_text(seconds) == text
 
 
-def test_shares_never_say_all_too_early() -> None:
+def test_shares_round_down() -> None:
     assert [share_text(part, 1000) for part in (0, 9, 999, 1000)] == ["0%", "0%", "99%", "100%"]
     assert share_text(0, 0) == "0%"
 
 
-def test_rate_of_no_time() -> None:
+def test_rates_including_a_zero_duration() -> None:
     assert rate_text(0, 0) == "0 B/s"
     assert rate_text(2 * MIB, 2) == "1.0 MiB/s"
 
@@ -59,7 +59,7 @@ def test_rate_of_no_time() -> None:
 @pytest.mark.parametrize(
     "hostile", ["\x1b[2J", "a\nmegalfs: b", "\u202egnp", "\x00", "\udcff", "a\rb", "\x9b1m"]
 )
-def test_what_a_terminal_would_obey_is_escaped(hostile: str) -> None:
+def test_terminal_control_characters_are_escaped(hostile: str) -> None:
     shown = plain(f"name {hostile}")
     assert shown.isprintable()
     assert shown.isascii()
@@ -86,7 +86,7 @@ def test_quiet_keeps_errors_and_warnings() -> None:
     assert err.getvalue() == "megalfs: warning\nmegalfs: error\n"
 
 
-def test_error_with_json_names_the_liars() -> None:
+def test_error_with_json_lists_the_sources_of_corrupt_pieces() -> None:
     out = io.StringIO()
     error = IntegrityError("no right bytes")
     error.rejected = {"10.0.0.1:7427": 3}
@@ -158,7 +158,7 @@ def test_quiet_shows_no_progress() -> None:
 
 
 class Terminal(io.StringIO):
-    """Both streams of a command end here, as on a terminal; `screen` is what a person reads."""
+    """Receives both streams of a command, as a terminal does. `screen` is the visible text."""
 
     def isatty(self) -> bool:
         return True
@@ -170,7 +170,7 @@ class Terminal(io.StringIO):
         return [line.rstrip() for line in screen.display if line.strip()]
 
 
-def test_whatever_is_printed_stands_above_progress() -> None:
+def test_all_output_appears_above_the_progress_line() -> None:
     terminal = Terminal()
     ui = Ui(out=terminal, err=terminal, is_verbose=True, is_debug=True)
     view = make_view(ui, "pull")
@@ -218,7 +218,7 @@ def test_progress_fits_on_one_line(name: str) -> None:
     assert "466/931 GiB" in terminal.screen[0]
 
 
-def test_a_rate_is_that_of_the_last_seconds() -> None:
+def test_the_rate_covers_only_the_last_seconds() -> None:
     terminal = Terminal()
     view = make_view(Ui(out=terminal, err=terminal), "pull")
     assert view is not None

@@ -61,11 +61,11 @@ def test_every_key_has_a_reader() -> None:
         and isinstance(node.value, ast.Name | ast.Attribute)
         and (node.value.id if isinstance(node.value, ast.Name) else node.value.attr).endswith("settings")
     }
-    sources = {"peers", "trackers", "origins", "trusted_keys"}  # by `Settings.whom`
+    sources = {"peers", "trackers", "origins", "trusted_keys"}  # by `Settings.sources`
     assert not KEYS.keys() - read - sources, "settings that nothing reads"
 
 
-def test_config_show_says_what_holds_and_why(megalfs: Megalfs, tmp_path: Path) -> None:
+def test_config_show_lists_each_value_with_its_source(megalfs: Megalfs, tmp_path: Path) -> None:
     home = tmp_path / "home"
     file = home / "megalfs" / "config.toml"
     file.parent.mkdir(parents=True)
@@ -85,13 +85,13 @@ def test_config_show_says_what_holds_and_why(megalfs: Megalfs, tmp_path: Path) -
     assert megalfs.run("config", "show", "--defaults").out == written(Settings())
 
 
-def test_a_pull_heeds_settings_as_it_does_flags(new_node: Callable[[str], Megalfs]) -> None:
+def test_a_pull_obeys_settings_like_flags(new_node: Callable[[str], Megalfs]) -> None:
     seeder, node = new_node("seeder"), new_node("node")
     (seeder.directory / "a.bin").write_bytes(bytes(100_000))
     running = seeder.serve("seed", "a.bin", "--listen", "127.0.0.1:0")
     node.environ |= {"MEGALFS_SHARE": "false", "MEGALFS_LINK": "hard", "MEGALFS_PEERS": running.address}
     oid = str(running.records[0]["oid"])
-    first = node.run("pull", oid, "-o", "first", "--linger", "1h")  # which is for those who share
+    first = node.run("pull", oid, "-o", "first", "--linger", "1h")  # --linger applies only with sharing
     assert first.code == 0, first.err
     assert node.run("pull", oid, "-o", "second").code == 0
     assert (node.directory / "first").samefile(node.directory / "second")
@@ -110,7 +110,7 @@ def test_settings_that_the_pages_show_are_right(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["seeder.toml", "lan.toml"])
-def test_the_other_files_load_and_only_differ(name: str) -> None:
+def test_example_files_load_and_set_only_non_default_values(name: str) -> None:
     path = CONFIGS / name
     changed = load(flags={}, environ={}, files=[path])
     for key in tomllib.loads(path.read_text(encoding="utf-8")):
@@ -181,7 +181,7 @@ def test_a_file_that_is_a_directory_or_not_utf8_is_refused(tmp_path: Path) -> No
         load(flags={}, environ={}, files=[tmp_path / "x"])
 
 
-def test_where_the_files_are() -> None:
+def test_locations_of_the_settings_files() -> None:
     assert config_files({"XDG_CONFIG_HOME": "/x"})[0] == Path("/x/megalfs/config.toml")
     assert config_files({"HOME": "/h"}) == (
         Path("/h/.config/megalfs/config.toml"),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from processes import Megalfs, wait_until
 
 
-def test_what_ls_shows_can_be_typed(new_node: Callable[[str], Megalfs]) -> None:
+def test_ls_shows_states_and_short_oids_that_commands_accept(new_node: Callable[[str], Megalfs]) -> None:
     ann, bob = new_node("ann"), new_node("bob")
     (ann.directory / "weights").mkdir()
     for name in ("weights/one.bin", "weights/two.bin", "alone.bin", "gone.bin"):
@@ -34,9 +34,7 @@ def test_what_ls_shows_can_be_typed(new_node: Callable[[str], Megalfs]) -> None:
     oid = ann.ok("info", short, "--json").records[0]["oid"]
 
     pulling = bob.start("pull", oid, "--peer", server.address, "--no-discover", "-o", "copy.bin")
-    wait_until(
-        lambda: server.address in bob.run("status").out, "status shows the pull and whom it comes from"
-    )
+    wait_until(lambda: server.address in bob.run("status").out, "status shows the pull and its source")
     shown = bob.ok("status").out
     assert f"pulling {bob.directory}/copy.bin" in shown
     assert " of 1.4 MiB, in " in shown
@@ -48,7 +46,7 @@ def test_what_ls_shows_can_be_typed(new_node: Callable[[str], Megalfs]) -> None:
     assert bob.ok("ls").out == ""
 
 
-def test_a_directory_is_what_is_in_it(megalfs: Megalfs) -> None:
+def test_commands_on_a_directory_cover_its_files(megalfs: Megalfs) -> None:
     weights, sub = megalfs.directory / "weights", megalfs.directory / "sub"
     for directory in (weights, sub):
         directory.mkdir()
@@ -72,7 +70,7 @@ def test_a_directory_is_what_is_in_it(megalfs: Megalfs) -> None:
     assert megalfs.ok("ls").out == ""
 
 
-def test_a_file_that_another_replaced_is_no_directory(megalfs: Megalfs) -> None:
+def test_a_replaced_file_is_listed_as_missing_not_as_a_directory(megalfs: Megalfs) -> None:
     for content in (b"first", b"second"):
         (megalfs.directory / "model.bin").write_bytes(content)
         megalfs.ok("publish", "model.bin")
@@ -82,7 +80,7 @@ def test_a_file_that_another_replaced_is_no_directory(megalfs: Megalfs) -> None:
     assert second.endswith("/model.bin")
 
 
-def test_rm_says_what_it_frees_and_keeps_what_changed(megalfs: Megalfs) -> None:
+def test_rm_reports_freed_space_and_keeps_a_changed_file(megalfs: Megalfs) -> None:
     model = megalfs.directory / "model.bin"
     model.write_bytes(os.urandom(1_500_000))
     megalfs.ok("publish", model, "--name", "minilm")

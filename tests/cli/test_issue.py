@@ -12,7 +12,7 @@ from machines import Terminal
 
 from megalfs.errors import NotAuthorisedError, NotFoundError, PolicyError, UsageError
 
-# The examples of NIP-19 belong together.
+# One key pair, from the examples of NIP-19.
 NSEC = "nsec1vl029mgpspedva04g90vltkh6fvh240zqtv9k0t9af8935ke9laqsnlfe5"
 NPUB = "npub10elfcs4fr0l0r8af98jlmgdh9c8tcxjvz9qkw038js35mp4dma8qzvjptg"
 PUBLIC = "7e7e9c42a91bfef19fa929e5fda1b72e0ebc1a4c1141673e2794234d86addf4e"
@@ -20,7 +20,7 @@ PUBLIC = "7e7e9c42a91bfef19fa929e5fda1b72e0ebc1a4c1141673e2794234d86addf4e"
 
 @pytest.fixture(scope="module")
 def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, P2pNode]]:
-    """Ann shares `tiny`; Bob has a clone of it whose origin is hers. Nobody runs a node."""
+    """Ann shares `tiny`; Bob's clone has her repository as its origin. No node runs."""
     people = {name: P2pNode(tmp_path_factory.mktemp(name)) for name in ("ann", "bob")}
     ann, bob = people["ann"], people["bob"]
     ann.share(ann.repository())
@@ -74,12 +74,12 @@ def test_both_sides_write_and_git_merges_it(people: dict[str, P2pNode]) -> None:
     assert "With a \\x1b[31mtrace" in issue(ann, "show", crash)
 
 
-def test_who_may_what(people: dict[str, P2pNode]) -> None:
+def test_missing_rights_ids_and_repositories_are_reported(people: dict[str, P2pNode]) -> None:
     ann, bob = people["ann"], people["bob"]
     crash = issue(bob, "new", "-m", "Crashes")
     refused = bob.megalfs.run("issue", "label", crash, "bug", cwd=bob.directory / "tiny")
     assert refused.code == NotAuthorisedError.exit_code
-    assert f"hint: its owner can let you: megalfs repo allow tiny {bob.key}" in refused.err
+    assert f"hint: its owner can allow it: megalfs repo allow tiny {bob.key}" in refused.err
     assert (
         bob.megalfs.run("issue", "show", "0000", cwd=bob.directory / "tiny").code == NotFoundError.exit_code
     )
@@ -92,7 +92,7 @@ def test_who_may_what(people: dict[str, P2pNode]) -> None:
         assert "belongs to another user" in ann.megalfs.run("issue", cwd=other).err
 
 
-def test_the_editor_of_git(people: dict[str, P2pNode]) -> None:
+def test_a_message_is_written_in_gits_editor(people: dict[str, P2pNode]) -> None:
     bob = people["bob"]
     editor = bob.directory / "editor"
     editor.write_text(
@@ -113,11 +113,11 @@ def test_the_editor_of_git(people: dict[str, P2pNode]) -> None:
     assert issue(bob, "list").count("Typed") == 1
 
 
-def test_they_are_quick_because_they_import_little(people: dict[str, P2pNode]) -> None:
+def test_issue_and_patch_commands_import_nothing_heavy(people: dict[str, P2pNode]) -> None:
     """Slow imports that writing a table row does not need, with or without a running node."""
     bob = people["bob"]
     work = bob.directory / "tiny"
-    issue(bob, "new", "-m", "Quick")  # the first to name Ann's repository here
+    issue(bob, "new", "-m", "Quick")  # the first command here that uses Ann's repository
 
     def imported(*argv: str) -> set[str]:
         environ = bob.git_environ | {"PYTHONPROFILEIMPORTTIME": "1"}
@@ -138,7 +138,7 @@ def test_they_are_quick_because_they_import_little(people: dict[str, P2pNode]) -
     bob.stop()
 
 
-def test_who_has_an_identity_on_nostr_keeps_it(people: dict[str, P2pNode]) -> None:
+def test_an_imported_nostr_key_signs_new_notes(people: dict[str, P2pNode]) -> None:
     bob = people["bob"]
     work = bob.directory / "tiny"
     before = issue(bob, "new", "-m", "As the node")

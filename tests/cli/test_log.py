@@ -32,7 +32,7 @@ def test_values_are_plain_words_or_quoted(value: str | float, shown: str) -> Non
     assert line == f"<6>sent to={shown}"
 
 
-def test_systemd_names_the_stream_that_it_reads() -> None:
+def test_the_journal_is_detected_by_journal_stream() -> None:
     reader, writer = os.pipe()
     found = os.fstat(writer)
     assert is_journal({"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}"}, writer)
@@ -43,7 +43,7 @@ def test_systemd_names_the_stream_that_it_reads() -> None:
     assert not is_journal({}, writer), "it is closed"
 
 
-def test_a_node_tells_who_fetched_what(megalfs: Megalfs) -> None:
+def test_a_node_logs_the_client_and_blob_of_a_transfer(megalfs: Megalfs) -> None:
     (megalfs.directory / "model.bin").write_bytes(b"m" * 1000)
     node = megalfs.seed("model.bin")
     oid = node.records[0]["oid"]
@@ -54,7 +54,7 @@ def test_a_node_tells_who_fetched_what(megalfs: Megalfs) -> None:
     assert (sent["oid"], sent["to"], sent["bytes"], sent["level"]) == (oid, "127.0.0.1", 1000, "info")
 
 
-def test_a_node_that_no_compiler_built_says_that_it_is_slow(tmp_path: Path) -> None:
+def test_a_node_without_compiled_kernels_warns_that_it_is_slow(tmp_path: Path) -> None:
     """Without the kernels a 100 MB model takes ten minutes, during which clients see nothing."""
     code = (
         "import sys; sys.modules['megalfs_ext._kernels'] = None; from megalfs.cli.main import entry; entry()"

@@ -28,7 +28,7 @@ def bob(tmp_path: Path) -> Iterator[P2pNode]:
         yield made
 
 
-def test_only_its_own_commits_leave(bob: P2pNode, tmp_path: Path) -> None:
+def test_a_persona_publishes_only_its_own_commits(bob: P2pNode, tmp_path: Path) -> None:
     made = bob.megalfs.ok("persona", "new", "ghost")
     key, clone = made.out.strip(), bob.directory / "clone"
     assert "same IP address" in made.err

@@ -51,7 +51,7 @@ def test_a_link_works_for_its_readers_alone(new_node: New, size: int) -> None:
     stranger.ok(*newer)
 
 
-def test_a_directory_takes_nothing_from_others(new_node: New) -> None:
+def test_a_private_directory_does_not_restrict_files_that_are_public_elsewhere(new_node: New) -> None:
     owner, reader, stranger = map(new_node, ("owner", "reader", "stranger"))
     for name, files in {"open": ["common", "one"], "private": ["common", "two", "three"]}.items():
         (owner.directory / name).mkdir()
@@ -74,7 +74,7 @@ def test_a_directory_takes_nothing_from_others(new_node: New) -> None:
     assert set(codes.values()) == {404}, codes
 
 
-def test_a_private_directory_is_private_inside(new_node: New) -> None:
+def test_files_in_a_private_directory_inherit_its_readers(new_node: New) -> None:
     owner = new_node("owner")
     (owner.directory / "private").mkdir()
     file = Path("private/file")
@@ -87,8 +87,8 @@ def test_a_private_directory_is_private_inside(new_node: New) -> None:
     assert owner.run("publish", file, "--reader", "all", "--reader", key_of(new_node("other"))).code == 2
 
 
-def test_whom_the_node_does_not_answer_is_said(new_node: New) -> None:
-    """A reader who is not in `allow_keys` gets nothing; nor does a guest, whose key nobody knows yet."""
+def test_readers_outside_allow_keys_are_reported(new_node: New) -> None:
+    """A reader that is not in `allow_keys` gets nothing. Neither does a guest, whose key is not known yet."""
     reader, other = (key_of(new_node(name)) for name in ("reader", "other"))
     closed = new_node("owner")
     closed.environ["MEGALFS_ALLOW_KEYS"] = reader

@@ -79,7 +79,7 @@ def test_hints_for_a_destination_and_for_too_few_digits(megalfs: Megalfs) -> Non
     assert "at least 6 digits" in megalfs.run("info", oid[:3]).err
 
 
-def test_a_private_repository_says_how_to_open_it(megalfs: Megalfs) -> None:
+def test_a_private_repository_has_a_hint_for_making_it_public(megalfs: Megalfs) -> None:
     key, work = str(SigningKey(bytes(32)).public), megalfs.directory / "tiny"
     work.mkdir()
     for command in ("init -q", "-c user.name=A -c user.email=a@example.org commit -qm one --allow-empty"):
@@ -89,7 +89,7 @@ def test_a_private_repository_says_how_to_open_it(megalfs: Megalfs) -> None:
     del megalfs.environ["MEGALFS_ALLOW_KEYS"]
     assert "repo add . --reader all" in megalfs.ok("repo", "add", cwd=work).err
     node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
-    wait_until(lambda: "repo add . --reader all" in node.err, "the node says it too")
+    wait_until(lambda: "repo add . --reader all" in node.err, "the node logs the same hint")
     assert "tiny" in megalfs.ok("repo", "log", cwd=work).err
     assert megalfs.ok("repo", "forbid", "tiny", key).err == f"megalfs: {key} may no longer read tiny\n"
 

@@ -55,16 +55,16 @@ def test_result_lines_are_whole_on_a_terminal(lan: Lan) -> None:
     assert_whole(ann.tty("megalfs verify"), checked, columns=80)
 
 
-def test_a_pull_says_whom_it_looks_for_something_at(lan: Lan) -> None:
+def test_a_pull_shows_the_sources_that_it_asks(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     model = give(ann, "model.bin", 30_000_000, beginning=os.urandom(30_000_000))
     seeding = ann.start("megalfs seed model.bin", until="serving")
     link = seeding.out.splitlines()[0]
     screen = bob.tty(f"megalfs pull {'a' * 64} --peer bob --wait-peers 0.5", rows=0)
-    assert re.search(rb"looking( for a+)? at bob:7427", screen.raw)  # where nobody listens
+    assert re.search(rb"looking( for a+)? at bob:7427", screen.raw)  # no node listens there
     assert b"0%" not in screen.raw
     screen = bob.tty(f"megalfs pull {'a' * 64} --wait-peers 2", rows=0)
-    assert re.search(rb"looking( for a+)? at the LAN", screen.raw)  # where nobody has it
+    assert re.search(rb"looking( for a+)? at the LAN", screen.raw)  # no node there has it
     screen = bob.tty(f"megalfs pull '{link}' --limit-down 30M", columns=120)
     assert b"/28.6 MiB " in screen.raw
     assert_whole(screen, [str(bob.home / "model.bin")], columns=120)
@@ -76,14 +76,14 @@ def command_in(text: str) -> str:
     return text[text.rindex("megalfs pull ") :].splitlines()[0]
 
 
-def test_what_publish_and_seed_say_works_when_it_is_pasted(lan: Lan) -> None:
+def test_commands_printed_by_publish_and_seed_work_when_pasted(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     odd = "it's ~my~ (1) &model?.bin"
     for name in ("model.bin", odd, "weights/shard.bin"):
         give(ann, name, 200_000)
     shown = ann.tty("megalfs publish model.bin", columns=200).text
     assert command_in(shown) == shown.splitlines()[-1]
-    assert "megalfs node start" in shown  # nobody serves it yet
+    assert "megalfs node start" in shown  # no node serves it yet
     named = ann.ok("megalfs publish weights --name 'our weights'")
     serving = ann.start("megalfs node start", until="serving")
     bob.ok(command_in(shown))
@@ -97,7 +97,7 @@ def test_what_publish_and_seed_say_works_when_it_is_pasted(lan: Lan) -> None:
     bob.ok(command_in(seeding.err))
     link = named.out.strip()
     bob.ok(f"megalfs pull {link} -o again")  # as `megalfs pull $(...)` does
-    mailed = f"<{link[:50]}\n  {link[50:90]}\u200b{link[90:]}>"  # what is left of it where lines are short
+    mailed = f"<{link[:50]}\n  {link[50:90]}\u200b{link[90:]}>"  # as a mail program wraps it
     bob.ok(f"megalfs pull '{mailed}' -o mailed && diff -r again mailed")
     for name in ("model.bin", odd, "weights/shard.bin"):
         here = bob.home / name.replace("weights/", "our weights/")
@@ -112,7 +112,7 @@ def test_what_publish_and_seed_say_works_when_it_is_pasted(lan: Lan) -> None:
 
 
 def test_a_second_server_on_one_machine(lan: Lan) -> None:
-    """The same user's node serves what is seeded; another user's has another port, and says so."""
+    """The same user's node serves the seeded file. Another user's node takes another port, and reports it."""
     ann, bob = lan["ann"], lan["bob"]
     ann.start("megalfs node start", until="serving")
     model = give(ann, "model.bin", 500_000)
@@ -134,26 +134,32 @@ def test_a_second_server_on_one_machine(lan: Lan) -> None:
     bob.ok(command_in(other.err))
     assert (bob.home / "theirs.bin").read_bytes() == theirs.read_bytes()
     tracker = ann.run("megalfs --root third tracker")
-    assert (tracker.code, "--listen" in tracker.err) == (8, True)  # others are told where it is
+    assert (tracker.code, "--listen" in tracker.err) == (
+        8,
+        True,
+    )  # peers expect a tracker at its configured port
 
 
-def test_a_server_says_what_it_sent_to_whom(lan: Lan) -> None:
+def test_a_server_reports_each_transfer_and_its_receiver(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     model = give(ann, "model.bin", 5_000_000, beginning=os.urandom(5_000_000))
     seeding = ann.terminal("megalfs seed model.bin", columns=400)
     wait_until(lambda: any("megalfs pull" in line for line in seeding.lines), "it serves")
     pulled = bob.ok(command_in("\n".join(seeding.lines)))
     told = f"sent 4.8 of 4.8 MiB of model.bin to {bob.address}"
-    wait_until(lambda: any(told in line for line in seeding.lines), "the transfer is told")
+    wait_until(lambda: any(told in line for line in seeding.lines), "the transfer is reported")
     assert "sent" not in pulled.err
     seeding.interrupt()
 
     logged = ann.start("megalfs seed model.bin", until="megalfs pull")
     bob.ok(f"rm model.bin; {command_in(logged.err)}")
     line = rf"\n20[-0-9]+T[:0-9]+[-+]\d{{4}} info sent file=model.bin oid=\S+ to={bob.address}:\d+ key=did:\S+ bytes="
-    wait_until(lambda: re.search(line, logged.err) is not None, "where nobody sits, the log has facts")
+    wait_until(
+        lambda: re.search(line, logged.err) is not None,
+        "without a terminal, the log has the transfer's fields",
+    )
     model.write_bytes(b"another file")
-    wait_until(lambda: f" warning {model} " in logged.err, "the change is told")
+    wait_until(lambda: f" warning {model} " in logged.err, "the change is reported")
 
 
 def test_a_key_that_is_not_listed(lan: Lan) -> None:
@@ -169,7 +175,7 @@ def test_a_key_that_is_not_listed(lan: Lan) -> None:
         assert f"send the owner yours, {own}" in refused.err
 
 
-def test_a_terminal_that_lacks_letters_and_closed_streams(lan: Lan) -> None:
+def test_non_ascii_names_in_any_locale_and_closed_streams(lan: Lan) -> None:
     ann = lan["ann"]
     give(ann, "größe.bin", 1000)
     ann.ok("megalfs publish größe.bin")

@@ -1,4 +1,4 @@
-"""The files of deploy/: each is read by the program that it is for, as far as that runs here."""
+"""The files of deploy/: each is read by its target program, if that program runs here."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_systemd_reads_the_units(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_wheels_are_whole_or_not_made(tmp_path: Path) -> None:
-    """For each Python that is here: built, checked by auditwheel, installed elsewhere and asked what it runs."""
+def test_wheels_are_built_only_with_their_compiled_parts(tmp_path: Path) -> None:
+    """For each installed Python, a wheel is built, checked by auditwheel, installed elsewhere and examined."""
     environ = {name: value for name, value in os.environ.items() if name != "MEGALFS_PURE"}
     release = environ | {"MEGALFS_RELEASE": "1", "CC": "/bin/false"}
     build = [sys.executable, "setup.py", "build_ext", "--build-lib", tmp_path, "--build-temp", tmp_path]
     for refused in (release, release | {"MEGALFS_PURE": "1"}):
         done = subprocess.run(build, cwd=REPOSITORY, env=refused, capture_output=True, text=True)
-        assert done.returncode, "a release without its kernels, or without its scheduler, is none"
+        assert done.returncode, "a release build must fail without its kernels or its scheduler"
     done = subprocess.run(["make", "wheels"], cwd=REPOSITORY, env=environ, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert any(line.startswith("dist/megalfs-") for line in done.stdout.splitlines())
@@ -73,7 +73,7 @@ def test_systemd_hands_over_the_port(megalfs: Megalfs) -> None:
 
 
 def containers(document: Any) -> Iterator[dict[str, Any]]:
-    """The containers of a Kubernetes document, wherever they stand."""
+    """The containers of a Kubernetes document, at any depth."""
     if isinstance(document, dict):
         for name, value in document.items():
             if name in {"containers", "initContainers"}:
@@ -119,14 +119,14 @@ def test_the_image_is_built_from_a_clone_alone() -> None:
     assert build == final
 
 
-def test_the_image_runs_what_there_is() -> None:
+def test_the_image_runs_a_valid_command_with_a_writable_volume() -> None:
     text = (DEPLOY / "Containerfile").read_text()
     program, command = (
         json.loads(each) for each in re.findall(r"^(?:ENTRYPOINT|CMD) (.*)$", text, re.MULTILINE)
     )
     user, volume = (re.search(rf"^{word} (.*)$", text, re.MULTILINE)[1] for word in ("USER", "VOLUME"))
     assert f"install -d -o {user.replace(':', ' -g ')} {volume}\n" in text, (
-        "it may write where it keeps models"
+        "the image's user may write to the model volume"
     )
     assert program == ["megalfs"]
     assert make_parser().parse_args(command).run
@@ -155,7 +155,7 @@ def test_a_slurm_job_begins_with_its_models(megalfs: Megalfs) -> None:
     assert pinned.parent == megalfs.root / "models" / ".versions" / "m"
     assert megalfs.ok("keep", "--as", "slurm-8").out == ""
     assert run_script("epilog.sh") is None
-    wait_until(lambda: not pinned.parent.exists(), "it goes with the job")
+    wait_until(lambda: not pinned.parent.exists(), "the model is removed when the job ends")
     run_script("prolog.sh", "models=no-such")
     assert "no-such" in megalfs.run("keep", "--as", "slurm-7", "--wait", "1m").err
     for comment in ("models=--help", "models=$(id)", "models=*"):

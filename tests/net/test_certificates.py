@@ -94,11 +94,11 @@ def run(work: Callable[[Server], Awaitable[None]]) -> None:
 
 
 def dial_with(context: ssl.SSLContext, address: tuple[str, int]) -> str:
-    """A blocking client; what it calls itself, or its error."""
+    """Connects as a blocking client. Returns the negotiated protocol, or the error."""
     with socket.create_connection(address) as sock:
         try:
             with context.wrap_socket(sock) as secure:
-                secure.recv(1)  # a client hears only now that its certificate was refused
+                secure.recv(1)  # a refused certificate shows only at the first read
                 return secure.selected_alpn_protocol() or "no protocol"
         except OSError as error:
             return str(error)
@@ -110,7 +110,7 @@ def pem(der: bytes, seed: bytes) -> bytes:
 
 
 def client(tmp_path, chain: bytes | None, *, alpn: tuple[str, ...] = ("megalfs/2",)) -> ssl.SSLContext:  # type: ignore[no-untyped-def]
-    """A client's context as a stranger may make it."""
+    """A client's context as an attacker may make it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if alpn:
@@ -121,7 +121,7 @@ def client(tmp_path, chain: bytes | None, *, alpn: tuple[str, ...] = ("megalfs/2
     return context
 
 
-def test_the_format_is_the_one_that_all_nodes_know() -> None:
+def test_the_certificate_format_matches_its_test_vectors() -> None:
     certificate = certificate_of(ALICE.public)
     assert (len(certificate), hashlib.sha256(certificate).hexdigest()) == (243, CERTIFICATE_OF_ALICE)
     assert certificate[-64:].hex() == SIGNATURE_OF_ALICE
@@ -141,12 +141,12 @@ def test_the_format_is_the_one_that_all_nodes_know() -> None:
 
 @pytest.mark.parametrize("sign", [0, 1 << 255])
 @pytest.mark.parametrize("point", SMALL_ORDER)
-def test_a_key_that_anybody_can_sign_for_is_nobodys(point: int, sign: int) -> None:
+def test_a_certificate_with_a_key_of_small_order_is_rejected(point: int, sign: int) -> None:
     with pytest.raises(RemoteProtocolError, match="not a usable key"):
         key_of(certificate_of(NodeKey((point | sign).to_bytes(32, "little"))))
 
 
-def test_both_ends_know_each_other_and_nothing_is_resumed() -> None:
+def test_both_ends_are_authenticated_and_no_session_is_resumable() -> None:
     async def work(server: Server) -> None:
         make = partial(Connection, contexts_of(ALICE).client, expected=BOB.public)
         _, connection = await asyncio.get_running_loop().create_connection(make, *server.address)
@@ -158,8 +158,8 @@ def test_both_ends_know_each_other_and_nothing_is_resumed() -> None:
     run(work)
 
 
-def test_strangers_certificates(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    """An RSA key, an authority below ours, one's own signature, none at all; another protocol, another version."""
+def test_foreign_certificates_and_protocols_are_rejected(tmp_path) -> None:  # type: ignore[no-untyped-def]
+    """An RSA key, an intermediate authority, a self-signed or missing certificate, another protocol or version."""
     private = Ed25519PrivateKey.from_private_bytes(ALICE.seed)
     authority = Ed25519PrivateKey.from_private_bytes(_AUTHORITY_SEED)
     rsa_key = rsa.generate_private_key(65537, 2048)
@@ -210,7 +210,7 @@ def test_strangers_certificates(tmp_path) -> None:  # type: ignore[no-untyped-de
 
 
 class Signer:
-    """A private key as tlslite takes it, which does not check its signatures by the certificate."""
+    """A private key for tlslite that skips checking its own signatures against the certificate."""
 
     def __init__(self, key: object) -> None:
         self.key = key
@@ -222,8 +222,8 @@ class Signer:
         return True
 
 
-def test_a_certificate_of_somebody_elses_key() -> None:
-    """Python's `ssl` refuses to try, so another TLS shows Alice's certificate and signs with a key of its own."""
+def test_a_certificate_without_its_private_key_is_rejected() -> None:
+    """Python's `ssl` refuses to try, so tlslite presents Alice's certificate and signs with another key."""
     api = pytest.importorskip("tlslite.api")
 
     def call(address: tuple[str, int], shown: SigningKey, held: SigningKey) -> None:
@@ -247,7 +247,7 @@ def test_a_certificate_of_somebody_elses_key() -> None:
                     alpn=[bytearray(b"megalfs/2")],
                 )
                 tls.read(min=1, max=1)
-            except Exception:  # noqa: BLE001 - what matters is what the server says
+            except Exception:  # noqa: BLE001 - only the server's outcome matters
                 return
 
     async def work(server: Server) -> None:
@@ -263,7 +263,7 @@ def test_a_certificate_of_somebody_elses_key() -> None:
     run(work)
 
 
-def test_who_answers_in_anothers_place_does_not_learn_who_called() -> None:
+def test_a_server_with_the_wrong_key_does_not_learn_the_clients_key() -> None:
     """The client disconnects before it sends its certificate."""
     heard: list[bytes] = []
     sock = socket.create_server(("127.0.0.1", 0))
@@ -294,10 +294,10 @@ def test_who_answers_in_anothers_place_does_not_learn_who_called() -> None:
     assert len(heard) == 1  # only the client's first message
 
 
-def test_endless_handshakes_are_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_and_stalled_handshakes_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(server: Server) -> None:
         reader, writer = await asyncio.open_connection(*server.address)
-        record = b"\x16\x03\x01\x40\x00\x01\x01\x00\x00"  # of a first message of 64 KiB, which goes on
+        record = b"\x16\x03\x01\x40\x00\x01\x01\x00\x00"  # the start of a first message of 64 KiB
         writer.write(record + bytes(16375) + b"\x16\x03\x01\x40\x00" + bytes(UNPROVEN_BYTES_MAX))
         assert isinstance(await server.outcome(), RemoteProtocolError)
         writer.close()

@@ -14,12 +14,12 @@ ALICE, BOB, EVE = (SigningKey(bytes([number]) * 32).public for number in (1, 2, 
 SECRET, OTHER = bytes(range(32)), bytes(32)
 
 
-def test_the_vector_of_the_format() -> None:
+def test_the_proof_matches_its_test_vector() -> None:
     proof = "59c6d13f489567a513824869af73926e38347033fcf4d5166899da5232a494c6"
     assert Cluster(ALICE, [SECRET]).proof(BOB).hex() == proof
 
 
-def test_only_who_knows_the_secret_is_ours() -> None:
+def test_only_nodes_with_the_secret_are_members() -> None:
     alice, bob = Cluster(ALICE, [SECRET]), Cluster(BOB, [SECRET])
     bob.hear(ALICE, alice.proof(BOB))
     assert bob.has(ALICE)
@@ -31,12 +31,12 @@ def test_only_who_knows_the_secret_is_ours() -> None:
     assert not alice.has(EVE)
     assert not alice.has(None)
     stranger = Cluster(EVE)
-    assert stranger.proof(BOB) != stranger.proof(BOB), "nobody can tell that there is no secret"
+    assert stranger.proof(BOB) != stranger.proof(BOB), "a proof does not reveal a missing secret"
     stranger.hear(BOB, bytes(32))
     assert [stranger.has(key) for key in (BOB, EVE)] == [False, True]
 
 
-def test_the_secret_is_changed_without_a_stop() -> None:
+def test_the_secret_is_rotated_without_downtime() -> None:
     old, both, new = Cluster(ALICE, [OTHER]), Cluster(BOB, [SECRET, OTHER]), Cluster(EVE, [SECRET])
     both.hear(ALICE, old.proof(BOB))
     both.hear(EVE, new.proof(BOB))
@@ -47,7 +47,7 @@ def test_the_secret_is_changed_without_a_stop() -> None:
 
 
 @pytest.mark.parametrize("content", ["", "correct horse battery staple", "ab" * 31, "ab" * 32 + "\npassword"])
-def test_only_random_secrets_are_taken(tmp_path: Path, content: str) -> None:
+def test_only_secrets_of_64_hex_digits_are_accepted(tmp_path: Path, content: str) -> None:
     path = tmp_path / "secret"
     path.write_text(content)
     with pytest.raises(ConfigError):

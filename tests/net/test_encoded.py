@@ -1,4 +1,4 @@
-"""Lanes with encoded blocks: what arrives is what was sent, and a sender knows when encoding does not pay."""
+"""Lanes with encoded blocks: bytes arrive unchanged, and a sender stops encoding when that is slower."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def weights(size: int) -> bytes:
     return (values.view("<u4") >> 16).astype("<u2").tobytes()
 
 
-def test_what_arrives_is_what_was_sent(ends: tuple[socket.socket, EncodedLane], tmp_path: Path) -> None:
+def test_bytes_arrive_unchanged(ends: tuple[socket.socket, EncodedLane], tmp_path: Path) -> None:
     """Weights and other bytes, read in portions that ignore block boundaries."""
     ours, receiver = ends
     content = weights(MIB) + os.urandom(300_001) + weights(70_000)
@@ -68,7 +68,7 @@ def test_what_arrives_is_what_was_sent(ends: tuple[socket.socket, EncodedLane], 
     [(5, 6), (1 << 30, 9), (9, 0), (9, 3)],
     ids=["more than its size", "too much", "nothing", "no encoding"],
 )
-def test_what_is_no_block_is_the_peers_fault(
+def test_a_malformed_block_is_a_protocol_error(
     ends: tuple[socket.socket, EncodedLane], size: int, sent: int
 ) -> None:
     ours, receiver = ends

@@ -1,4 +1,4 @@
-"""What a Hub says of a repository, and where its token goes."""
+"""The Hub client: a repository's commits and files, and which hosts get the token."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def upstream() -> Iterator[StandInHub]:
         yield hub
 
 
-def test_a_branch_is_a_commit_with_files_on_as_many_pages_as_it_takes(upstream: StandInHub) -> None:
+def test_a_branch_resolves_to_a_commit_with_a_paginated_file_list(upstream: StandInHub) -> None:
     hub = Hub(upstream.url)
     commit = hub.commit(MODEL, "refs/pr/1")
     assert (commit.id, commit.is_restricted) == (upstream.repositories["models/acme/tiny"].commit, False)
@@ -74,9 +74,7 @@ def test_refusals_are_told_apart(upstream: StandInHub) -> None:
 
 
 @pytest.mark.parametrize("refusal", [429, 502, 503, None])
-def test_a_hub_that_is_not_well_for_a_moment_is_asked_again(
-    upstream: StandInHub, refusal: int | None
-) -> None:
+def test_a_briefly_unavailable_hub_is_retried(upstream: StandInHub, refusal: int | None) -> None:
     upstream.refuses, upstream.refusal = 1, refusal
     assert Hub(upstream.url).commit(MODEL, "main").id == upstream.repositories["models/acme/tiny"].commit
     upstream.refuses = 100
@@ -84,7 +82,7 @@ def test_a_hub_that_is_not_well_for_a_moment_is_asked_again(
         Hub(upstream.url).commit(MODEL, "main")
 
 
-def test_the_token_stays_with_the_hub(upstream: StandInHub) -> None:
+def test_the_token_is_sent_only_to_the_hub(upstream: StandInHub) -> None:
     """The stand-in's CDN refuses requests with a token."""
     gated = HfRepo("models", "acme/gated")
     hub = Hub(upstream.url, READER)

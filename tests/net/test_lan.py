@@ -52,14 +52,14 @@ def lan(tmp_path: Path) -> Iterator[tuple[Megalfs, Megalfs, str]]:
         puller.close()
 
 
-def test_a_pull_that_names_nobody_finds_the_node(lan: tuple[Megalfs, Megalfs, str]) -> None:
+def test_a_pull_without_sources_discovers_the_node(lan: tuple[Megalfs, Megalfs, str]) -> None:
     _, puller, oid = lan
     done = puller.ok("pull", oid, "-o", "model.bin", "--listen", "127.0.0.1:0", "--json")
     assert (puller.directory / "model.bin").read_bytes() == CONTENT
     assert done.records[-1]["bytes_fetched"] == len(CONTENT)
 
 
-def test_no_discover_asks_nobody(lan: tuple[Megalfs, Megalfs, str]) -> None:
+def test_no_discover_does_not_query_the_lan(lan: tuple[Megalfs, Megalfs, str]) -> None:
     _, puller, oid = lan
     done = puller.run(
         "pull", oid, "-o", "model.bin", "--listen", "127.0.0.1:0", "--no-discover", "--wait-peers", "1"
@@ -75,12 +75,12 @@ def test_a_name_from_the_lan_needs_an_accepted_key(lan: tuple[Megalfs, Megalfs, 
     argv = ["pull", "weights", "-o", "model.bin", "--listen", "127.0.0.1:0"]
     refused = puller.run(*argv)
     assert refused.code == 10
-    assert f"--key {key}" in refused.err  # what to type, if that is whom one means
+    assert f"--key {key}" in refused.err  # the flag that accepts this publisher
     puller.ok(*argv, "--key", key)
     assert (puller.directory / "model.bin").read_bytes() == CONTENT
 
 
-def test_who_answers_last_is_asked_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_that_answer_late_are_asked_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("megalfs.net.lan.FIRST_ANSWER_S", 30.0)
 
     async def hear() -> None:
@@ -95,8 +95,8 @@ def test_who_answers_last_is_asked_too(monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(hear())
 
 
-def test_nodes_that_come_and_go_leave_room_for_others() -> None:
-    """Each restart is a new instance: what counts is how many there are, not how many came."""
+def test_departed_nodes_do_not_count_towards_the_limit() -> None:
+    """Each restart is a new instance: the limit counts the present nodes, not all that were ever seen."""
 
     async def hear() -> list[str]:
         lan, heard = Lan("127.0.0.1"), list[str]()

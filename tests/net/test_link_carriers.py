@@ -68,7 +68,7 @@ def run(work: Work) -> None:
     asyncio.run(main())
 
 
-def test_both_ends_know_each_other(make: Callable[..., Carrier]) -> None:
+def test_both_ends_are_authenticated(make: Callable[..., Carrier]) -> None:
     async def work() -> None:
         async with listening(make(ALICE)) as listener:
             link = await make(BOB).dial(listener.address, ALICE.public)
@@ -118,7 +118,9 @@ def test_allow_list(make: Callable[..., Carrier]) -> None:
 
 
 @pytest.mark.parametrize("error", [NotFoundError("no such repository: 'x'"), BusyError("too many")])
-def test_a_refusal_keeps_its_kind_and_words(make: Callable[..., Carrier], error: MegalfsError) -> None:
+def test_a_refusal_keeps_its_error_class_and_message(
+    make: Callable[..., Carrier], error: MegalfsError
+) -> None:
     async def handler(stream: Stream) -> None:
         await stream.refuse(error)
 
@@ -178,7 +180,7 @@ def test_a_sender_waits_for_its_reader(make: Callable[..., Carrier]) -> None:
     run(work)
 
 
-def test_a_peer_that_leaves_is_noticed(make: Callable[..., Carrier]) -> None:
+def test_a_disconnect_is_detected(make: Callable[..., Carrier]) -> None:
     async def handler(stream: Stream) -> None:
         await stream.accept()
         await stream.send(b"half of it")
@@ -254,7 +256,7 @@ def test_the_last_frames_arrive_over_a_slow_path() -> None:
     run(work)
 
 
-def test_nobody_there(make: Callable[..., Carrier]) -> None:
+def test_a_closed_port_is_unreachable(make: Callable[..., Carrier]) -> None:
     async def work() -> None:
         async with listening(make(ALICE)) as listener:
             address = listener.address
@@ -264,7 +266,7 @@ def test_nobody_there(make: Callable[..., Carrier]) -> None:
     run(work)
 
 
-def test_a_taken_port_is_said(make: Callable[..., Carrier]) -> None:
+def test_a_taken_port_is_reported(make: Callable[..., Carrier]) -> None:
     async def work() -> None:
         async with listening(make(ALICE)) as listener:
             with pytest.raises(BusyError, match="cannot listen"):
@@ -291,7 +293,7 @@ def test_many_streams_at_once(make: Callable[..., Carrier]) -> None:
     run(work)
 
 
-# --- what a stranger may send instead of a request ---
+# --- what an attacker may send instead of a request ---
 
 
 def framed(frame: bytes) -> bytes:
@@ -329,8 +331,8 @@ def test_hostile_first_frames_reach_no_handler(octets: bytes) -> None:
                 server_hostname="",
             )
             writer.write(octets)
-            answer = await reader.read()  # to the end: it hangs up
-            assert len(answer) in {0, 4}  # perhaps that it gives up; nothing else
+            answer = await reader.read()  # until the server disconnects
+            assert len(answer) in {0, 4}  # at most an abort marker
             writer.close()
             link = await TlsPeer(BOB).dial(listener.address, ALICE.public)  # it still serves others
             await link.close()
@@ -340,7 +342,7 @@ def test_hostile_first_frames_reach_no_handler(octets: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", ["00" * 32, "01" + "00" * 31, "ec" + "ff" * 30 + "7f", "ee" + "ff" * 31])
-def test_a_point_of_small_order_is_nobodys_key(key: str) -> None:
+def test_a_key_of_small_order_is_rejected(key: str) -> None:
     """OpenSSL sometimes accepts a signature of zeros for such a key, so the key proves no identity."""
     for number in range(16):
         with pytest.raises(MegalfsError, match="not a usable key"):

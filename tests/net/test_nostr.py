@@ -19,7 +19,7 @@ from megalfs.net.nostr import talk_with
 
 
 class Relay:
-    """Has no events, and says `also` after each answer."""
+    """Has no events. Answers each query with `also` if that is set, else with EOSE."""
 
     def __init__(self, also: str) -> None:
         self.also = also
@@ -49,7 +49,7 @@ async def running(relay: Relay) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-def test_who_stops_waiting_does_not_hang_up() -> None:
+def test_a_cancelled_wait_keeps_the_connection() -> None:
     async def run() -> int:
         relay, news = Relay(""), asyncio.Event()
         async with running(relay) as url, talk_with(url) as talk:
@@ -67,16 +67,16 @@ def test_who_stops_waiting_does_not_hang_up() -> None:
 
 
 @pytest.mark.parametrize("nonsense", ["x", "[]", "{}", '["EVENT"]', '["OK", 1]', "[" * 100_000])
-def test_what_is_no_relay(nonsense: str) -> None:
+def test_a_malformed_message_is_a_protocol_error(nonsense: str) -> None:
     async def run() -> None:
         async with running(Relay(nonsense)) as url, talk_with(url) as talk:
             await talk.ask({"kinds": [1]})
 
-    with pytest.raises(RemoteProtocolError, match="nothing that relays say"):
+    with pytest.raises(RemoteProtocolError, match="not a relay message"):
         asyncio.run(run())
 
 
-def test_where_nobody_is() -> None:
+def test_an_unreachable_relay_is_a_temporary_error() -> None:
     async def run() -> None:
         async with talk_with("ws://127.0.0.1:1"):
             pass
@@ -85,7 +85,7 @@ def test_where_nobody_is() -> None:
         asyncio.run(run())
 
 
-def test_a_relay_leads_nowhere_else() -> None:
+def test_a_relays_redirect_is_not_followed() -> None:
     class Elsewhere(Relay):
         async def talk(self, request: web.Request) -> web.WebSocketResponse:
             raise web.HTTPFound(self.also)
@@ -102,7 +102,7 @@ def test_a_relay_leads_nowhere_else() -> None:
 
 
 class Store(Relay):
-    """Gives two events for each question, the newest first, and answers new ones as `answers` says."""
+    """Returns two events per query, the newest first. Replies to published events with `answers`, in order."""
 
     def __init__(self, events: list[dict[str, Any]], answers: list[tuple[bool, str]]) -> None:
         super().__init__("")
@@ -149,7 +149,7 @@ def test_an_event_that_is_too_long_is_skipped() -> None:
 TAKEN, SLOW, LOGIN = (True, ""), (False, "rate-limited: slow down"), (False, "auth-required: log in")
 
 
-def test_an_event_is_delivered_when_the_relay_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_event_is_delivered_only_when_the_relay_confirms_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nostr, "SLOW_S", (0.0, 0.0))
 
     async def publish(*answers: tuple[bool, str]) -> str:
@@ -169,7 +169,7 @@ def test_an_event_is_delivered_when_the_relay_says_so(monkeypatch: pytest.Monkey
         asyncio.run(publish(LOGIN))
 
 
-def test_a_relay_that_answers_only_after_a_login_is_named() -> None:
+def test_a_relay_that_requires_a_login_is_reported() -> None:
     async def run() -> None:
         relay = Relay('["CLOSED", "megalfs-1", "auth-required: members only"]')
         async with running(relay) as url, talk_with(url) as talk:

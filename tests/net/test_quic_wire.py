@@ -1,4 +1,4 @@
-"""QUIC as others see it on the wire: version 1, enough where TCP does not pass, and it survives a new address."""
+"""QUIC on the wire: it is version 1, works where TCP is blocked, and survives a change of address."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def long_headers(datagrams: list[bytes]) -> list[tuple[int, int]]:
     ]
 
 
-def test_the_wire_is_quic_version_1_and_a_new_address_ends_nothing() -> None:
+def test_the_wire_is_quic_version_1_and_streams_survive_a_new_address() -> None:
     """The client's port, as the server sees it, changes twice in the middle of a stream both ways."""
     sizes = [FRAME_BYTES_MAX if number % 8 == 0 else 4096 for number in range(FRAMES)]
     frames = [Random(number).randbytes(size) for number, size in enumerate(sizes)]
@@ -87,8 +87,8 @@ def test_the_wire_is_quic_version_1_and_a_new_address_ends_nothing() -> None:
     assert SERVICE.encode() not in seen, "the service is encrypted too"
 
 
-def test_who_opens_no_stream_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One datagram makes a server keep a connection; a stranger has many of them."""
+def test_a_client_that_opens_no_stream_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One datagram makes a server keep a connection; an attacker can send many."""
     hosts = []
 
     async def answer(stream: Stream) -> None:
@@ -128,10 +128,10 @@ def test_everything_works_where_only_udp_passes(tmp_path: Path) -> None:
             member.start("--bootstrap-node", f"{owner.key}@127.0.0.9:{port}")
             record = member.until("tiny", here=True)  # gossip, then the bundle
             member.git("fsck", "--strict", cwd=Path(str(record["path"])))
-            # Meanwhile the member has seen the owner come from 127.0.0.1, where TCP works: so the way is named.
+            # Meanwhile the member has seen the owner at 127.0.0.1, where TCP works. So the URL forces QUIC.
             target = member.directory / "clone"
             done = member.git("clone", "-q", f"p2p://{owner.key}/tiny.git?via=quic", target)
-            assert "is away" not in done.err, "from the owner himself, not from our copy"
+            assert "is away" not in done.err, "the clone is from the owner's node, not from our copy"
             assert member.head(target) == owner.head(owner.directory / "tiny")
             assert {version for version, _ in long_headers(proxy.sent)} == {QUIC_V1}
     finally:

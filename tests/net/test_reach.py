@@ -30,19 +30,19 @@ OID = "d" * 64
         "64:ff9b::7f00:1", "64:ff9b::a9fe:a9fe", "100.100.100.200", "fd00:ec2::254", "localhost", "",
     ],
 )  # fmt: skip
-def test_where_others_may_not_send_us(address: str) -> None:
+def test_local_and_metadata_addresses_from_peers_are_rejected(address: str) -> None:
     assert place_fault(address, 7427) is not None
 
 
 @pytest.mark.parametrize(
     "address", ["10.0.0.1", "192.168.1.9", "172.16.0.1", "100.64.0.1", "8.8.8.8", "fd12::1"]
 )
-def test_clusters_and_the_world_are_open_to_all(address: str) -> None:
+def test_private_and_public_addresses_are_allowed_but_not_port_22(address: str) -> None:
     assert place_fault(address, 7427) is place_fault(address, 443) is None
     assert place_fault(address, 22) is not None
 
 
-def test_only_this_machine_calls_from_loopback() -> None:
+def test_only_loopback_source_addresses_count_as_local() -> None:
     """An address that leads here when dialled is remote as a source address: the caller's network may route it."""
     assert all(map(is_loopback, ["127.0.0.1", "127.8.8.8", "::1", "::ffff:127.0.0.1"]))
     others = [
@@ -57,7 +57,7 @@ def test_only_this_machine_calls_from_loopback() -> None:
     assert not any(map(is_loopback, others))
 
 
-def test_a_node_that_starts_while_another_one_ends_is_ours_at_the_same_port() -> None:
+def test_a_port_stays_marked_when_a_node_starts_while_another_ends() -> None:
     place = HostPort("127.0.0.1", free_port())
     Timer(0.1, reach.listening(place.port)).start()
     stop = reach.listening(place.port)
@@ -67,7 +67,7 @@ def test_a_node_that_starts_while_another_one_ends_is_ours_at_the_same_port() ->
         reach.check_place(place, place.host)
 
 
-def test_a_stranger_does_not_lead_us_to_this_machine(new_node: Callable[[str], Megalfs]) -> None:
+def test_links_and_trackers_cannot_make_us_dial_local_services(new_node: Callable[[str], Megalfs]) -> None:
     puller, wait = new_node("puller"), ("--no-discover", "--no-share", "--wait-peers", "1")
     tracker = new_node("tracker").serve("tracker")
     with plain_origin({}) as inner:
@@ -93,7 +93,7 @@ def test_a_stranger_does_not_lead_us_to_this_machine(new_node: Callable[[str], M
         assert inner.called
 
 
-def test_a_name_that_leads_back_is_looked_at_when_it_is_dialled() -> None:
+def test_a_name_that_resolves_to_loopback_is_rejected_at_dial_time() -> None:
     from megalfs.errors import PolicyError
     from megalfs.net import reach
 
@@ -105,7 +105,7 @@ def test_a_name_that_leads_back_is_looked_at_when_it_is_dialled() -> None:
             server.accept()
 
 
-def test_only_an_inner_hub_may_redirect_to_inner_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_an_internal_hub_may_redirect_to_internal_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is resolved or dialled."""
     hosts = {"hub": "3.0.0.1", "cdn": "3.0.0.2", "mirror": "10.0.0.1", "storage": "10.0.0.2"}
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, **_: [(0, 0, 0, "", (hosts[host], port))])
@@ -116,5 +116,5 @@ def test_only_an_inner_hub_may_redirect_to_inner_addresses(monkeypatch: pytest.M
     reach.lead("http://mirror/x", "http://storage/x")
     reach.lead("http://hub/x", "http://cdn/x")
     for source in ("http://hub/x", "http://cdn/x"):
-        with pytest.raises(PolicyError, match="inner address storage"):
+        with pytest.raises(PolicyError, match="internal address storage"):
             reach.lead(source, "http://storage/x")

@@ -1,7 +1,7 @@
-"""Buckets as S3's documentation has them, on a server in this process: refusals, sessions that end, regions, and keys.
+"""Buckets on an S3 stand-in in this process: refusals, expiring sessions, regions, and keys.
 
 The answers follow Amazon's S3 API reference (HeadObject, "Error responses", "Authenticating requests: query
-parameters"), and where keys come from follows the AWS SDKs' reference guide, "Standardized credential providers".
+parameters"), and the sources of keys follow the AWS SDKs' reference guide, "Standardized credential providers".
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ class _Requests(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3]:
-    """For a user whose home and variables say nothing else of AWS."""
+    """A running server. The user's home and variables have no other AWS settings."""
     import os
 
     for name in [each for each in os.environ if each.startswith("AWS_")]:
@@ -147,7 +147,7 @@ def keys(server: S3, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("keys")
-def test_who_may_not_list_a_bucket_uses_it(server: S3, tmp_path: Path) -> None:
+def test_a_bucket_works_without_the_right_to_list_it(server: S3, tmp_path: Path) -> None:
     """S3 then refuses requests for a missing object. It is still uploaded, and looked up by its file name."""
     bucket = Bucket(URL)
     (tmp_path / "file").write_bytes(DATA)
@@ -168,7 +168,7 @@ def test_who_may_not_list_a_bucket_uses_it(server: S3, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("keys")
-def test_a_session_ends_in_the_middle_of_a_pull(server: S3) -> None:
+def test_a_signature_that_expires_during_a_pull_is_renewed(server: S3) -> None:
     """The URL is signed again with the current credentials."""
     server.objects[f"/pub/team/{OID}"] = DATA
     url, _ = Bucket(URL).find(OID, len(DATA))
@@ -199,7 +199,7 @@ def files(home: Path, **texts: str) -> None:
 
 
 def from_variables_alone(home: Path, server: S3) -> dict[str, str]:
-    """A token that stands elsewhere belongs to other keys."""
+    """The token in the file belongs to other keys."""
     files(
         home, credentials="[default]\naws_access_key_id=b\naws_secret_access_key=c\naws_session_token=old\n"
     )
@@ -301,7 +301,7 @@ def test_keys_that_another_program_renews(server: S3, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("style", "url"), [("virtual", "http://pub.s3.example:{}/k"), ("path", "http://s3.example:{}/pub/k")]
 )
-def test_how_a_server_names_its_buckets(
+def test_both_addressing_styles_are_supported(
     server: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, style: str, url: str
 ) -> None:
     files(tmp_path, config=f"[default]\ns3 =\n  addressing_style = {style}\n")
@@ -312,8 +312,8 @@ def test_how_a_server_names_its_buckets(
 
 
 @pytest.mark.usefixtures("keys")
-def test_what_else_a_bucket_answers(server: S3, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A region that is never right is named."""
+def test_a_wrong_region_is_reported(server: S3, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the bucket keeps redirecting, the error names its region."""
     server.region = "nowhere"
     monkeypatch.setattr(
         _Requests, "do_HEAD", lambda self: self.refuse(301, "", **{"x-amz-bucket-region": "eu-1"})

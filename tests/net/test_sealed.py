@@ -110,14 +110,14 @@ OTHERS = {
     ],
     ids=["flipped", "shortened", "swapped", "left-out", "twice", "end-moved", "after-the-end"],
 )
-def test_blocks_are_read_as_they_were_written_or_not_at_all(blocks: list[bytes]) -> None:
+def test_changed_reordered_or_replayed_blocks_are_rejected(blocks: list[bytes]) -> None:
     assert unseal([ONE, TWO, THREE, END])[1] == b"two" * 99
     with pytest.raises(RemoteProtocolError):
         unseal(blocks)
 
 
 @pytest.mark.parametrize("other", OTHERS.values(), ids=OTHERS.keys())
-def test_blocks_of_another_lane_do_not_fit(other: dict[str, object]) -> None:
+def test_blocks_of_another_lane_are_rejected(other: dict[str, object]) -> None:
     with pytest.raises(RemoteProtocolError):
         unseal([ONE], **other)  # type: ignore[arg-type]
 
@@ -138,7 +138,7 @@ def test_a_block_that_is_too_long_is_refused_by_its_head(size: int) -> None:
         Seal.size_of(size.to_bytes(4, "big"))
 
 
-def test_keys_change_by_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_both_ends_rotate_keys_in_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sealed, "KEY_BLOCKS", 4)
     contents = [str(number).encode() for number in range(100)]
     assert unseal(seal(*contents)) == contents

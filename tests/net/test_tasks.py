@@ -41,7 +41,7 @@ def test_failures_are_logged_and_close_ends_the_rest(caplog: pytest.LogCaptureFi
     ]
 
 
-def test_who_has_just_begun_closes_what_he_was_given() -> None:
+def test_a_task_that_is_cancelled_at_its_start_still_cleans_up() -> None:
     ended = []
 
     async def serve(connection: str) -> None:

@@ -16,7 +16,7 @@ SIZE = 3 << 20
 
 @pytest.fixture
 def secure(tmp_path: Path) -> tuple[Megalfs, Path, bytes]:
-    """A root whose node shows a certificate that others are told to trust, that certificate, and the content."""
+    """Returns a root whose node has a certificate, that certificate for clients to trust, and the content."""
     cert, key = write_certificate(tmp_path)
     settings = {
         "MEGALFS_TLS_CERT": str(cert),
@@ -45,13 +45,13 @@ def test_a_node_behind_tls_is_a_full_source(
         )
         stranger = new_node("stranger")
         refused = stranger.run("pull", oid, "-o", "m.bin", "--origin", origin, "--listen", "127.0.0.1:0")
-        assert refused.code == 5, "a certificate that nobody vouches for"
+        assert refused.code == 5, "an untrusted certificate is rejected"
         assert not (stranger.directory / "m.bin").exists()
     finally:
         node.close()
 
 
-def test_a_certificate_that_is_not_there_is_one_line(tmp_path: Path) -> None:
+def test_a_missing_certificate_is_reported_without_a_traceback(tmp_path: Path) -> None:
     environ = {"MEGALFS_TLS_CERT": str(tmp_path / "none.pem")}
     node = Megalfs(tmp_path / "node", environ=environ)
     done = node.run("node", "start", "--listen", "127.0.0.1:0")

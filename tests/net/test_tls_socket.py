@@ -1,4 +1,4 @@
-"""The TLS connection of our HTTP client: what it reads is what was sent, however it comes and however it ends."""
+"""The TLS connection of our HTTP client: it reads exactly the sent bytes, for any record size and any ending."""
 
 from __future__ import annotations
 
@@ -75,7 +75,9 @@ def get(connection: HttpConnection) -> http.client.HTTPResponse:
 
 
 @pytest.mark.parametrize("record", [1000, 16_384, 16_385, len(BODY)])
-def test_a_body_comes_whole_in_any_records(server: Callable[..., HttpConnection], record: int) -> None:
+def test_a_body_arrives_intact_with_any_record_size(
+    server: Callable[..., HttpConnection], record: int
+) -> None:
     def answer(secure: ssl.SSLSocket) -> None:
         secure.sendall(head(len(BODY)))
         for at in range(0, len(BODY), record):
@@ -101,7 +103,7 @@ def test_an_answer_may_end_with_its_connection(server: Callable[..., HttpConnect
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
-def test_an_answer_that_ends_early_is_told(server: Callable[..., HttpConnection], *, is_clean: bool) -> None:
+def test_a_truncated_answer_is_reported(server: Callable[..., HttpConnection], *, is_clean: bool) -> None:
     def answer(secure: ssl.SSLSocket) -> None:
         secure.sendall(head(len(BODY)) + BODY[: 1 << 20])
         if is_clean:
@@ -120,7 +122,7 @@ def test_a_certificate_for_another_name_is_refused(server: Callable[..., HttpCon
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_a_proxy_that_is_named_by_https_is_spoken_to_over_tls(
+def test_an_https_proxy_is_reached_over_tls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     """curl's manual, --proxy: with `https://` neither a login nor an address crosses the network in clear."""

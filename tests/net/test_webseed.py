@@ -1,4 +1,4 @@
-"""What plain HTTP servers say around the bytes of a file: each answer is read as RFC 9110 and 9112 have it."""
+"""Headers and framing of plain HTTP servers: each answer is read according to RFC 9110 and 9112."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def server() -> Iterator[Server]:
 
 
 def ranges(server: Server) -> bytes:
-    """The whole, in ten requests."""
+    """Reads the whole file in ten requests."""
     origin, size = Origin(server.url("/model"), proxies={}), len(CONTENT) // 10
     view = memoryview(bytearray(len(CONTENT)))
     try:
@@ -54,13 +54,13 @@ def test_a_connection_is_used_again_after_an_answer_in_chunks(server: Server) ->
 @pytest.mark.parametrize(
     "word", ["", "identity", "Identity", "x-gzip", "gzip", "BR", "binary", "identity, identity"]
 )
-def test_a_file_that_is_stored_so_comes_as_it_is(server: Server, word: str) -> None:
-    """Apache says x-gzip of a model.tar.gz (mod_mime, AddEncoding): its bytes are the file's."""
+def test_a_content_encoding_of_the_stored_file_leaves_it_unchanged(server: Server, word: str) -> None:
+    """Apache labels a model.tar.gz as x-gzip (mod_mime, AddEncoding), but sends the file's own bytes."""
     server.headers = {"Content-Encoding": word}
     assert ranges(server) == stream(server, len(CONTENT)) == stream(server, None) == CONTENT
 
 
-def test_what_is_compressed_on_its_way_is_refused(server: Server) -> None:
+def test_compression_in_transit_is_refused(server: Server) -> None:
     server.oddity = "gzip"
     for read in (ranges, lambda each: stream(each, len(CONTENT))):
         with pytest.raises(RemoteProtocolError, match="compresses"):
@@ -68,7 +68,7 @@ def test_what_is_compressed_on_its_way_is_refused(server: Server) -> None:
 
 
 @pytest.mark.parametrize("tag", ['W/"one"', ""])
-def test_a_tag_that_is_weak_or_missing_is_no_other_file(server: Server, tag: str) -> None:
+def test_a_weak_or_missing_etag_does_not_count_as_a_change(server: Server, tag: str) -> None:
     """RFC 9110 section 8.8.3.2: the weak comparison ignores W/."""
     origin = Origin(server.url("/model"), proxies={})
     for sent in ('"one"', tag, '"one"'):

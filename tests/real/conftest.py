@@ -1,4 +1,4 @@
-"""Servers and programs of others, each started from what `parts.py` fetches."""
+"""Third-party servers and programs, each started from what `parts.py` fetches."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ FORGE = "git.example.org"
 
 
 class RealDht:
-    """20 nodes on the machine `router.example.org`. `start` is the only one that users are told of."""
+    """20 nodes on the machine `router.example.org`. Users configure only `start`."""
 
     def __init__(self, lan: Lan) -> None:
         python = need(LIBTORRENT) / "python"

@@ -63,7 +63,7 @@ class Relay:
 
 @pytest.fixture(params=["nostr-sdk", "nostr-relay"])
 def relay(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Relay]:
-    """Two relays that others wrote."""
+    """Two third-party relays."""
     if request.param == "nostr-sdk":
         running = nostr.LocalRelayBuilder().build()
         asyncio.run(running.run())

@@ -26,7 +26,7 @@ CACHE = REPOSITORY / ".cache" / "parts"
 IS_CI = os.environ.get("CI") == "true"
 TRIES = 3
 FETCH_S_MAX = 1200.0
-# What pip, npm, micromamba and apt-get say of a registry that does not answer.
+# The messages of pip, npm, micromamba and apt-get for a registry that does not answer.
 _SILENCE = re.compile(
     r"connection broken|Connection refused|timed out|Timeout was reached|name resolution"
     r"|Could ?n[o']t (resolve|connect)|ECONNRE|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|\b50[234]\b"
@@ -103,7 +103,7 @@ class SilentError(MissingError):
 
 
 def need(part: Part) -> Path:
-    """The directory with a part's programs; ends the test where it cannot be had."""
+    """The directory with a part's programs; ends the test if the part is unavailable."""
     found = _fetched(part)
     if isinstance(found, SilentError):
         pytest.skip(str(found))
@@ -113,7 +113,7 @@ def need(part: Part) -> Path:
 
 
 def lack(reason: str) -> NoReturn:
-    """Ends a test that cannot run here: a user is told why, and CI fails."""
+    """Ends a test that cannot run here. It is skipped with the reason, or fails in CI."""
     if IS_CI:
         pytest.fail(reason)
     pytest.skip(reason)
@@ -129,10 +129,10 @@ def _fetched(part: Part) -> Path | MissingError:
 
 
 def fetch(part: Part) -> Path:
-    """The directory with a part's programs. Processes that want the same wait for each other.
+    """The directory with a part's programs. Processes that fetch the same part wait for each other.
 
     Raises:
-        MissingError: it cannot be had.
+        MissingError: the part is unavailable.
     """
     if part.registry == "Debian":
         return _of_the_system(part)
@@ -146,7 +146,7 @@ def fetch(part: Part) -> Path:
 
 
 def _of_the_system(part: Part) -> Path:
-    """CI installs what is missing; a user is told what to type."""
+    """In CI, installs a missing package. Elsewhere, the error names the command to type."""
     with alone(CACHE / "Debian"):
         path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
         if shutil.which(part.program, path=path) is None:

@@ -146,7 +146,7 @@ class Pull(Scene):
         self.bob.root = self.bob.directory / f"home{self.number}"
         self.killed(self.bob, *argv)
         wrong = {name for name, oid in files_of(place).items() if self.wanted.get(name) != oid}
-        assert not wrong, f"wrong under its name while nobody has finished: {sorted(wrong)[:5]}"
+        assert not wrong, f"wrong content under a final name after a kill: {sorted(wrong)[:5]}"
         self.ends_well(self.bob, *argv)
         assert files_of(place) == self.wanted, "not what was published"
         self.check_left_overs()
@@ -193,7 +193,7 @@ class NodeUnderPulls(Scene):
         self.node = self.start()
         for who, pull in pulls:
             done = pull.wait(timeout_s=STUCK_S)
-            assert done.code == 0, f"a pull whose node came back: exit {done.code}\n{done.err}"
+            assert done.code == 0, f"a pull whose node restarted: exit {done.code}\n{done.err}"
             assert digest(who.directory / "got") == digest(self.file)
             remove(who.directory / "got")
 
@@ -284,7 +284,7 @@ class LfsPush(Scene):
         self.longest_s = max(0.3, time.monotonic() - started_s)
         for content in data.values():
             reply = ask(self.node.address, f"/v1/file/{oid_of(content)}")
-            assert (reply.status, oid_of(reply.body)) == (200, oid_of(content)), "pushed, and not there"
+            assert (reply.status, oid_of(reply.body)) == (200, oid_of(content)), "a pushed object is missing"
 
 
 SCENES: dict[str, type[Scene]] = {

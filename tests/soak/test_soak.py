@@ -13,7 +13,7 @@ SEED = 1
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_what_is_killed_goes_on(scene: str, tmp_path: Path) -> None:
+def test_a_killed_command_recovers(scene: str, tmp_path: Path) -> None:
     if scene == "lfs-push" and shutil.which("git-lfs") is None:
         pytest.skip("git-lfs is not installed")
     soak(scene, tmp_path, seed=SEED, rounds=1)

@@ -80,7 +80,7 @@ def key_of(certificate: bytes | None) -> NodeKey:
         or certificate[:start] != _HEAD
         or certificate[stop:-SIGNATURE_BYTES] != _TAIL
     ):
-        raise RemoteProtocolError("no certificate of a node")
+        raise RemoteProtocolError("not a node's certificate")
     key = NodeKey(certificate[start:stop])
     if is_anybodys(key):
         raise RemoteProtocolError(f"{key} is not a usable key: a point of small order")

@@ -148,7 +148,7 @@ class Connection(asyncio.Protocol):
 
         def ended(_: Exception | None) -> None:
             if not enough.done():
-                enough.set_exception(TemporaryError("the other end left before its first message"))
+                enough.set_exception(TemporaryError("the other end disconnected before its first message"))
 
         self.attach(received, ended)
         try:
@@ -156,7 +156,7 @@ class Connection(asyncio.Protocol):
                 await enough
         except TimeoutError as error:
             self.abort()
-            raise TemporaryError("the other end says nothing") from error
+            raise TemporaryError("the other end sent no first message in time") from error
         self.transport.pause_reading()
         self._received = self._ended = None
         self._early = bytes(said)
@@ -174,7 +174,7 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._end, self._reason)
             return
         self._notice_death(is_always_read=True)
-        self._loop.call_soon(self._deliver)  # what came with the handshake
+        self._loop.call_soon(self._deliver)  # bytes that arrived with the handshake
         self.transport.resume_reading()
 
     def write(self, octets: bytes) -> None:
@@ -243,7 +243,7 @@ class Connection(asyncio.Protocol):
             return
         self._unproven_bytes += len(data)
         if self._unproven_bytes > UNPROVEN_BYTES_MAX:
-            self._fail(RemoteProtocolError(f"a handshake of {self._unproven_bytes} bytes"))
+            self._fail(RemoteProtocolError(f"the handshake is too long: {self._unproven_bytes} bytes"))
         elif not self.is_closing:
             self._shake_on()
 

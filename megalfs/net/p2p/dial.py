@@ -127,7 +127,7 @@ def _reason(failures: Mapping[Dial, MegalfsError]) -> MegalfsError:
     for dial, error in failures.items():
         if isinstance(error, NotAuthorisedError) and isinstance(by_tcp.get(dial.address), UnreachableError):
             return TemporaryError(
-                f"{dial.address} answers over UDP but not over TCP, which is blocked on the way:"
+                f"{dial.address} answers over UDP but not over TCP, which is blocked on the path:"
                 " nodes that use it as a relay are unreachable"
             )
     relayed = [error for address, error in by_tcp.items() if split_relayed(address)]

@@ -126,7 +126,7 @@ class _StreamTransport(asyncio.Transport):
         self._may_read.set()
 
     def get_write_buffer_size(self) -> int:
-        return 0  # aioquic does not tell
+        return 0  # aioquic does not report it
 
     def is_closing(self) -> bool:
         return self._is_closing

@@ -116,7 +116,9 @@ class AtRelay:
         try:
             stream = await link.open(MEET)
             async with asyncio.timeout(HANDSHAKE_S_MAX):
-                place = _fit_to_meet((await stream.receive()).decode(), stream.connection, is_near=True)
+                place = _check_punch_address(
+                    (await stream.receive()).decode(), stream.connection, is_near=True
+                )
             sock = await _punch_hole(place, stream.connection)
         except (BusyError, TemporaryError):
             return None  # this failure says nothing about the NATs
@@ -171,10 +173,10 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
         if socks.server():  # the caller must learn nothing about this machine, not even the server's address
             raise PolicyError("this node is reached only through its relay")
         if (ends := connection.way.ends) is None:
-            raise UsageError("no relay is between us")
-        place, own = _fit_to_meet(ends.caller, connection), HostPort.parse(ends.waiting)
+            raise UsageError("this connection is not relayed")
+        place, own = _check_punch_address(ends.caller, connection), HostPort.parse(ends.waiting)
         if len(_meetings) == MEETINGS_A_MINUTE and loop.time() - _meetings[0] < 60.0:
-            raise BusyError("too many want to meet")
+            raise BusyError("too many requests for hole punching")
     except MegalfsError as error:
         await stream.refuse(error)
         return
@@ -192,7 +194,7 @@ async def answer_meeting(stream: Stream, take: Callable[[Guest], None], port: Ca
 # --- both ------------------------------------------------------------------------------------------------------
 
 
-def _fit_to_meet(address: str, relayed: Connection, *, is_near: bool = False) -> HostPort:
+def _check_punch_address(address: str, relayed: Connection, *, is_near: bool = False) -> HostPort:
     """Checks the peer's reported address. Neither peer nor relay may make us dial arbitrary addresses.
 
     Args:
@@ -234,6 +236,6 @@ async def _receive(sock: socket.socket, size: int) -> bytes:
     while len(octets) < size:
         more = await asyncio.get_running_loop().sock_recv(sock, size - len(octets))
         if not more:
-            raise ConnectionError("the relay hung up")
+            raise ConnectionError("the relay closed the connection")
         octets += more
     return octets

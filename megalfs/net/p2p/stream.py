@@ -215,7 +215,7 @@ class Stream:
     def _is_frame(self, length: int) -> bool:
         """Whether a payload follows this length. Handles the special lengths, which have none."""
         if length == _ABORT:
-            raise TemporaryError("the peer gave up")
+            raise TemporaryError("the peer aborted the stream")
         if length & _CREDIT:
             self._may_send += length & ~_CREDIT
             if self._may_send > WINDOW_BYTES:
@@ -240,7 +240,7 @@ class Stream:
             self._is_gone = True
             self._changed.set()
         else:
-            self._fail(TemporaryError("the peer left"))
+            self._fail(TemporaryError("the peer disconnected"))
 
     def _fail(self, error: MegalfsError) -> None:
         self._error = self._error or error
@@ -406,7 +406,7 @@ class Reception:
             async with asyncio.timeout(HANDSHAKE_S_MAX):
                 frame = await stream.receive()
         except TimeoutError as error:
-            raise TemporaryError("the peer did not say what it wants") from error
+            raise TemporaryError("the peer sent no request") from error
         try:
             opened = _read_open.decode(frame)
         except (msgspec.MsgspecError, RecursionError) as error:

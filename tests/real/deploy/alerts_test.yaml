@@ -47,4 +47,4 @@ tests:
         alertname: MegalfsWrongBytes
         exp_alerts:
           - exp_labels: {severity: critical, instance: gpu-2}
-            exp_annotations: {summary: "gpu-2 was sent wrong bytes: a disk or memory fails, or somebody attacks"}
+            exp_annotations: {summary: "gpu-2 was sent wrong bytes: the cause is a failing disk, failing memory or an attack"}

@@ -25,7 +25,7 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
 
 
 def test_a_prometheus_finds_what_the_dashboard_shows(megalfs: Megalfs, tmp_path: Path) -> None:
-    """Every name in an expression is a series that a node has. The read token opens that, and no file."""
+    """Every name in an expression is a series that a node has. The read token gives access to metrics, not files."""
     program = need(PROMETHEUS) / "prometheus"
     word = megalfs.directory / "word"
     word.write_text("let-me-look\n")

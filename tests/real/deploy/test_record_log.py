@@ -1,4 +1,4 @@
-"""The released version knows no record log, and shares a root with this one."""
+"""The released version has no record log, and shares a root with this version."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_released_node_serves_what_the_new_command_writes(
     assert (tmp_path / "one" / "file").read_bytes() == (old.directory / "after" / "5000").read_bytes()
 
 
-def test_the_way_back_and_forth(old: Megalfs, new: Megalfs) -> None:
+def test_a_root_survives_a_downgrade_and_an_upgrade(old: Megalfs, new: Megalfs) -> None:
     publish(new, "m")
     running = new.serve("node", "start", "--addr", "127.0.0.1:0")
     kept = Path(new.ok("keep", "m").out.strip())

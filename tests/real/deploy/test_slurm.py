@@ -62,7 +62,7 @@ def test_a_real_slurm_runs_prolog_and_epilog(lan: Lan) -> None:
     both = gpu.ok("""srun --comment=models=n,m sh -c 'IFS=:; cat $MEGALFS_MODELS'""")
     assert both.out.endswith("model nmodel m")
     wait_until(
-        lambda: not (gpu.home / ".megalfs/models/.versions/m").exists(), "the model goes with its jobs"
+        lambda: not (gpu.home / ".megalfs/models/.versions/m").exists(), "the model is removed after its jobs"
     )
 
     node.stop()
@@ -83,7 +83,7 @@ def test_a_job_waits_for_its_model_without_blocking_the_machine(lan: Lan) -> Non
     hasty = submit(gpu, "--comment=models=m --export=ALL,MEGALFS_JOB_WAIT=1s")
     assert ended(gpu, hasty) == ["FAILED"]
     assert "store:7427" in outputs(gpu, hasty)[0]
-    wait_until(lambda: "waiting up to 30m" in "".join(outputs(gpu, patient)), "the job says that it waits")
+    wait_until(lambda: "waiting up to 30m" in "".join(outputs(gpu, patient)), "the job reports that it waits")
     gpu.ok(f"scancel {cancelled}")
     assert ended(gpu, cancelled) == ["CANCELLED"]
     assert ended(gpu, submit(gpu, "")) == ["COMPLETED"]

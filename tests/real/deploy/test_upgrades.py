@@ -50,7 +50,7 @@ def content(node: Megalfs, version: int) -> None:
     (node.directory / "m" / "config.json").write_text(f"{version}")
 
 
-def test_machines_of_both_keep_a_model(
+def test_machines_of_both_versions_keep_a_model(
     pair: Makers,
 ) -> None:
     """Pulls, names, trackers, subscriptions and the fleet."""
@@ -71,7 +71,7 @@ def test_machines_of_both_keep_a_model(
     wait_until(lambda: has(1), "both have it")
     content(store.megalfs, 2)
     store.megalfs.ok("publish", "m", "--name", "m")
-    wait_until(lambda: has(2), "and the next version")
+    wait_until(lambda: has(2), "both have the next version")
     for each in (head, store.megalfs):
         shown = each.ok("fleet", "m", "--tracker", tracker, "--wait", "60").out
         assert shown.startswith("2 of 2 machines have everything")
@@ -79,7 +79,7 @@ def test_machines_of_both_keep_a_model(
     assert len(pulled.out.split()) == 2
 
 
-def test_repositories_between_both(pair: Makers) -> None:
+def test_repositories_are_shared_between_both_versions(pair: Makers) -> None:
     """Cloned, pulled and followed."""
     gives, takes = pair
     ann = gives("ann").start()
@@ -93,7 +93,7 @@ def test_repositories_between_both(pair: Makers) -> None:
             bob.git("pull", "-q", cwd=bob.directory / "clone").code == 0
             and bob.head(bob.directory / "clone") == head
         ),
-        "the new commit came",
+        "the new commit arrived",
     )
 
 
