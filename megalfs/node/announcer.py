@@ -126,7 +126,7 @@ class Announcer:
         self.request_count = 0
         # Trackers that a repository names. Only that repository's blobs are announced to them.
         self.scoped: dict[str, set[Oid]] = {}
-        self._look_s = 0.0
+        self._scan_s = 0.0
         self._troubles = Troubles(self._loop.time)
         self._table_troubles = Troubles(self._loop.time)  # used by threads, under the lock
         self.last_answers = last_answers
@@ -156,69 +156,77 @@ class Announcer:
                 self._wake.clear()
                 interval_s = await self._announce_to_all()
                 next_at = self._loop.time() + interval_s
-                await asyncio.sleep(min(REST_SHARE * self._look_s, interval_s))
+                await asyncio.sleep(min(REST_SHARE * self._scan_s, interval_s))
             await wait_at_most(STORE_POLL_S, self._wake)
 
     async def _announce_to_all(self) -> float:
         def scan() -> tuple[list[TrackerAnnouncement], list[TrackerAnnouncement]]:
             began = time.thread_time()  # waits for a lock or a core must not lengthen the pause
             found = self._announcements()
-            self._look_s = time.thread_time() - began
+            self._scan_s = time.thread_time() - began
             return found
 
-        said, private = await asyncio.to_thread(scan)
-        intervals = await asyncio.gather(*(self._announce(each, said) for each in self._settings.trackers))
+        public, private = await asyncio.to_thread(scan)
+        intervals = await asyncio.gather(*(self._announce(each, public) for each in self._settings.trackers))
         for tracker in self._settings.trackers:
             if await self._is_ours(tracker):
                 await self._announce(tracker, private)
         intervals += [
-            await self._announce(tracker, _only(said, oids)) for tracker, oids in list(self.scoped.items())
+            await self._announce(tracker, _only(public, oids)) for tracker, oids in list(self.scoped.items())
         ]
         return min(intervals, default=INTERVAL_S)  # a reload may have removed the last tracker
 
     async def _announce(self, tracker: str, parts: Sequence[TrackerAnnouncement]) -> float:
         """Sends a tracker as many parts as it accepts. Returns the seconds until the next announcement."""
         answer = _Announced(RETRY_S)
-        for number, said in enumerate(parts):
+        for number, announcement in enumerate(parts):
             if number and number >= min(answer.parts_max, PARTS_MAX):
                 break
-            said = replace(said, part=number, parts=min(len(parts), PARTS_MAX))
+            announcement = replace(announcement, part=number, parts=min(len(parts), PARTS_MAX))
             if (found := self.elsewhere(place_of(tracker))) is not None:
                 relayed, own = found
-                said = replace(said, host=relayed.host, port=relayed.port, within=str(own))
+                announcement = replace(announcement, host=relayed.host, port=relayed.port, within=str(own))
             try:
-                answer = await self._ask(tracker, "announce", said, _Announced, self._announced)
+                answer = await self._ask(tracker, "announce", announcement, _Announced, self._announced)
             except MegalfsError as error:
-                self._is_silent(tracker, error)
+                self._note_result(tracker, error)
                 return RETRY_S
-            self._is_silent(tracker, None)
+            self._note_result(tracker, None)
             if answer.is_full:
                 break
-        self._say_left_out(tracker, parts, answer)
+        self._warn_if_incomplete(tracker, parts, answer)
         return min(max(answer.interval, RETRY_S), 3600.0)
 
-    def _is_silent(self, tracker: str, error: MegalfsError | None) -> None:
+    def _note_result(self, tracker: str, error: MegalfsError | None) -> None:
         """Warns once per outage of a tracker, and reports when it answers again."""
         self.last_answers.told(place_of(tracker), error)
         topic = "silent", tracker
         if error is not None:
             log.info("tracker %s: %s", tracker, error)
             if self._troubles.begins(topic):
-                warn("tracker silent", f"{tracker} is asked again: {error}", tracker=tracker, why=str(error))
+                warn(
+                    "tracker silent",
+                    f"cannot announce to {tracker}, retrying: {error}",
+                    tracker=tracker,
+                    why=str(error),
+                )
         elif self._troubles.end(topic):
             tell("tracker answers", f"{tracker} answers again", tracker=tracker)
 
-    def _say_left_out(self, tracker: str, parts: Sequence[TrackerAnnouncement], answer: _Announced) -> None:
+    def _warn_if_incomplete(
+        self, tracker: str, parts: Sequence[TrackerAnnouncement], answer: _Announced
+    ) -> None:
         """Warns if a tracker accepted only some blobs or names. Peers must find the rest by other means."""
         topic, count = ("left out", tracker, parts[0].is_private), sum(len(each.listing) for each in parts)
         if answer.is_full:
             text = f"{tracker} has no room for all of this node's {count} files and its names"
         elif answer.parts_max < len(parts):
             names = sum(len(each.names) for each in parts)
-            told = parts[: max(1, answer.parts_max)]
+            accepted = parts[: max(1, answer.parts_max)]
             text = (
-                f"{tracker} takes {sum(len(each.listing) for each in told)} of {count} files, directories and named"
-                f" ones first, and {sum(len(each.names) for each in told)} of {names} names"
+                f"{tracker} accepts only {sum(len(each.listing) for each in accepted)} of {count} files"
+                " (directories and named files first)"
+                f" and {sum(len(each.names) for each in accepted)} of {names} names"
             )
         else:
             self._troubles.end(topic)
@@ -266,14 +274,14 @@ class Announcer:
             count = max(-(-len(chosen) // BLOBS_PER_PART_MAX), -(-len(named) // NAMES_PER_PART_MAX), 1)
             parts = []
             for part in range(count):
-                told = Listing.of(dict(chosen[part * BLOBS_PER_PART_MAX :][:BLOBS_PER_PART_MAX]))
+                part_listing = Listing.of(dict(chosen[part * BLOBS_PER_PART_MAX :][:BLOBS_PER_PART_MAX]))
                 parts.append(
                     TrackerAnnouncement(
                         host=advertise.host if advertise else "",
                         port=(advertise.port or self._hub.port) if advertise else self._hub.port,
                         labels=self._swarms.labels,
-                        whole=told.whole,
-                        partial=told.partial,
+                        whole=part_listing.whole,
+                        partial=part_listing.partial,
                         names=named[part * NAMES_PER_PART_MAX :][:NAMES_PER_PART_MAX],
                         is_private=is_private,
                     )
@@ -283,14 +291,16 @@ class Announcer:
         return make(is_private=False), make(is_private=True)
 
     async def leave(self) -> None:
-        """Tells the trackers that this node goes away."""
+        """Notifies the trackers that this node is leaving."""
         trackers = dict.fromkeys([*self._settings.trackers, *self.scoped])
         if not trackers or not self._hub.port:
             return
-        said = TrackerAnnouncement(host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True)
+        announcement = TrackerAnnouncement(
+            host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True
+        )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
-                await asyncio.gather(*(self._announce(tracker, [said]) for tracker in trackers))
+                await asyncio.gather(*(self._announce(tracker, [announcement]) for tracker in trackers))
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
         """Returns the peers that one tracker lists for a blob.
@@ -323,30 +333,35 @@ class Announcer:
 
     # --- as a tracker ----------------------------------------------------------------------------------------
 
-    async def _announced(self, asker: Asker, said: TrackerAnnouncement) -> _Announced:
+    async def _announced(self, asker: Asker, announcement: TrackerAnnouncement) -> _Announced:
         """Handles an announcement. The response says when to announce again."""
         self.request_count += 1
-        return await for_asker(self._take_in, asker, said)
+        return await for_asker(self._record, asker, announcement)
 
-    def _take_in(self, asker: Asker, said: TrackerAnnouncement) -> _Announced:
-        peer = said.peer(asker.key, asker.instance, source=asker.host)
-        blobs, now = said.listing, self._loop.time()
-        if said.is_private and not self._hub.cluster.has(asker.key):
-            raise NotAuthorisedError("what is private is told to machines of one's own cluster")
-        names = self._names.get(said.is_private)
+    def _record(self, asker: Asker, announcement: TrackerAnnouncement) -> _Announced:
+        peer = announcement.peer(asker.key, asker.instance, source=asker.host)
+        blobs, now = announcement.listing, self._loop.time()
+        if announcement.is_private and not self._hub.cluster.has(asker.key):
+            raise NotAuthorisedError("private announcements are accepted only from cluster members")
+        names = self._names.get(announcement.is_private)
         with self._lock:
-            table = self._tables[said.is_private]
+            table = self._tables[announcement.is_private]
             evictions = table.evictions
             has_room = table.announce(
-                peer, blobs, now=now, is_leaving=said.is_leaving, part=said.part, parts=said.parts
+                peer,
+                blobs,
+                now=now,
+                is_leaving=announcement.is_leaving,
+                part=announcement.part,
+                parts=announcement.parts,
             )
             if table.evictions != evictions:
                 self._table_troubles.say(
                     f"the tracker is full at {ENTRIES_MAX:,} entries: it lists fewer holders of some files"
                 )
-            if said.is_leaving:
+            if announcement.is_leaving:
                 self._tables[True].announce(peer, blobs, now=now, is_leaving=True)
-            unknown = names.renew(said.names, now=now) if names is not None else []
+            unknown = names.renew(announcement.names, now=now) if names is not None else []
         signed = []
         for record in unknown:
             with contextlib.suppress(MegalfsError):
@@ -404,7 +419,7 @@ class Announcer:
 
 def _only(parts: Sequence[TrackerAnnouncement], oids: set[Oid]) -> list[TrackerAnnouncement]:
     """Filters an announcement for a repository's tracker, which must not see other blobs or any names."""
-    blobs = [(oid, is_whole) for said in parts for oid, is_whole in said.listing.blobs() if oid in oids]
+    blobs = [(oid, is_whole) for part in parts for oid, is_whole in part.listing.blobs() if oid in oids]
     starts = range(0, max(1, len(blobs)), BLOBS_PER_PART_MAX)
     listings = (Listing.of(dict(blobs[at : at + BLOBS_PER_PART_MAX])) for at in starts)
     return [replace(parts[0], whole=each.whole, partial=each.partial, names=[]) for each in listings]

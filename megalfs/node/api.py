@@ -101,13 +101,13 @@ async def run_pull(
         neighbours=node.neighbours.heard if uses_lan else no_neighbours,
     )
     reporter = asyncio.create_task(_report(pulls, on_progress))
-    told: Path | None = None
+    pull_file: Path | None = None
     try:
         if settings.share:
             await _share(node, options)
             if not store.root.is_read_only:
                 listening = str(HostPort(node.host, node.port))
-                told = store.root.write_pull(listen=listening, http_port=node.port)
+                pull_file = store.root.write_pull(listen=listening, http_port=node.port)
         if uses_lan:
             listen = options.listen or settings.listen
             host = listen.host if listen is not None else ""
@@ -121,7 +121,7 @@ async def run_pull(
         if on_done is not None:
             on_done(summary)
         if settings.share:
-            await _until_out(node, stop, within_s=summary.seconds)
+            await _wait_until_shared(node, stop, within_s=summary.seconds)
         if options.linger_s > 0 and settings.share:
             node.look_after_files()
             await wait_at_most(options.linger_s, stop)
@@ -130,8 +130,8 @@ async def run_pull(
         error.rejected, error.bytes_kept = pulls.tally().rejected, pulls.bytes_kept
         raise
     finally:
-        if told is not None:
-            told.unlink(missing_ok=True)
+        if pull_file is not None:
+            pull_file.unlink(missing_ok=True)
         reporter.cancel()
         await asyncio.gather(reporter, return_exceptions=True)
         await node.close()
@@ -185,14 +185,14 @@ async def unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T
     return task.result()
 
 
-async def _until_out(node: PeerNode, stop: asyncio.Event, *, within_s: float) -> None:
+async def _wait_until_shared(node: PeerNode, stop: asyncio.Event, *, within_s: float) -> None:
     """Waits until peers have the pieces that this node read from an origin for the swarm.
 
     The wait lasts at most as long as the pull took.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
-            while node.swarms.is_only_holder and not stop.is_set():  # noqa: ASYNC110 - no event tells
+            while node.swarms.is_only_holder and not stop.is_set():  # noqa: ASYNC110 - no event exists
                 await asyncio.sleep(PROGRESS_INTERVAL_S)
 
 
@@ -328,8 +328,8 @@ async def _publish_all(
         await node.reached.settle()
         if (place := node.reached.is_missed_by) is not None:
             log.warning(
-                "%s cannot call this machine, so only this network gets files from here; with relay = true in its"
-                " settings it relays for other networks",
+                "%s cannot reach this machine, so files are served only to this network; set relay = true there"
+                " to serve other networks too",
                 place,
             )
     peers = node.own_addresses()

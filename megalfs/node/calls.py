@@ -93,7 +93,7 @@ class Calls:
         """Handles a message from a session's control connection."""
         if isinstance(message, Call):
             if self._open_count.get(session, 0) >= OPEN_CALLS_MAX:
-                busy = BusyError(f"{OPEN_CALLS_MAX} questions are open already")
+                busy = BusyError(f"{OPEN_CALLS_MAX} calls are already pending")
                 session.send(Refuse(message.number, *refusal_of(busy)))
                 return
             self._open_count[session] = self._open_count.get(session, 0) + 1
@@ -131,10 +131,10 @@ class Calls:
         try:
             question = msgspec.msgpack.decode(body, type=service.question)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise UsageError(f"no question to {name!r}: {error}") from error
+            raise UsageError(f"malformed request to {name!r}: {error}") from error
         answer = msgspec.msgpack.encode(await service.answer(asker, question))
         if len(answer) > CALL_BYTES_MAX:
-            raise TemporaryError(f"an answer of {len(answer)} bytes")
+            raise TemporaryError(f"the response is too large: {len(answer)} bytes")
         return answer
 
     # --- asking ----------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ class Calls:
         """Fails the pending calls of a session that has ended."""
         for answer in self._waiting.pop(session, {}).values():
             if not answer.done():
-                answer.set_exception(TemporaryError(f"{session.name} went away: {session.closing_reason}"))
+                answer.set_exception(TemporaryError(f"{session.name} disconnected: {session.closing_reason}"))
 
     async def close(self) -> None:
         """Cancels the running handlers."""

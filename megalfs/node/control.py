@@ -68,7 +68,7 @@ def hand_over(root: Root, running: RunningNode, options: SeedOptions) -> list[st
     try:
         answer = post_node(root, running, OPTIONS_PATH, body=to_builtins(options), timeout_s=30.0)
     except TemporaryError as error:
-        raise BusyError(f"{node} did not take the options: {error}", hint=hint) from error
+        raise BusyError(f"{node} did not accept the options: {error}", hint=hint) from error
     if answer.get("conflicts"):
         raise BusyError(f"{node} needs a restart for {answer['conflicts']}", hint=hint)
     warnings = answer.get("warnings")
@@ -76,7 +76,7 @@ def hand_over(root: Root, running: RunningNode, options: SeedOptions) -> list[st
 
 
 def close_unpublished(root: Root) -> None:
-    """Has the node and the pulls of a root close the files that they have open but may no longer serve.
+    """Asks a root's node and pulls to close the open files that they may no longer serve.
 
     Raises:
         TemporaryError: one of them still runs and did not confirm it.

@@ -46,14 +46,14 @@ from megalfs.store.open_blob import OpenBlob
 log = logging.getLogger(__name__)
 MIB = 1 << 20
 
-PEERS_TOLD_MAX = 50
+EXCHANGED_PEERS_MAX = 50
 # New peers are announced in batches. Otherwise 16 nodes that start together would each get 200 messages with one
 # address each.
 NEWCOMERS_S = 0.02
 RELAYS_MAX = 2  # per peer
 
 
-def _told(session: Session) -> list[PeerAddress]:
+def _dialable_addresses(session: Session) -> list[PeerAddress]:
     """A peer's addresses for peer exchange. Empty if it cannot be dialled."""
     return [PeerAddress(each.host, each.port, session.hello.instance) for each in session.addresses]
 
@@ -209,9 +209,9 @@ class SwarmDriver:
     def _decline(self, session: Session, piece_count: int) -> None:
         if session.id not in self._incomparable:
             self._incomparable.add(session.id)
-            counts = f"{piece_count} pieces of {self.manifest.oid}, which has {self.parts.count} here"
+            counts = f"it counts {piece_count} pieces of {self.manifest.oid}, this node {self.parts.count}"
             log.warning(
-                "peer %s is dropped: %s; one of the two nodes is of an older version", session.name, counts
+                "peer %s is dropped: %s; one of the two nodes runs an older version", session.name, counts
             )
         session.send(Leave(self.manifest.id))
         if (end := session.joins_sent.pop(self.manifest.id, None)) is not None:
@@ -228,23 +228,23 @@ class SwarmDriver:
     def _announce(self, session: Session) -> None:
         """Schedules the announcement of a peer to the other peers."""
         if not self._newcomers:
-            self._loop.call_later(NEWCOMERS_S, self._tell_newcomers)
+            self._loop.call_later(NEWCOMERS_S, self._announce_newcomers)
         self._newcomers.append(session)
 
-    def _tell_newcomers(self) -> None:
+    def _announce_newcomers(self) -> None:
         newcomers, self._newcomers = self._newcomers, []
         for session in self._sessions.values():
             # A new peer already knows the peers that joined before it.
             later = newcomers[newcomers.index(session) + 1 :] if session in newcomers else newcomers
             here = [other for other in later if PeerId(other.id) in self._sessions]
-            for at in range(0, len(here), PEERS_TOLD_MAX):
-                self._tell(session, here[at : at + PEERS_TOLD_MAX])
+            for at in range(0, len(here), EXCHANGED_PEERS_MAX):
+                self._tell(session, here[at : at + EXCHANGED_PEERS_MAX])
 
     def _tell(self, session: Session, others: Iterable[Session]) -> None:
         """Sends a peer the addresses of other dialable peers, up to the limit of one message."""
-        addresses = tuple(address for other in others for address in _told(other))
+        addresses = tuple(address for other in others for address in _dialable_addresses(other))
         if addresses:
-            session.send(Peers(self.manifest.id, addresses[:PEERS_TOLD_MAX]))
+            session.send(Peers(self.manifest.id, addresses[:EXCHANGED_PEERS_MAX]))
 
     def tell_relays(self, sessions: Iterable[Session]) -> None:
         """Sends peers this node's relayed addresses."""
@@ -278,14 +278,14 @@ class SwarmDriver:
             end.set()
         if self._sessions.pop(peer, None) is None:
             return
-        self._tell_sent(peer)
+        self._log_upload(peer)
         self.bases.left(session)
         self.swarm.disconnected(peer, now=self._loop.time())
         self._step()
         if self._arrival is not None and not self._is_closed:
             self._arrival.source_lost()
 
-    def _tell_sent(self, peer: PeerId) -> None:
+    def _log_upload(self, peer: PeerId) -> None:
         """Logs the upload to a peer, once the peer has left and no lane sends to it."""
         sent = self._sent.get(peer)
         if sent is None or sent.open_count or peer in self._sessions:
@@ -378,7 +378,7 @@ class SwarmDriver:
         return self.bases.taken_from(session)
 
     def arriving(self, session: Session, first: int, count: int) -> None:
-        """A DATA header came."""
+        """A DATA header arrived."""
         self._arriving(PeerId(session.id), first, count)
 
     def verified_many(self, parts: Sequence[Part]) -> None:
@@ -408,7 +408,7 @@ class SwarmDriver:
 
     def misled(self, session: Session) -> None:
         """A delta from a peer gave wrong bytes. The peer is not blamed."""
-        log.info("peer %s: a difference to another version gave wrong bytes", session.name)
+        log.info("peer %s: a delta against another version gave wrong bytes", session.name)
         if not self._is_closed:
             self.bases.misled(session)
 
@@ -559,7 +559,7 @@ class SwarmDriver:
             if (session := self._sessions.get(peer)) is not None:
                 session.totals.bytes_out += size
                 session.lanes_failed = 0
-        self._tell_sent(peer)
+        self._log_upload(peer)
         if not is_sent and self._has_changed():
             return
         self.swarm.served(peer, *run, ok=is_sent, now=self._loop.time())
@@ -579,7 +579,7 @@ class SwarmDriver:
         session = self._sessions.pop(peer, None)
         if session is not None:
             self._hub.ban(session, reason)
-            self._tell_sent(peer)
+            self._log_upload(peer)
         elif peer in self._web_seeds:
             log.warning("origin %s is dropped: %s", self.names[peer], reason)
             self._drop_origin(peer)

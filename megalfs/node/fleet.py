@@ -69,7 +69,7 @@ _HEADERS = {
 }
 
 
-class _Told(Struct):
+class _ReportAccepted(Struct):
     """The seconds until the next report, and how many names that report may hold."""
 
     interval: float
@@ -96,7 +96,7 @@ class _Forgotten(Struct):
 
 
 class _Known(Struct):
-    """Every machine that a tracker has heard of."""
+    """All machines that a tracker knows."""
 
     by: str
     seen: list[SeenMachine]
@@ -117,7 +117,7 @@ class FleetService:
         self._remembered_at = self._look_s = 0.0
         self._last: MachineState | None = None  # the latest report to the trackers
         self._names_max: dict[str, int] = {}  # by tracker
-        node.calls.serve("fleet-state", MachineState, self._told)
+        node.calls.serve("fleet-state", MachineState, self._record_report)
         node.calls.serve("fleet", _FleetQuery, self._known)
         node.calls.serve("fleet-forget", _Retired, self._forget)
         node.guard.logins.append(lambda request: request.path == FORGET_PATH and uid_of(request) is not None)
@@ -149,7 +149,7 @@ class FleetService:
             gone = [replace(each, state="failed", why=STOPPED) for each in self._last.kept]
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
-                    await self._tell_all(replace(self._last, rate_in=0, rate_out=0, kept=tuple(gone)))
+                    await self._report_to_all(replace(self._last, rate_in=0, rate_out=0, kept=tuple(gone)))
         self._remembered = set()
         await self._remember()
 
@@ -179,15 +179,15 @@ class FleetService:
                     kept=keeping.kept, disk=keeping.disk,
                     troubles=tuple(each.shortened() for each in self._troubles())[-TROUBLES_MAX:],
                 )  # fmt: skip
-                interval_s = await self._tell_all(self._last)
+                interval_s = await self._report_to_all(self._last)
             await self._remember()
             await self._pause(interval_s, states)
 
-    async def _tell_all(self, state: MachineState) -> float:
+    async def _report_to_all(self, state: MachineState) -> float:
         """Reports to all trackers. Returns the seconds until the next report."""
-        await self._told(Asker(self._node.key.public, self._node.hub.instance, ""), state)
+        await self._record_report(Asker(self._node.key.public, self._node.hub.instance, ""), state)
         answers = await asyncio.gather(
-            *(self._tell_one(each, state) for each in self._node.settings.trackers)
+            *(self._report_to(each, state) for each in self._node.settings.trackers)
         )
         return min(answers, default=RETRY_S)
 
@@ -197,7 +197,7 @@ class FleetService:
             since = (
                 datetime.fromtimestamp(each.at, UTC).strftime("since %Y-%m-%d %H:%M UTC") if each.at else ""
             )
-            yield Trouble(f"{each.place} does not answer it {since}".rstrip(), each.why)
+            yield Trouble(f"{each.place} has not answered {since}".rstrip(), each.why)
         yield from self._node.troubles.values()
 
     async def _pause(self, interval_s: float, states: object) -> None:
@@ -219,14 +219,14 @@ class FleetService:
         ]
         return kept, keeping.disk is None, set(self._node.troubles)
 
-    async def _tell_one(self, tracker: str, state: MachineState) -> float:
+    async def _report_to(self, tracker: str, state: MachineState) -> float:
         names_max = self._names_max.get(tracker, OLDER_NAMES_MAX)
         try:
             told = state.shortened(names_max)
-            answer = await self._node.calls.ask(place_of(tracker), "fleet-state", told, _Told)
+            answer = await self._node.calls.ask(place_of(tracker), "fleet-state", told, _ReportAccepted)
             self._names_max[tracker] = answer.names_max
             if told.left and answer.names_max > names_max:
-                return await self._tell_one(tracker, state)
+                return await self._report_to(tracker, state)
             return answer.interval
         except OwnNodeError:
             return RETRY_S
@@ -234,11 +234,13 @@ class FleetService:
             self._names_max.pop(tracker, None)  # it may have gone back to an older version
             return RETRY_S
 
-    async def _told(self, asker: Asker, state: MachineState) -> _Told:
+    async def _record_report(self, asker: Asker, state: MachineState) -> _ReportAccepted:
         """Records a machine's report under its proven key, so no machine can report for another."""
         if not self._node.cluster.is_alone:
             self._check(asker)
-        return _Told(self._fleet.put(NodeKey(asker.key.raw), state, now=self._node.now()), NAMES_MAX)
+        return _ReportAccepted(
+            self._fleet.put(NodeKey(asker.key.raw), state, now=self._node.now()), NAMES_MAX
+        )
 
     async def _forget(self, asker: Asker, retired: _Retired) -> _Forgotten:
         self._check(asker)
@@ -327,7 +329,7 @@ class FleetService:
                 break
             except MegalfsError as error:
                 failed = error
-        if failed is not None:  # this machine alone would look like a cluster that has everything
+        if failed is not None:  # a list of only this machine would look like a complete cluster
             raise failed
         return await self._known(Asker(self._node.key.public, b"", ""), _FleetQuery())
 

@@ -53,7 +53,7 @@ KEEPER_S = 0.5
 
 Listener = Callable[[Learned], Coroutine[Any, Any, None] | None]
 """Called for each new announcement. Returns a coroutine if there is more work to do."""
-WhoAmI = Callable[[bytes], NodeBody]
+DescribeSelf = Callable[[bytes], NodeBody]
 
 
 class _Neighbour:
@@ -85,14 +85,14 @@ class GossipDriver:
         *,
         bootstrap: Iterable[NodeKey],
         dial: Callable[[NodeKey], Awaitable[PeerStream]],
-        who_am_i: WhoAmI,
+        describe_self: DescribeSelf,
         rng: Random,
     ) -> None:
         """
         Args:
             bootstrap: the nodes through which to join.
             dial: opens a gossip stream to another node; raises MegalfsError.
-            who_am_i: builds this node's description from the digest of its inventory.
+            describe_self: builds this node's description from the digest of its inventory.
         """
         self.gossip = Gossip(
             key.public,
@@ -108,7 +108,7 @@ class GossipDriver:
         self._is_curious = settings.discover
         self._bootstrap = tuple(bootstrap)
         self._dial_gossip = dial
-        self._who_am_i = who_am_i
+        self._describe_self = describe_self
         self._neighbours: dict[NodeKey, _Neighbour] = {}
         self._own: dict[str, tuple[float, RepoBody | FileBody]] = {}
         self._tasks = Tasks()
@@ -162,7 +162,7 @@ class GossipDriver:
         aged = [subject for subject, (at, _) in self._own.items() if now - at > RENEW_S][:RENEWED_MAX]
         for subject in aged:
             self.announce(self._own[subject][1])
-        us = self._who_am_i(self.gossip.inventory(self._key.public))
+        us = self._describe_self(self.gossip.inventory(self._key.public))
         self._publish(announce(self._key, self._time_ms(), us))
         self._perform(self.gossip.tick(now))
 
@@ -209,7 +209,7 @@ class GossipDriver:
         # caller means that it restarted and its first stream is dead.
         is_kept = known is not None and known.is_dialled and self._key.public < stream.peer
         if is_kept or stream.peer == self._key.public:
-            await stream.refuse(BusyError("we gossip already"))
+            await stream.refuse(BusyError("already gossiping with this key"))
             return
         if known is not None:
             self._drop(stream.peer)

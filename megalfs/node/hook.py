@@ -47,7 +47,7 @@ class HookRunner:
         return "running" if spot in self._pending else "", ""
 
     def replace(self, spots: Collection[Spot], hooks: Iterable[Hook] = ()) -> None:
-        """Forgets the hooks of these names and notes new ones. The caller saves the notes."""
+        """Removes the hooks of these names and records new ones. The caller saves the notes."""
         for spot in spots:
             self._pending.pop(spot, None)
             self._failures.pop(spot, None)
@@ -55,7 +55,7 @@ class HookRunner:
         self._notes.hooks = list(self._pending.values())
 
     def start(self) -> None:
-        """Starts the noted hooks that have not started yet."""
+        """Starts the recorded hooks that have not started yet."""
         for hook in self._pending.values():
             if hook not in self._started:
                 self._tasks.start(self._run((hook.directory, hook.name), hook))
@@ -78,7 +78,7 @@ class HookRunner:
                     await self._save()
                     return
                 self._failures[spot] = f"keep_hook failed: {failure}"
-                if time.time() > hook.at + HOOK_S_MAX:  # noqa: TID251 - may be noted by an earlier process
+                if time.time() > hook.at + HOOK_S_MAX:  # noqa: TID251 - may be recorded by an earlier process
                     log.warning("keep_hook failed for %s; it runs again when the node restarts", hook.name)
                     given_up = command
             await asyncio.sleep(RETRY_S)

@@ -69,7 +69,7 @@ log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 10.0
 SESSIONS_MAX = 256
-# A node that sent wrong bytes stays out for this long; after a restart of either side it may try again.
+# A node that sent wrong bytes is banned for this long; after a restart of either side it may try again.
 BAN_S = 600.0
 LANES_PER_SESSION_MAX = 4
 # A session ends after this many lane failures with no piece transferred in between. The retry delay doubles each time,
@@ -333,7 +333,7 @@ class PeerHub:
                 return
         for session in self.sessions.values():
             if not (session.joined or session.joins_sent or self.calls.is_busy(session)):
-                session.close("made room: it was idle")
+                session.close("evicted: it was idle")
                 self._forget(session)
                 return
         text = f"all {count} connection slots are taken: raise connections_max in the settings"
@@ -343,7 +343,7 @@ class PeerHub:
             raise TemporaryError(f"{count} sessions are open already")
         most = [session for session, its_host in hosts.items() if network_of(its_host) == crowd]
         idlest = min(most, key=lambda session: (len(session.joined), -session.id))
-        idlest.close("made room: too many came from its address")
+        idlest.close("evicted: too many sessions from its address")
         self._forget(idlest)
 
     def _register(self, session: Session) -> Session:
@@ -469,7 +469,7 @@ class PeerHub:
         if (peer, hello.instance) == (self.key.public, self.instance):
             raise OwnNodeError("this is our own node")
         now = self._loop.time()
-        self._banned = {who: until for who, until in self._banned.items() if until > now}
+        self._banned = {banned: until for banned, until in self._banned.items() if until > now}
         if peer in self._banned or (peer, hello.instance) in self._banned:
             raise TemporaryError("that node is banned for now")
         if host in self._banned and peer not in self._met:
@@ -488,7 +488,7 @@ class PeerHub:
         """Closes the sessions and streams of keys that are no longer allowed."""
         for session in list(self.sessions.values()):
             if not self._is_allowed(session.key):
-                session.close("it is not listed any more")
+                session.close("its key is no longer allowed")
                 self._forget(session)
         self.streams.end(lambda key: not self._is_allowed(key))
 
@@ -608,8 +608,8 @@ class PeerHub:
             call: Callable[[SwarmEnd], Callable[..., None]], *, may_wait: bool = False
         ) -> Callable[..., None]:
             def report(manifest_id: ManifestId, *arguments: object) -> None:
-                told = partial(self._to_swarm, manifest_id, call, session, *arguments)
-                reports.put(told, may_wait=may_wait)
+                deliver = partial(self._to_swarm, manifest_id, call, session, *arguments)
+                reports.put(deliver, may_wait=may_wait)
 
             return report
 
@@ -747,4 +747,4 @@ def _addresses_of(hello: Hello, host: str) -> list[HostPort]:
 def require_dialer(session: Session) -> None:
     """Only the side that dialled can open more connections."""
     if not session.is_dialer:
-        raise RemoteProtocolError("asked to open connections by the side that opens them")
+        raise RemoteProtocolError("the dialling side asked us to open connections")

@@ -170,8 +170,8 @@ def _answered(status: int, body: bytes) -> dict[str, object]:
         answer = json.loads(body)
         if status == HTTPStatus.OK and isinstance(answer, dict):
             return answer
-    says, why = body.decode("utf-8", "replace").strip().partition(": ")[::2]
-    if says != "megalfs":
+    prefix, why = body.decode("utf-8", "replace").strip().partition(": ")[::2]
+    if prefix != "megalfs":
         raise TemporaryError(f"the node answered {status}")
     raise (NotAuthorisedError if status == HTTPStatus.FORBIDDEN else TemporaryError)(why)
 

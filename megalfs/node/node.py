@@ -350,7 +350,7 @@ class PeerNode:
             return TemporaryError(f"no {what} here yet: this node is not ready")
         blob = self.store.find(oid) if oid is not None else None
         if blob is not None and self.watch.expects(blob):
-            return TemporaryError(f"no {what} here yet: its file changed and is being looked at")
+            return TemporaryError(f"no {what} here yet: its file changed and is being checked")
         if oid is not None and self._is_being_hashed(oid):
             return TemporaryError(f"no {what} here yet: its file is being hashed")
         return NotFoundError(f"no {what} here")
@@ -433,11 +433,13 @@ class PeerNode:
             is_any: also return some announced records of any other key.
         """
         own = {self.key.public, *self.settings.trusted_keys}
-        said = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
-        told = self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
-        stored = {signed.key: signed.record.seq for signed in said}
-        newer = [signed for signed in told if signed.record.seq > stored.get(signed.key, -1)]
-        found = {signed.key: signed for signed in said + newer}.values()
+        local = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
+        announced = (
+            self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
+        )
+        stored = {signed.key: signed.record.seq for signed in local}
+        newer = [signed for signed in announced if signed.record.seq > stored.get(signed.key, -1)]
+        found = {signed.key: signed for signed in local + newer}.values()
         return [signed for signed in found if self.may_read(asker, signed.record.oid)]
 
     def meaning_of(self, digits: str) -> Meant:

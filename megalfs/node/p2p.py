@@ -81,7 +81,7 @@ class P2p:
             node.settings,
             bootstrap=[each.key for each in options.bootstrap],
             dial=lambda key: self.open(key, gossip_driver.SERVICE, prefer="quic"),
-            who_am_i=self._who_am_i,
+            describe_self=self._describe_self,
             rng=node.swarms.make_rng(),
         )
         self.register(gossip_driver.SERVICE, self.gossip.handle)
@@ -173,7 +173,7 @@ class P2p:
             return self._node.settings.advertise.host
         return reachable_host(host, towards=[each.address.host for each in self.options.bootstrap])
 
-    def _who_am_i(self, digest: bytes) -> NodeBody:
+    def _describe_self(self, digest: bytes) -> NodeBody:
         alias, addresses = self.options.alias, self.own_addresses()
         return NodeBody(alias, addresses, self.http_addresses(), "full", __version__, digest.hex())
 

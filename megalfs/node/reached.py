@@ -119,7 +119,7 @@ class Reached:
 
     async def settle_with(self, place: HostPort) -> None:
         """Waits until one of the candidates has answered or failed, unless we have enough relays."""
-        while len(self._relays) < RELAYS_WANTED and place not in {*self._relays, *self._not_before}:  # noqa: ASYNC110 - no event tells
+        while len(self._relays) < RELAYS_WANTED and place not in {*self._relays, *self._not_before}:  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(0.05)
 
     def start(self, *, after_s: float = 0.0) -> None:

@@ -90,7 +90,7 @@ class RecordQuestions:
     async def _ask_all(
         self, place: HostPort, asked: _Place, keys: frozenset[NodeKey], *, is_any: bool
     ) -> None:
-        told = [key.raw for key in sorted(keys)[:NAMES_PER_ANSWER_MAX]]
+        raw_keys = [key.raw for key in sorted(keys)[:NAMES_PER_ANSWER_MAX]]
         try:
             while asked.pending:
                 await asyncio.sleep(0)  # lets concurrent lookups join this batch
@@ -99,9 +99,9 @@ class RecordQuestions:
                     asked.pending[NAMES_PER_QUESTION_MAX:],
                 )
                 if len(now) > 1 and self._loop.time() >= asked.older_until:
-                    now = await self._ask_together(place, asked, now, told, is_any=is_any)
+                    now = await self._ask_together(place, asked, now, raw_keys, is_any=is_any)
                 await asyncio.gather(
-                    *(self._ask_alone(place, asked, each, told, is_any=is_any) for each in now)
+                    *(self._ask_alone(place, asked, each, raw_keys, is_any=is_any) for each in now)
                 )
         finally:
             asked.is_busy = False

@@ -160,7 +160,7 @@ class Relay:
                     if not await waiting.stream.receive():
                         return
         except TimeoutError:
-            log.info("%s waits here no longer: it is silent", key)
+            log.info("%s no longer waits here: it timed out", key)
         finally:
             telling.cancel()
             await asyncio.gather(telling, return_exceptions=True)

@@ -1,7 +1,7 @@
 """The swarms that a node takes part in, by manifest.
 
-A seeding swarm is opened when a peer joins it and closed when it has been idle; a pull brings its own driver and
-leaves it here to seed.
+A seeding swarm is opened when a peer joins it and closed when it has been idle. A pull supplies its own driver,
+which stays here to seed.
 """
 
 from __future__ import annotations

@@ -33,12 +33,12 @@ LOOK_S = 5.0
 REST_SHARE = 50  # pause as a multiple of the scan time; scanning 100,000 files takes a second
 # A file that was moved, unmounted or overwritten is back, or known to differ, within seconds.
 AWAY_S = 10.0
-TOLD_MAX = 8  # if more files enter one state together, only their count is logged
+LOGGED_FILES_MAX = 8  # if more files enter one state together, only their count is logged
 
 _NEWS = {
     FileState.WHOLE: "is whole, and is served again",
     FileState.SUSPECT: "was written to, and is served again when it has been hashed",
-    FileState.UNREADABLE: "may not be read by this user, and is not served",
+    FileState.UNREADABLE: "is not readable by this user, and is not served",
     FileState.CHANGED: "holds other bytes, and is not served; megalfs publish serves the new content",
     FileState.MISSING: "is gone, and is not served until it is back",
 }
@@ -129,9 +129,9 @@ class Watch:
         suspects, hashed = [oid for oid, state in states.items() if state is FileState.SUSPECT], {}
         for oid in suspects:
             hashed[oid] = states[oid] = await self._hash(oid)
-            if len(suspects) <= TOLD_MAX:
+            if len(suspects) <= LOGGED_FILES_MAX:
                 self._tell({oid: states[oid]})
-        if len(suspects) > TOLD_MAX:
+        if len(suspects) > LOGGED_FILES_MAX:
             self._tell(hashed)
         return took_s
 
@@ -159,9 +159,9 @@ class Watch:
         paths = {oid: blob.places[0].path for oid in news if (blob := self._store.find(oid)) and blob.places}
         for state, text in _NEWS.items():
             these = [oid for oid in paths if news[oid] is state]
-            for oid in these if len(these) <= TOLD_MAX else ():
+            for oid in these if len(these) <= LOGGED_FILES_MAX else ():
                 log.warning("%s %s (%s)", paths[oid], text, str(oid)[:12])
-            if len(these) > TOLD_MAX:
+            if len(these) > LOGGED_FILES_MAX:
                 log.warning("%d files: each %s; megalfs ls lists them", len(these), text)
         for oid in news:
             if news[oid] is FileState.WHOLE:

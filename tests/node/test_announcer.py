@@ -18,7 +18,7 @@ from megalfs.store.root import Root
 
 
 @pytest.mark.parametrize("ticks", range(4))
-def test_a_node_closes_while_it_has_news(tmp_path: Path, ticks: int) -> None:
+def test_a_node_closes_while_an_announcement_is_pending(tmp_path: Path, ticks: int) -> None:
     """A pull ends in the moment in which it has something new to announce."""
     settings = Settings(trackers=(f"http://127.0.0.1:{free_port()}",), discover=False)
 
@@ -26,7 +26,7 @@ def test_a_node_closes_while_it_has_news(tmp_path: Path, ticks: int) -> None:
         with Store(Root.open(tmp_path, create=True)) as store:
             node = PeerNode(store, settings, SigningKey(bytes(32)))
             await node.start(HostPort("127.0.0.1", 0), http=http_server, answers_at_once=False)
-            while not node.swarms.has_news._waiters:  # noqa: ASYNC110 - nobody says when it has announced, and waits
+            while not node.swarms.has_news._waiters:  # noqa: ASYNC110 - no event marks the announcer as idle
                 await asyncio.sleep(0.01)
             node.announcer.wake()
             for _ in range(ticks):

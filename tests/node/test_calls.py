@@ -23,7 +23,7 @@ PLACE = HostPort("127.0.0.1", 1)
 
 
 class Number(msgspec.Struct):
-    """A question, and its answer."""
+    """Both the request and the response."""
 
     value: int = 0
 
@@ -44,7 +44,7 @@ class Line:
         self.far: Any = None
 
     def send(self, message: Call | Answer | Refuse) -> None:
-        """Sends it, and forgets it."""
+        """Sends a message without waiting for its delivery."""
         self.sent.append(message)
         if (after_s := self.delay()) is not None and not self.is_closed:
             calls, session = self.far
@@ -52,7 +52,7 @@ class Line:
 
 
 def calls_over(line: Line) -> Calls:
-    """Asks everything on that line."""
+    """A `Calls` that sends every request over this line."""
 
     async def connect(_host: str, _port: int) -> Session:
         return cast(Session, line)
@@ -60,7 +60,7 @@ def calls_over(line: Line) -> Calls:
     return Calls(connect)
 
 
-def test_who_asks_again_at_once_hears_the_answer() -> None:
+def test_a_call_made_right_after_an_answer_gets_its_response() -> None:
     async def scene() -> float:
         line = Line()
         calls = calls_over(line)
@@ -83,7 +83,7 @@ def test_who_asks_again_at_once_hears_the_answer() -> None:
     assert run(scene()) < 1
 
 
-async def talk(seed: int) -> None:
+async def exchange_calls(seed: int) -> None:
     """Two nodes call each other over a link with loss and delay. Times are whole tenths, so events coincide."""
     rng, loop = Random(seed), asyncio.get_running_loop()
     ends = Line(), Line()
@@ -125,9 +125,9 @@ async def talk(seed: int) -> None:
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 20))
-def test_each_question_has_its_own_answer_or_an_end(first: int) -> None:
+def test_each_call_gets_its_own_response_or_fails(first: int) -> None:
     for seed in range(first, first + 20):
         try:
-            run(talk(seed))
+            run(exchange_calls(seed))
         except (AssertionError, MegalfsError) as error:
             raise AssertionError(f"seed {seed}") from error

@@ -1,4 +1,4 @@
-"""Eight machines of a cluster, a tracker and a publisher: what an operator sees. Some have the version before."""
+"""Eight machines of a cluster, a tracker and a publisher: what an operator sees. Some run the previous release."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ MACHINES = [f"gpu{number}" for number in range(1, 9)]
     [(), ("store", *MACHINES[:4]), ("head", *MACHINES[4:])],
     ids=["one version", "the last one publishes", "this one publishes"],
 )
-def test_all_switch_to_what_is_published(lan: Lan, last: Path, old: tuple[str, ...]) -> None:
-    """All have it whole, a reader never meets a mixture, and the publisher sends about one copy."""
+def test_all_machines_switch_to_a_new_version(lan: Lan, last: Path, old: tuple[str, ...]) -> None:
+    """All get the whole version, no reader sees mixed versions, and the publisher sends about one copy."""
     for name in ("head", "store", *MACHINES):
         lan.make(name, environ={"PYTHONPATH": str(last)} if name in old else {})
     head, store, machines = lan["head"], lan["store"], [lan[name] for name in MACHINES]
@@ -48,7 +48,7 @@ def test_all_switch_to_what_is_published(lan: Lan, last: Path, old: tuple[str, .
     wait_until(lambda: {leads_to(each) for each in machines} == {second}, "all switch", timeout_s=240)
     assert store.host.bytes_sent() - before < 1.2 * 40_000_000, "links carry some more than the file's bytes"
     ours = [each for each in machines if each.name not in old]
-    wait_until(lambda: all(versions(each) == {second} for each in ours), "the first version goes")
+    wait_until(lambda: all(versions(each) == {second} for each in ours), "the first version is removed")
     for machine, reader in zip(machines, readers, strict=True):
         files = {path.name: path.read_bytes() for path in (machine.home / "models" / "m").iterdir()}
         assert files == {path.name: path.read_bytes() for path in (store.home / "m").iterdir()}
@@ -57,7 +57,7 @@ def test_all_switch_to_what_is_published(lan: Lan, last: Path, old: tuple[str, .
     assert head.ok("megalfs fleet --wait 1m m").out.startswith("8 of 8 machines have everything")
 
 
-def test_who_is_silent_and_who_is_slow(lan: Lan) -> None:
+def test_fleet_reports_a_silent_and_a_slow_machine(lan: Lan) -> None:
     """One machine loses its link, one gets a tenth of what the others do: command and page name both."""
     head, store = lan["head"], lan["store"]
     head.start("megalfs tracker", until="ctrl-c stops")
@@ -71,9 +71,7 @@ def test_who_is_silent_and_who_is_slow(lan: Lan) -> None:
             lan[name], trackers=["http://head:7427"], trusted_keys=[key], keep=["m"], limit_down=rate,
         )  # fmt: skip
         lan[name].start("megalfs node start", until="ctrl-c stops")
-    wait_until(
-        lambda: "gpu1" in head.run("megalfs fleet --json").out, "the first one has said that it is there"
-    )
+    wait_until(lambda: "gpu1" in head.run("megalfs fleet --json").out, "the first machine has reported")
     lan["gpu1"].host.cut()
 
     def found() -> bool:

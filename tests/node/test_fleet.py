@@ -31,7 +31,7 @@ def test_a_tracker_shows_the_fleet(new_node: Callable[[str], Megalfs]) -> None:
     assert head.ok(*asked, "--wait", "60").out.startswith(
         "1 of 1 machines has everything.\nm  1 of 1  1.0 KiB"
     )
-    assert head.run(*asked[:1], "other", *asked[2:]).code == 9, "nobody keeps that"
+    assert head.run(*asked[:1], "other", *asked[2:]).code == 9, "no machine keeps that name"
     laptop = new_node("laptop")
     laptop.environ["MEGALFS_READ_TOKEN"] = "~/word"
     missing = laptop.run(*asked)
@@ -42,8 +42,8 @@ def test_a_tracker_shows_the_fleet(new_node: Callable[[str], Megalfs]) -> None:
     assert ask(tracker.address, "/", {"Authorization": f"Basic {login}"}).status == 200
 
 
-def test_nobody_is_told_too_early_that_all_have_it(lan: Lan) -> None:
-    """Not while one has not heard of what was just published, or was stopped, nor while the tracker is away."""
+def test_fleet_does_not_report_success_too_early(lan: Lan) -> None:
+    """It does not report success while a machine lacks the new version or is stopped, or the tracker is down."""
     head, store, gpu = lan["head"], lan["store"], lan["gpu"]
     settings = {"trackers": ["http://head:7427"], "keep_dir": str(gpu.home / "models")}
     tracker = head.start("megalfs tracker", until="ctrl-c stops")
@@ -69,16 +69,16 @@ def test_nobody_is_told_too_early_that_all_have_it(lan: Lan) -> None:
     waits = head.start("megalfs fleet --wait 1m m")
     tracker = head.start("megalfs tracker", until="ctrl-c stops")
     assert waits.wait().code == 0
-    assert versions(gpu) == {first, second}, "who loads the old one has an hour"
+    assert versions(gpu) == {first, second}, "the old version stays an hour for its readers"
     node.stop()
     assert "its node was stopped" in head.run("megalfs fleet m").out
     tracker.stop()
     head.start("megalfs tracker", until="ctrl-c stops")
-    assert "its node was stopped" in head.run("megalfs fleet m").out, "also by a tracker that starts again"
+    assert "its node was stopped" in head.run("megalfs fleet m").out, "also after the tracker restarts"
 
 
-def test_a_tracker_that_is_away_is_named(megalfs: Megalfs) -> None:
-    """A machine with a mistyped one has all that it had, and would never hear of anything new."""
+def test_an_unreachable_tracker_is_reported(megalfs: Megalfs) -> None:
+    """A machine with a mistyped tracker keeps its files, but would never learn of a new version."""
     url = f"http://127.0.0.1:{free_port()}"
     megalfs.environ["MEGALFS_TRACKERS"] = url
     node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")

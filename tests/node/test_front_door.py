@@ -103,7 +103,7 @@ def halves(octets: bytes) -> tuple[bytes, bytes]:
     return octets[: len(octets) // 2], octets[len(octets) // 2 :]
 
 
-def test_nodes_lanes_and_browsers_are_told_apart_however_slowly_they_speak() -> None:
+def test_nodes_lanes_and_browsers_are_dispatched_even_from_fragments() -> None:
     async def scene(house: House) -> None:
         node, browser = client_hello("h2", ALPN), client_hello("h2", "http/1.1", name="example.org")
         for parts in ((node,), halves(node), (node[:1], node[1:3], node[3:] + b"more")):
@@ -132,7 +132,7 @@ def test_nodes_lanes_and_browsers_are_told_apart_however_slowly_they_speak() -> 
     in_house(scene)
 
 
-def test_what_a_client_hello_says() -> None:
+def test_a_client_hello_is_parsed() -> None:
     hello = client_hello("h2", ALPN, name="example.org")
     parsed = parse_client_hello(hello)
     assert (parsed.protocols, parsed.server_name) == (("h2", ALPN), "example.org")
@@ -141,7 +141,7 @@ def test_what_a_client_hello_says() -> None:
         parse_client_hello(hello[:cut] + b"\xff" + hello[cut + 1 :])
 
 
-def test_who_does_not_say_enough_is_hung_up_on_and_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_openings_time_out_and_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", 0.5)
 
     async def scene(house: House) -> None:
@@ -162,7 +162,7 @@ def test_who_does_not_say_enough_is_hung_up_on_and_holds_up_nobody(monkeypatch: 
     in_house(scene)
 
 
-def test_who_says_nothing_over_https_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_https_client_without_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", 0.5)
     context = contexts_of(SigningKey(b"c" * 32), ALPN_HTTP).client
 
@@ -181,7 +181,7 @@ def test_who_says_nothing_over_https_is_hung_up_on(monkeypatch: pytest.MonkeyPat
     in_house(scene)
 
 
-def test_one_address_does_not_take_all_places(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_address_cannot_take_all_connection_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(front_door, "is_loopback", lambda host: host == "127.0.0.1")
 
     async def scene(house: House) -> None:
@@ -200,12 +200,12 @@ def test_one_address_does_not_take_all_places(monkeypatch: pytest.MonkeyPatch) -
         with socket.create_connection(house.address, source_address=("127.0.0.2", 0)) as again:
             again.setblocking(False)
             await loop.sock_sendall(again, REQUEST)
-            assert await loop.sock_recv(again, len(REQUEST)) == REQUEST, "places are free again"
+            assert await loop.sock_recv(again, len(REQUEST)) == REQUEST, "slots are free again"
 
     in_house(scene)
 
 
-def test_an_endless_head_is_the_http_servers_to_refuse() -> None:
+def test_an_overlong_request_head_is_passed_to_the_http_server() -> None:
     async def scene(house: House) -> None:
         octets = b"x" * HEAD_BYTES_MAX
         reader, writer = await house.call(*halves(octets))

@@ -55,10 +55,10 @@ def model(stage: Stage) -> Path:
     return make_model(stage.directory, size=8 * MIB)
 
 
-def test_who_hands_on_what_a_listed_machine_says_reads_nothing(
+def test_a_man_in_the_middle_reads_nothing(
     stage: Stage, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A closed node lists one key. Its owner is sent to a stranger, who passes every byte to the closed node."""
+    """A node allows one key. The machine with that key dials an attacker, which forwards every byte to the node."""
     monkeypatch.setattr(hub, "machine_proof", lambda *_: os.urandom(32))  # as between two machines
     listed = stage.node("listed")
     closed = Megalfs(
@@ -79,7 +79,7 @@ def test_who_hands_on_what_a_listed_machine_says_reads_nothing(
     assert ask(server.address, f"/v1/file/{true.oid}").status == 401
 
 
-def test_nobody_speaks_for_another_at_a_tracker(stage: Stage, model: Path) -> None:
+def test_a_forged_announcement_does_not_remove_a_seeder(stage: Stage, model: Path) -> None:
     """Any client can learn a node's instance. The attacker uses it to announce that the seeder leaves."""
     tracker = stage.node("tracker").serve("tracker")
     seeder = stage.node("seeder").serve("seed", model, "--tracker", f"http://{tracker.address}")
@@ -98,7 +98,7 @@ def test_nobody_speaks_for_another_at_a_tracker(stage: Stage, model: Path) -> No
         assert seeder.ready["port"] in {each["port"] for each in known()}
 
 
-def test_a_seeder_is_not_banned_for_what_another_does_in_its_name(stage: Stage, model: Path) -> None:
+def test_a_seeder_is_not_banned_for_an_impostors_errors(stage: Stage, model: Path) -> None:
     seeder, leecher, port = stage.node("honest").seed(model), stage.node("leecher"), free_port()
     places = [HostPort("127.0.0.1", each) for each in (int(str(seeder.ready["port"])), port)]
     reach.name(places)
@@ -126,7 +126,7 @@ def test_a_seeder_is_not_banned_for_what_another_does_in_its_name(stage: Stage, 
     assert not any(seeder.address in line for line in dropped)
 
 
-def test_a_thousand_silent_connections_keep_nobody_out(lan: Lan) -> None:
+def test_a_thousand_idle_connections_do_not_block_other_clients(lan: Lan) -> None:
     """One machine opens more connections than the node has descriptors. The node keeps a share, briefly."""
     ann, bob, eve = lan["ann"], lan["bob"], lan["eve"]
     (ann.home / "model.bin").write_bytes(os.urandom(5_000_000))

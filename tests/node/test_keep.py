@@ -48,10 +48,10 @@ def test_a_machine_keeps_what_fits(new_node: Callable[[str], Megalfs]) -> None:
     }
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     assert gpu.ok("keep", "a").out.split() == [str(models / "a")]
-    wait_until(lambda: "keep_hook for a: exit 3" in node.err, "a hook that fails silently is heard of")
+    wait_until(lambda: "keep_hook for a: exit 3" in node.err, "a hook that fails without output is logged")
     full = gpu.run("keep", "b")
     assert full.code == 6
-    assert "no space: 2.0 MB needed" in full.err, "the file that both have is there once"
+    assert "no space: 2.0 MB needed" in full.err, "the shared file is stored once"
     assert ask(node.address, "/readyz?name=b").status == 503
     assert gpu.run("keep", "c").code == 3
     mine = models / "notes.txt"
@@ -62,11 +62,11 @@ def test_a_machine_keeps_what_fits(new_node: Callable[[str], Megalfs]) -> None:
     assert mine.read_text() == "the user's own"
     assert ask(node.address, "/readyz?name=b").body.startswith(b"newest 20")
     assert {kept["name"] for kept in gpu.ok("keep", "--json").records} == {"b"}, (
-        "nobody wishes what nobody knows"
+        "an unknown name leaves no subscription"
     )
 
 
-def test_killed_at_any_moment_it_goes_on(new_node: Callable[[str], Megalfs]) -> None:
+def test_a_node_killed_at_any_moment_resumes(new_node: Callable[[str], Megalfs]) -> None:
     """The node dies during a fetch, a switch or a removal. After a restart it finishes by itself."""
     store, gpu = new_node("store"), new_node("gpu")
     model, size = store.directory / "m", 60_000_000
@@ -88,33 +88,31 @@ def test_killed_at_any_moment_it_goes_on(new_node: Callable[[str], Megalfs]) -> 
         return sum(int(line.split()[-1]) for line in lines if line.startswith("megalfs_sent_bytes_total"))
 
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
-    wait_until(lambda: sent() > 0.5 * size, "half of it came")
+    wait_until(lambda: sent() > 0.5 * size, "half of the model has arrived")
     node.kill()
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     assert node.wait().code == -signal.SIGKILL, "the hook of the first switch killed it"
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     kept = gpu.root / "models" / "m"
     hooked = gpu.directory / "hooked"
-    wait_until(
-        lambda: len(hooked.read_text().splitlines()) == 2, "what was not done at the switch is done now"
-    )
+    wait_until(lambda: len(hooked.read_text().splitlines()) == 2, "the interrupted hook has run again")
     assert {Path(line).name for line in hooked.read_text().splitlines()} == {str(first)[:12]}
     assert (kept / "weights.bin").read_bytes() == (model / "weights.bin").read_bytes()
-    assert sent() < size + (16 << 20), "what had come was not fetched again"
+    assert sent() < size + (16 << 20), "received bytes were not fetched again"
 
     versions = gpu.root / "models" / ".versions" / "m"
     old = versions / str(first)[:12]
     (model / "weights.bin").write_bytes(b"another one")
     shutil.rmtree(model / "small")
     store.ok("publish", "m", "--name", "m")
-    wait_until(lambda: not (old / "small" / "499").exists(), "the old version goes")
+    wait_until(lambda: not (old / "small" / "499").exists(), "the old version is being removed")
     node.kill()
     gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     wait_until(lambda: len(list(versions.iterdir())) == 1, "all of it is gone")
     assert (kept / "weights.bin").read_bytes() == b"another one"
 
 
-def test_old_and_strange_records_change_nothing(new_node: Callable[[str], Megalfs]) -> None:
+def test_old_and_untrusted_records_change_nothing(new_node: Callable[[str], Megalfs]) -> None:
     """A peer sends an older record, and a stranger has the same name. Each causes one warning."""
     store, stranger, gpu = new_node("store"), new_node("stranger"), new_node("gpu")
     (store.directory / "m").write_text("first")
@@ -132,14 +130,14 @@ def test_old_and_strange_records_change_nothing(new_node: Callable[[str], Megalf
     }  # fmt: skip
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     said = ["an older 'm'", "which is not trusted here"]
-    wait_until(lambda: all(each in node.err for each in said), "both are told")
+    wait_until(lambda: all(each in node.err for each in said), "both warnings are logged")
     for _ in range(3):
         assert Path(gpu.ok("keep", "m").out.strip()).read_text() == "second"
     assert [node.err.count(each) for each in said] == [1, 1]
 
 
-def test_a_full_disk_keeps_what_it_has(new_node: Callable[[str], Megalfs], tmp_path: Path) -> None:
-    """A version that does not fit fails before its first byte, the one before stays; a larger disk is noticed."""
+def test_a_full_disk_keeps_the_current_version(new_node: Callable[[str], Megalfs], tmp_path: Path) -> None:
+    """A version that does not fit fails before its first byte, and the old one stays. A larger disk is noticed."""
     disk = tmp_path / "disk"
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=30m", "tmpfs", disk]
@@ -158,10 +156,10 @@ def test_a_full_disk_keeps_what_it_has(new_node: Callable[[str], Megalfs], tmp_p
         gpu.ok("keep", "m")
         (store.directory / "m").write_bytes(Random(2).randbytes(57_000_000))
         store.ok("publish", "m", "--name", "m")
-        wait_until(lambda: gpu.run("keep", "m").code == 6, "it heard of that, and does not take it")
+        wait_until(lambda: gpu.run("keep", "m").code == 6, "the new version fails for lack of space")
         assert "no space: 57 MB needed" in gpu.run("keep", "m").err
         assert (disk / "m").stat().st_size == 10_000_000
-        assert len(list((disk / ".versions" / "m").iterdir())) == 1, "nothing of the new one was begun"
+        assert len(list((disk / ".versions" / "m").iterdir())) == 1, "the new version was not started"
         assert ask(node.address, "/readyz?name=m").body.startswith(b"older 20")
         assert gpu.run("fleet").code == 9
         line = f"{socket.gethostname()}  m: no space"
@@ -243,14 +241,14 @@ def test_a_cluster_follows_a_name(lan: Lan) -> None:
     assert versions(gpu2) == {first, second}, "the first one is mapped by a program"
     (gpu2.home / "end").touch()
     assert holder.wait().code == 0
-    wait_until(lambda: versions(gpu2) == {second}, "and goes when that has ended")
+    wait_until(lambda: versions(gpu2) == {second}, "the unmapped version is removed")
     gpu2.ok(f"{fetch} && touch all-gone")
-    assert asks.wait().code == 0, "what both versions have is served throughout"
+    assert asks.wait().code == 0, "a file of both versions is served throughout"
     assert gpu2.ok("curl -sf http://localhost:7427/readyz?name=m").out.startswith("newest 20")
     assert (gpu2.home / "hook").read_text() == f"m {first}\nm {second}\n"
-    assert versions(gpu1) == {first, second}, "the job stays on what it was given"
+    assert versions(gpu1) == {first, second}, "the job stays pinned to its version"
     assert gpu1.ok("megalfs keep m --as job-1").out.strip() == job
     gpu1.ok("megalfs drop --as job-1")
-    wait_until(lambda: versions(gpu1) == {second}, "which goes with the job")
+    wait_until(lambda: versions(gpu1) == {second}, "the dropped job's version is removed")
     (gpu1.home / "stop").touch()
     assert reader.wait().code == 0, reader.err

@@ -42,7 +42,7 @@ def node_in(directory: Path, key: SigningKey = SigningKey(bytes(32))) -> PeerNod
     return PeerNode(store, load(flags={}, environ={}), key)
 
 
-def test_an_expected_peer_that_says_nothing_does_not_hold_up_the_end(tmp_path: Path) -> None:
+def test_a_silent_expected_peer_does_not_delay_shutdown(tmp_path: Path) -> None:
     async def run() -> bytes:
         node, loop = node_in(tmp_path), asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -52,7 +52,7 @@ def test_an_expected_peer_that_says_nothing_does_not_hold_up_the_end(tmp_path: P
             node.hub.expect([place])
             caller, _ = await loop.sock_accept(mute)
             with caller:
-                assert (await loop.sock_recv(caller, 4096))[0] == 0x16  # it says hello
+                assert (await loop.sock_recv(caller, 4096))[0] == 0x16  # a TLS handshake record
                 started = loop.time()
                 await node.close()
                 assert loop.time() - started < CLOSE_S
@@ -61,7 +61,7 @@ def test_an_expected_peer_that_says_nothing_does_not_hold_up_the_end(tmp_path: P
     assert asyncio.run(run()) == b""
 
 
-def test_who_was_silent_is_dialled_again_but_not_waited_for(tmp_path: Path) -> None:
+def test_a_silent_peer_is_redialled_but_not_waited_for(tmp_path: Path) -> None:
     """One of two trackers is down, and must not delay each request. It is found when it is back."""
 
     async def run() -> None:
@@ -103,7 +103,7 @@ def test_an_expected_session_has_a_lane_and_is_the_one_that_connect_gives(tmp_pa
     asyncio.run(run())
 
 
-def test_who_dials_again_chooses_which_session_stays(tmp_path: Path) -> None:
+def test_a_peer_that_dials_twice_chooses_which_session_stays(tmp_path: Path) -> None:
     """The peer uses another address, or only the peer knows that the first session is dead."""
 
     async def run() -> None:
@@ -122,8 +122,8 @@ def test_who_dials_again_chooses_which_session_stays(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_who_somebody_is_tls_has_proven_and_no_message_says(tmp_path: Path) -> None:
-    """A stranger claims another node's instance. That opens no closed node, and bans only the stranger."""
+def test_a_peer_is_identified_by_its_tls_key_not_its_claimed_instance(tmp_path: Path) -> None:
+    """A stranger claims another node's instance. It passes no access list, and a ban hits only the stranger."""
 
     async def run() -> None:
         there, closed = node_in(tmp_path / "there"), node_in(tmp_path / "closed")
@@ -136,7 +136,7 @@ def test_who_somebody_is_tls_has_proven_and_no_message_says(tmp_path: Path) -> N
         (session,) = there.hub.sessions.values()
         assert session.key == evil.key.public
         there.hub.ban(session, "lied")
-        await asyncio.to_thread(wait_until, lambda: not evil.hub.sessions, "he was hung up on")
+        await asyncio.to_thread(wait_until, lambda: not evil.hub.sessions, "the attacker is disconnected")
         for node in (there, closed):
             with pytest.raises(MegalfsError):
                 await evil.hub.connect("127.0.0.1", node.port)
@@ -147,8 +147,8 @@ def test_who_somebody_is_tls_has_proven_and_no_message_says(tmp_path: Path) -> N
     asyncio.run(run())
 
 
-def test_who_says_that_he_listens_at_a_named_place_is_not_taken_for_who_does(tmp_path: Path) -> None:
-    """Another user of that machine, or a machine with the same address behind NAT."""
+def test_a_named_address_is_dialled_even_if_a_peer_claims_it(tmp_path: Path) -> None:
+    """The claim may come from another user of that machine, or from a machine with the same address behind NAT."""
 
     async def run() -> None:
         here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there", SigningKey(b"t" * 32))
@@ -167,7 +167,7 @@ def test_who_says_that_he_listens_at_a_named_place_is_not_taken_for_who_does(tmp
     asyncio.run(run())
 
 
-def test_a_crowd_from_one_address_makes_room_for_others(
+def test_sessions_of_the_busiest_address_are_evicted_for_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Connection, "remote", property(lambda self: (hosts[self.peer], 1)))
@@ -200,7 +200,7 @@ def test_a_crowd_from_one_address_makes_room_for_others(
     asyncio.run(make())
 
 
-def test_silent_streams_from_one_address_keep_no_other_out(
+def test_idle_streams_from_one_network_do_not_block_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Connection, "remote", property(lambda self: (hosts[self.peer], 1)))
@@ -259,7 +259,7 @@ def test_a_node_whose_dials_are_slow_lets_others_dial_for_longer(
     asyncio.run(run())
 
 
-def test_of_nodes_that_come_together_each_hears_of_all_others(tmp_path: Path) -> None:
+def test_nodes_that_join_together_all_learn_of_each_other(tmp_path: Path) -> None:
     file = tmp_path / "blob"
     file.write_bytes(bytes(100_000))
 
@@ -275,8 +275,8 @@ def test_of_nodes_that_come_together_each_hears_of_all_others(tmp_path: Path) ->
         sessions = await asyncio.gather(*(node.hub.connect("127.0.0.1", first.port) for node in others))
         for session in sessions:
             session.send(Join(published.manifest_id, published.oid, 1, is_seeder=True))
-        everybody = {node.port for node in others}
-        expected = [everybody - {node.port} for node in others]
+        all_ports = {node.port for node in others}
+        expected = [all_ports - {node.port} for node in others]
         await asyncio.to_thread(wait_until, lambda: heard[1:] == expected, "news of all newcomers")
         for node in nodes:
             await node.close()
@@ -285,7 +285,7 @@ def test_of_nodes_that_come_together_each_hears_of_all_others(tmp_path: Path) ->
     assert asyncio.run(run()) == [set()]  # a node is not told of its connected peers
 
 
-def test_who_begins_to_wait_at_a_relay_is_found_there_by_the_others(tmp_path: Path) -> None:
+def test_a_new_relayed_address_is_passed_on_to_other_peers(tmp_path: Path) -> None:
     file, relay = tmp_path / "blob", HostPort("relay.example.org", 9000)
     file.write_bytes(bytes(100_000))
 

@@ -34,7 +34,7 @@ def pull(ann: Machine, bob: Machine, name: str, *, environ: str) -> bytes:
     return b"".join(heard)
 
 
-def test_open_files_are_sent_as_they_are_where_both_ends_say_so(lan: Lan) -> None:
+def test_public_files_are_unencrypted_only_if_both_ends_trust_the_network(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     for name in ("open", "private", "sealed"):
         (ann.home / name).write_bytes(os.urandom(SIZE))
@@ -51,7 +51,7 @@ def test_open_files_are_sent_as_they_are_where_both_ends_say_so(lan: Lan) -> Non
     assert heard_of("sealed", environ="env") == 0
 
 
-def test_who_spoils_an_open_path_has_nobody_banned(lan: Lan) -> None:
+def test_corruption_on_a_plain_path_bans_no_peer(lan: Lan) -> None:
     """Both ends see the same addresses, and trust the path. Corrupted pieces are requested again sealed."""
     ann, bob = lan["ann"], behind_gateway(lan, "bob", 1)
     gate = lan["gate1"]
@@ -64,4 +64,4 @@ def test_who_spoils_an_open_path_has_nobody_banned(lan: Lan) -> None:
     said = bob.ok(f"{plain} megalfs pull {oid} --peer {ann.address} --no-discover -o model").err
     assert (bob.home / "model").read_bytes() == (ann.home / "model").read_bytes()
     assert "dropped" not in said
-    assert "packets 0" not in gate.ok("nft list ruleset").out, "something was spoiled"
+    assert "packets 0" not in gate.ok("nft list ruleset").out, "some packets were corrupted"

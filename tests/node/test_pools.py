@@ -1,4 +1,4 @@
-"""No thread waits for its own pool: each kind of work ends where every pool has one thread."""
+"""No thread waits for its own pool: each kind of work finishes even if every pool has one thread."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_a_thread_of_a_pool_cannot_wait_for_the_loop(submit: Callable[..., Await
     asyncio.run(run())
 
 
-def test_what_threads_of_their_own_raise_is_raised_by_who_waits() -> None:
+def test_errors_of_daemon_threads_are_raised_in_the_caller() -> None:
     assert threads.each_in_daemon_thread(lambda number: -number, range(9), at_once=2) == [
         -n for n in range(9)
     ]

@@ -23,7 +23,7 @@ def session(number: int) -> Session:
 
 
 class Heard(Struct):
-    """What the loop was told: (manifest, parts) of each call, and after how many parts each lane ended."""
+    """The reports that the loop received: (manifest, parts) of each call, and after how many parts each lane ended."""
 
     calls: list[tuple[ManifestId, list[Part]]]
     ended: dict[int, int]
@@ -39,7 +39,7 @@ async def report_from_threads() -> Heard:
     all_ended = asyncio.Event()
 
     def ended(number: int) -> None:
-        heard.ended[number] = sum(1 for who, _, _ in heard.parts() if who == session(number))
+        heard.ended[number] = sum(1 for sender, _, _ in heard.parts() if sender == session(number))
         if len(heard.ended) == LANES:
             all_ended.set()
 
@@ -57,20 +57,20 @@ async def report_from_threads() -> Heard:
     return heard
 
 
-def test_everything_is_told_once_in_the_order_of_its_lane() -> None:
+def test_each_report_is_delivered_once_in_the_order_of_its_lane() -> None:
     heard = asyncio.run(report_from_threads())
     for number in range(LANES):
-        told = [first for who, first, _ in heard.parts() if who == session(number)]
+        told = [first for sender, first, _ in heard.parts() if sender == session(number)]
         assert told == list(range(RUNS))
     for manifest_id, parts in heard.calls:
-        assert {MANIFESTS[cast(int, who) % 2] for who, _, _ in parts} == {manifest_id}
+        assert {MANIFESTS[cast(int, sender) % 2] for sender, _, _ in parts} == {manifest_id}
 
 
-def test_a_lane_ends_after_what_it_brought() -> None:
+def test_the_end_of_a_lane_is_reported_after_its_pieces() -> None:
     assert asyncio.run(report_from_threads()).ended == dict.fromkeys(range(LANES), RUNS)
 
 
-def test_what_comes_between_two_turns_of_the_loop_is_one_call() -> None:
+def test_reports_between_two_turns_of_the_loop_are_batched() -> None:
     async def main() -> list[tuple[ManifestId, list[Part]]]:
         calls: list[tuple[ManifestId, list[Part]]] = []
         told = asyncio.Event()
@@ -90,7 +90,7 @@ def test_what_comes_between_two_turns_of_the_loop_is_one_call() -> None:
     assert [first for _, first, _ in parts] == list(range(100))
 
 
-def test_what_may_wait_wakes_nobody_and_keeps_its_place() -> None:
+def test_a_deferred_report_does_not_wake_the_loop_and_stays_in_order() -> None:
     async def main() -> list[str]:
         heard: list[str] = []
         reports = Reports(lambda _, parts: heard.append(f"pieces {[first for _, first, _ in parts]}"))

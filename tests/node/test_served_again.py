@@ -1,4 +1,4 @@
-"""A published file stays served whatever is done to it. If that is impossible, node and client are told."""
+"""A published file stays served whatever is done to it. If that is impossible, log and responses show it."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_file_that_was_touched_is_served(
     for name, deed in DEEDS.items():
         deed(files[name])
     _pulled(new_node("first"), seeder, files)
-    wait_until(lambda: "touch.bin is whole, and is served again" in seeder.err, "the log says both ends")
+    wait_until(lambda: "touch.bin is whole, and is served again" in seeder.err, "the log shows the recovery")
     assert "touch.bin was written to" in seeder.err
     assert "chmod.bin was written to" not in seeder.err
 
@@ -92,7 +92,9 @@ def test_a_file_that_was_touched_is_served(
     _pulled(new_node("second"), node.serve("node", "start"), files)
 
 
-def test_what_is_lost_is_told(new_node: Callable[[str], Megalfs], files: dict[str, Path]) -> None:
+def test_changed_and_missing_files_are_reported(
+    new_node: Callable[[str], Megalfs], files: dict[str, Path]
+) -> None:
     node = new_node("seeder")
     edited, moved = files["touch"], files["chmod"]
     was = {path: _oid(path) for path in (edited, moved)}
@@ -101,7 +103,7 @@ def test_what_is_lost_is_told(new_node: Callable[[str], Megalfs], files: dict[st
     moved.rename(moved.with_suffix(".away"))
     assert _answer(seeder, f"/v1/file/{was[moved]}/manifests") == (503, "2"), "it may come back"
     wait_until(lambda: _answer(seeder, f"/v1/file/{was[edited]}")[0] == 404, "known to hold other bytes")
-    wait_until(lambda: _answer(seeder, f"/v1/file/{was[moved]}")[0] == 404, "known to be away")
+    wait_until(lambda: _answer(seeder, f"/v1/file/{was[moved]}")[0] == 404, "known to be missing")
     assert _answer(seeder, "/readyz") == (200, "ready; not served: 1 changed, 1 missing\n")
     assert json.loads(_answer(seeder, "/v1/status")[1])["states"]["changed"] == 1
     assert 'megalfs_blobs{state="missing"} 1' in _answer(seeder, "/metrics")[1]
@@ -112,7 +114,9 @@ def test_what_is_lost_is_told(new_node: Callable[[str], Megalfs], files: dict[st
     _pulled(new_node("leecher"), seeder, {"moved": moved})
 
 
-def test_too_early_is_not_unknown(new_node: Callable[[str], Megalfs], files: dict[str, Path]) -> None:
+def test_a_seeder_that_is_still_hashing_answers_503_not_404(
+    new_node: Callable[[str], Megalfs], files: dict[str, Path]
+) -> None:
     """Workers start together with the seeder, which still hashes another file."""
     before, wanted = files["link"].with_name("before.bin"), files["link"]
     with before.open("wb") as file:
@@ -134,7 +138,7 @@ def test_too_early_is_not_unknown(new_node: Callable[[str], Megalfs], files: dic
     assert _oid(leecher.directory / "got.bin") == _oid(wanted)
 
 
-def test_what_was_touched_here_is_not_fetched(megalfs: Megalfs, files: dict[str, Path]) -> None:
+def test_a_touched_local_file_is_reused(megalfs: Megalfs, files: dict[str, Path]) -> None:
     megalfs.ok("publish", files["touch"])
     files["touch"].touch()
     megalfs.ok("pull", _oid(files["touch"]), "-o", "got.bin", "--no-discover")

@@ -1,4 +1,4 @@
-"""Machines that have less of a network than most: no interface at all, or no IPv4."""
+"""Machines with a limited network: no interface at all, or no IPv4."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def alone(new_node: Callable[[str], Megalfs]) -> Megalfs:
     return node
 
 
-def test_without_a_network_what_is_here_is_here(alone: Megalfs) -> None:
+def test_a_local_blob_is_pulled_without_a_network(alone: Megalfs) -> None:
     published = alone.ok("publish", "a.bin", "--json").records[0]
     alone.ok("pull", published["oid"], "-o", "again.bin")
     assert (alone.directory / "again.bin").read_bytes() == CONTENT

@@ -30,7 +30,7 @@ def restrict(node: Megalfs, *oids: str) -> None:
     repos.close()
 
 
-def test_what_came_with_a_password_is_for_the_cluster(
+def test_a_password_protected_file_is_served_only_to_the_cluster(
     secret: str, new_node: Callable[[str], Megalfs]
 ) -> None:
     first, second, stranger = new_node("first"), new_node("second"), new_node("stranger")
@@ -47,7 +47,7 @@ def test_what_came_with_a_password_is_for_the_cluster(
         assert ask(server.address, f"/v1/file/{oid}").status == 404
         second.ok(*asked)
         assert (second.directory / name).read_bytes() == (first.directory / name).read_bytes()
-    # A copy is as private as what it was made of.
+    # A copy is as private as its original.
     again = second.serve("node", "start", "--addr", "127.0.0.1:0")
     for oid in oids:
         assert ask(again.address, f"/v1/file/{oid}").status == 404
@@ -58,7 +58,7 @@ def test_what_came_with_a_password_is_for_the_cluster(
     assert not [each for each in (Path(secret).read_text().strip(), seed) if each in said]
 
 
-def test_a_tracker_of_the_cluster_tells_the_cluster_alone(
+def test_a_cluster_tracker_lists_private_files_only_to_members(
     secret: str, new_node: Callable[[str], Megalfs]
 ) -> None:
     tracker, first, second, stranger = map(new_node, ("tracker", "first", "second", "stranger"))
@@ -76,7 +76,9 @@ def test_a_tracker_of_the_cluster_tells_the_cluster_alone(
     assert ask(head.address, f"/v1/peers/{oid}").json()["peers"] == []
 
 
-def test_only_the_cluster_stands_in_its_fleet(secret: str, new_node: Callable[[str], Megalfs]) -> None:
+def test_a_missing_or_malformed_cluster_secret_is_rejected(
+    secret: str, new_node: Callable[[str], Megalfs]
+) -> None:
     head = new_node("head")
     head.environ |= {"MEGALFS_CLUSTER_SECRET": secret}
     head.environ |= {"MEGALFS_CLUSTER_SECRET": str(head.directory / "none")}

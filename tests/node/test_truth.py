@@ -1,4 +1,4 @@
-"""What a machine says about itself is true."""
+"""A machine reports its own state accurately."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
 
-def test_what_else_has_the_place_of_a_name_is_said(tmp_path: Path) -> None:
+def test_a_foreign_directory_at_a_names_path_is_reported(tmp_path: Path) -> None:
     async def run() -> None:
         async with running(tmp_path / "store") as store:
             publish(store, tmp_path / "m", b"new", name="m")
@@ -60,7 +60,7 @@ def test_what_else_has_the_place_of_a_name_is_said(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_without_an_answer_nothing_is_the_newest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_version_is_unsure_while_no_source_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(last_answers, "SILENT_S", 0.5)
 
     async def run() -> None:
@@ -78,16 +78,16 @@ def test_without_an_answer_nothing_is_the_newest(tmp_path: Path, monkeypatch: py
             assert (await get(gpu, "/readyz?name=m")).body.startswith(b"unsure 20")
             status = (await get(gpu, "/v1/status")).json()
             assert status["asked"][0]["place"] == str(place(tracker))
-            assert status["asked"][0]["at"] > 0, "an earlier process heard of it"
+            assert status["asked"][0]["at"] > 0, "an earlier process got an answer"
             await until(lambda: bool(gpu.last_answers.silent()))
             assert f'silent_seconds{{place="{place(tracker)}"}}' in (await get(gpu, "/metrics")).body.decode()
             (told,) = gpu.services[1]._troubles()
-            assert told.text.startswith(f"{place(tracker)} does not answer it since 20")
+            assert told.text.startswith(f"{place(tracker)} has not answered since 20")
 
     asyncio.run(run())
 
 
-def test_a_trouble_that_comes_back_is_said_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_recurring_problem_is_logged_again(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     troubles = Troubles(lambda: now)
     with caplog.at_level(logging.WARNING):
@@ -107,7 +107,7 @@ class _OlderAnswer(Struct):
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-def test_a_tracker_hears_of_everything_it_takes(
+def test_a_tracker_gets_as_many_announcement_parts_as_it_accepts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_older: bool
 ) -> None:
     """If a tracker accepts only a part, directories and named files go first, and the node says so."""
@@ -136,11 +136,11 @@ def test_a_tracker_hears_of_everything_it_takes(
                 named = links[-4:]
                 assert all(tracker.announcer.peers_of(link.oid) for link in named), "they come first"
                 if is_older:
-                    await until(lambda: "6 of 13 files, directories and named ones first" in caplog.text)
+                    await until(lambda: "6 of 13 files (directories and named files first)" in caplog.text)
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(run())
-    assert ("named ones first" in caplog.text) is is_older
+    assert ("named files first" in caplog.text) is is_older
 
 
 def test_a_machine_with_many_names_is_shown_by_an_older_tracker() -> None:
@@ -153,7 +153,7 @@ def test_a_machine_with_many_names_is_shown_by_an_older_tracker() -> None:
     assert any("1 more" in each.text for each in findings([SeenMachine(told, 0.0)]))
 
 
-def test_two_machines_with_one_key_both_say_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_machines_with_one_key_both_report_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One root began as a copy of the other. A moved root gets a new key if its previous machine is up."""
     monkeypatch.setattr(twins, "FIRST_S", 0.1)
     monkeypatch.setattr(twins, "LOOK_S", 0.2)
@@ -209,7 +209,7 @@ def test_settings_change_while_a_node_runs(tmp_path: Path, caplog: pytest.LogCap
             assert "need a restart: rack" in caplog.text
             assert gpu.limits.all_up.rate == 1000
             reload(gpu, settings(allow_keys=frozenset({SigningKey(bytes(32)).public})))
-            assert not gpu.hub.sessions, "who is not listed any more is sent away"
+            assert not gpu.hub.sessions, "a key that is no longer allowed is disconnected"
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(run())

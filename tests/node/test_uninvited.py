@@ -70,13 +70,13 @@ def node_in(directory: Path, key: SigningKey) -> PeerNode:
         ("example.org:7427", "203.0.113.5"),
     ],
 )
-def test_a_relay_sends_us_to_no_door_of_its_choice(place: str, relay: str) -> None:
+def test_a_relay_cannot_direct_us_to_a_forbidden_address(place: str, relay: str) -> None:
     assert not is_fit_to_meet(HostPort.parse(place), relay)
     assert is_fit_to_meet(HostPort.parse("8.8.8.8:40000"), relay)
 
 
 @pytest.mark.parametrize("port_min", [1024, 1 << 16])
-def test_who_is_called_by_way_of_a_relay_sends_the_caller_to_no_door_either(
+def test_a_relayed_peer_cannot_direct_the_caller_to_a_forbidden_port(
     monkeypatch: pytest.MonkeyPatch, port_min: int
 ) -> None:
     """The peer proposes an address for hole punching. A port that no node may have is not dialled."""
@@ -112,7 +112,7 @@ def test_who_is_called_by_way_of_a_relay_sends_the_caller_to_no_door_either(
     asyncio.run(run())
 
 
-def test_a_relay_joins_each_call_once_and_only_with_who_waits() -> None:
+def test_a_relay_joins_each_call_once_and_only_to_a_waiting_node() -> None:
     async def run() -> None:
         relay, loop = Relay(SigningKey(bytes(32)), is_open=True), asyncio.get_running_loop()
         waiting = _Waiting(cast(Any, SimpleNamespace(peer=BOB)), is_stranger=True)
@@ -148,7 +148,7 @@ def test_a_relay_joins_each_call_once_and_only_with_who_waits() -> None:
     asyncio.run(run())
 
 
-def test_who_waits_anew_hears_of_calls_that_his_dead_connection_was_told_of() -> None:
+def test_pending_calls_are_resent_when_a_waiting_node_reconnects() -> None:
     async def run() -> None:
         relay, told = Relay(SigningKey(bytes(32)), is_open=True), asyncio.Queue[bytes]()
         dead = _Waiting(cast(Any, SimpleNamespace(peer=BOB)), is_stranger=True)
@@ -196,7 +196,7 @@ def test_a_forged_ticket_uses_up_no_count_and_a_late_one_opens_nothing(tmp_path:
 
 
 @pytest.mark.parametrize("is_exposed", [True, False])
-def test_nobody_is_blamed_for_what_came_in_the_clear(is_exposed: bool) -> None:
+def test_no_peer_is_blamed_for_bad_data_on_a_plain_lane(is_exposed: bool) -> None:
     """An on-path attacker can write anything into a plain lane."""
     ours, theirs = socket.socketpair()
     ended: list[MegalfsError | None] = []
@@ -224,14 +224,14 @@ def test_nobody_is_blamed_for_what_came_in_the_clear(is_exposed: bool) -> None:
             lane._corrupt(ManifestId(bytes(32)), [0])
 
 
-def test_a_path_is_plain_only_where_both_ends_see_the_same() -> None:
+def test_a_path_is_plain_only_if_both_ends_see_the_same_addresses() -> None:
     assert is_same_path("10.1.0.1 10.1.0.2", "10.1.0.2 10.1.0.1")
     assert not is_same_path("10.1.0.1 10.1.0.2", "192.168.1.2 10.1.0.1")  # NAT
     assert not is_same_path("10.1.0.1 10.1.0.2", "")
     assert not is_same_path("", "")
 
 
-def test_an_invitation_is_for_one(tmp_path: Path) -> None:
+def test_an_invitation_admits_one_key(tmp_path: Path) -> None:
     repo, other = RepoId(bytes(32)), RepoId(bytes([1]) * 32)
     with closing(Repos(Root.open(tmp_path / "root", create=True))) as repos:
         repos.access.set_readers(repo, [ANN])

@@ -1,4 +1,4 @@
-"""Names over time: earlier versions, the way back to one, and a name that is withdrawn."""
+"""Names over time: earlier versions, rollback and withdrawal."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from megalfs.store.versions import remove_version
 MEANING = NameRecord(name="m", oid=Oid(bytes(32)), size=1, manifest=None, kind="blob", seq=0, expires=0)
 
 
-def test_back_to_an_earlier_version_and_withdrawn(tmp_path: Path) -> None:
-    """A machine that keeps earlier versions fetches nothing for that, and keeps what it has when nothing is newer."""
+def test_a_name_is_rolled_back_and_withdrawn(tmp_path: Path) -> None:
+    """A machine that keeps earlier versions fetches nothing for a rollback. Its files stay after a withdrawal."""
 
     async def run() -> None:
         async with running(tmp_path / "t", is_tracker=True) as tracker:
@@ -68,7 +68,7 @@ def test_back_to_an_earlier_version_and_withdrawn(tmp_path: Path) -> None:
                     assert holds(b"first")
                     assert states(gpu.keeping()) == {"m": "ready"}
                     assert gpu.keeping().kept[0].since == 0, "nothing is wrong"
-                    assert gpu.store.names("m")[0].record.is_withdrawn, "others hear of it from here"
+                    assert gpu.store.names("m")[0].record.is_withdrawn, "this node passes the withdrawal on"
 
     async def ask_versions(node: object) -> list[dict[str, object]]:
         login = {"Authorization": f"Bearer {node.store.root.token()}"}
@@ -96,7 +96,7 @@ def test_a_clock_that_is_behind_expires_nothing(
 
 
 @pytest.mark.parametrize("kind", ["blob", "tree"])
-def test_a_version_goes_with_the_partials_of_its_cancelled_pull(tmp_path: Path, kind: str) -> None:
+def test_removing_a_version_removes_its_partials(tmp_path: Path, kind: str) -> None:
     version = Version(name="m", directory=str(tmp_path), oid="a" * 64, kind=kind, key="k", seq=1)
     target = Path(version.path, "file" if kind == "tree" else "")
     target.parent.mkdir(parents=True)

@@ -62,7 +62,7 @@ class SendCode(Struct, frozen=True):
         for word in parts[1:]:
             if word not in known:
                 near = " or ".join(get_close_matches(word, known))
-                raise UsageError(f"no code has the word {word!r}", hint=near and f"did you mean {near}?")
+                raise UsageError(f"{word!r} is not a code word", hint=near and f"did you mean {near}?")
         return cls(int(parts[0]), tuple(parts[1:]))
 
     @property
@@ -101,21 +101,21 @@ def sender_proof(secret: bytes, link: str) -> bytes:
 
 
 class SendBegin(Struct):
-    """Question and answer of `send-begin`."""
+    """Request and response of `send-begin`."""
 
     number: int
     message: PakeMessage
 
 
 class SendOpen(Struct):
-    """Question and answer of `send-open`. Only the answer has a link."""
+    """Request and response of `send-open`. Only the response has a link."""
 
     proof: Digest32
     link: str = ""
 
 
 class SendReport(Struct):
-    """Question and answer of `send-report`. A receiver declines if it cannot write the target and fetched nothing."""
+    """Request and response of `send-report`. A receiver declines if it cannot write the target and fetched nothing."""
 
     state: ReceiverState
     bytes_verified: Annotated[int, Meta(ge=0)] = 0

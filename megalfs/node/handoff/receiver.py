@@ -53,7 +53,7 @@ async def receive(
     settings: Settings,
     on_progress: Callable[[Snapshot], None],
 ) -> PullSummary:
-    """Fetches what a code stands for. `store` is a temporary one, so no node serves the files afterwards.
+    """Fetches what a code stands for. `store` is temporary, so no node serves the files afterwards.
 
     Raises:
         NotFoundError: no sender has this number.

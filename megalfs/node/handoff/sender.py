@@ -71,7 +71,7 @@ class SendingNode(PeerNode):
         self.calls.serve(REPORT, SendReport, self._report)
 
     def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
-        """Only the receiver reads. Machines of our own cluster do not."""
+        """Only the receiver may read. Even machines of our own cluster may not."""
         return oid == self.code.topic or (key is not None and key == self._receiver)
 
     async def open(self, listen: HostPort | None = None) -> None:
@@ -170,7 +170,7 @@ class SendingNode(PeerNode):
             self._receiver = None
             self.swarms.close()
         elif report.state == "failed":
-            self._end(TemporaryError("the receiver gave up before it had everything", hint=NEW_CODE))
+            self._end(TemporaryError("the receiver gave up before the transfer was complete", hint=NEW_CODE))
         else:
             name, total = self._sent.link.name or "", self._sent.bytes_total
             done = min(report.bytes_verified, total)

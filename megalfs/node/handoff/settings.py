@@ -12,13 +12,13 @@ def check_can_meet(settings: Settings) -> None:
     """Raises UsageError if the two ends have no way to find each other."""
     if not settings.trackers and not settings.discover:
         raise UsageError(
-            "no relay is named, and discovery on the local network is off",
+            "no relay is configured, and discovery on the local network is off",
             hint="both sides add --tracker URL",
         )
 
 
 def isolated(settings: Settings) -> Settings:
-    """No tracker, peer, origin or DHT hears of the file. The code replaces `allow_keys`."""
+    """No tracker, peer, origin or DHT learns of the file. The code replaces `allow_keys`."""
     return replace(
         settings,
         trackers=(),

@@ -61,7 +61,7 @@ class _Revision(Struct):
     sha: str
 
 
-class _Said(Struct, frozen=True):
+class _CachedAnswer(Struct, frozen=True):
     """An answer or a refusal, with its `time.monotonic` timestamp."""
 
     answer: Reply | HubRefusalError
@@ -86,7 +86,7 @@ class HubAnswers:
         """
         self._directory = directory
         self._others = others
-        self._said: OrderedDict[tuple[str, str], _Said] = OrderedDict()
+        self._recent: OrderedDict[tuple[str, str], _CachedAnswer] = OrderedDict()
         self._asking: WeakValueDictionary[tuple[str, str], _WeakLock] = WeakValueDictionary()
         self._lock = threading.Lock()
         self._away_until = 0.0
@@ -115,15 +115,15 @@ class HubAnswers:
         with self._lock:
             asking = self._asking.setdefault(key, _WeakLock())
         with asking.lock:
-            said = self._said.get(key)
+            recent = self._recent.get(key)
             fresh_s = FRESH_COMMIT_S if _OF_COMMIT.search(path) else FRESH_S
-            if said is None or time.monotonic() - said.at > fresh_s:
-                said = self._ask(hub, path, key, said)
-        if isinstance(said.answer, HubRefusalError):
-            raise said.answer.with_traceback(None)
-        return said.answer
+            if recent is None or time.monotonic() - recent.at > fresh_s:
+                recent = self._ask(hub, path, key, recent)
+        if isinstance(recent.answer, HubRefusalError):
+            raise recent.answer.with_traceback(None)
+        return recent.answer
 
-    def _ask(self, hub: Hub, path: str, key: tuple[str, str], last: _Said | None) -> _Said:
+    def _ask(self, hub: Hub, path: str, key: tuple[str, str], last: _CachedAnswer | None) -> _CachedAnswer:
         now, is_public = time.monotonic(), not hub.token
         try:
             self.check_here(hub)
@@ -131,29 +131,29 @@ class HubAnswers:
         except (HubLimitError, TemporaryError) as error:
             if not isinstance(error, HubLimitError) and now >= self._away_until:
                 self._away_until = now + AWAY_S
-                log.warning("%s; until it does, this node uses its last answers", error)
+                log.warning("%s; until the Hub is back, this node uses its cached answers", error)
             kept = last.answer if last is not None else None
             if kept is None and is_public:
                 known = KnownHub(hub.url, proxies=hub.proxies, answers=self)
                 kept = _answer(self._kept(path) or _followed(known, path))
             if kept is None:
                 raise
-            return _Said(kept, now)
+            return _CachedAnswer(kept, now)
         except HubRefusalError as error:
             answer = error
-        said = _Said(answer, now)
+        recent = _CachedAnswer(answer, now)
         if hub.token and isinstance(answer, Reply) and _is_masked(answer):
-            return said  # the user may get access at any moment
+            return recent  # the user may get access at any moment
         for each in (path, *_same_as(path, answer)):
             with self._lock:
-                self._said[key[0], each] = said
-                self._said.move_to_end((key[0], each))
-                if len(self._said) > REMEMBERED_MAX:
-                    self._said.popitem(last=False)
+                self._recent[key[0], each] = recent
+                self._recent.move_to_end((key[0], each))
+                if len(self._recent) > REMEMBERED_MAX:
+                    self._recent.popitem(last=False)
             reply = answer.reply if isinstance(answer, HubAbsentError) else answer
             if is_public and isinstance(reply, Reply) and (place := self._place(each)) is not None:
                 self._keep(place, msgspec.msgpack.encode(reply))
-        return said
+        return recent
 
     # --- on the disk -------------------------------------------------------------------------------------------
 

@@ -364,7 +364,7 @@ class HubFiles:
     async def _settle(self, blob: Path, kept: Path) -> None:
         try:
             async with asyncio.timeout(SETTLE_S):
-                while not await asyncio.to_thread(_is_covered, blob, kept):  # noqa: ASYNC110 - no event tells
+                while not await asyncio.to_thread(_is_covered, blob, kept):  # noqa: ASYNC110 - no event exists
                     await asyncio.sleep(LOOK_S)
                 await asyncio.to_thread(kept.replace, blob)
         except (TimeoutError, OSError):  # the client has another cache, or has left

@@ -56,8 +56,10 @@ LISTS_MAX = 64
 # Cloudflare's "origin is unreachable". After a 503, clients would wait half a minute before they use their cache.
 AWAY = 523
 LIFE_S = 3.0
-LET_IN_S = 600.0  # before a token is shown to the Hub again
-_TOLD = frozenset({"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"})
+ADMITTED_S = 600.0  # before a token is shown to the Hub again
+_FORWARDED_HEADERS = frozenset(
+    {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
+)
 _PATHS = ("/api/", "/v1/reconstructions/", "/v2/")
 _NEXT = re.compile(r"<[^>]*?(/api/[^>]*)>")
 
@@ -79,7 +81,8 @@ class HubGateway:
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
         self._xet = XetReads(self._files, self._check_access, node.now)
         self._loaded = LoadedModels(node, found, self._others)
-        self._let_in: dict[tuple[bytes, HfRepo, str], float] = {}  # by token's SHA-256, repository and path
+        # by token's SHA-256, repository and path
+        self._admitted_at: dict[tuple[bytes, HfRepo, str], float] = {}
         reach.guide(self._url)
         node.guard.logins.append(self._is_client)
 
@@ -126,13 +129,15 @@ class HubGateway:
         async def answer(request: web.Request) -> web.StreamResponse:
             if not self._is_client(request):
                 return _refusal(
-                    403, "only programs of the node's machine, and of hub_clients, may ask for models"
+                    403, "only clients on the node's machine or in hub_clients may request models"
                 )
             try:
                 return await handler(request)
             except HubRefusalError as error:
                 reply = error.reply
-                return _refusal(reply.status, reply.header("X-Error-Message") or str(error), _told(reply))
+                return _refusal(
+                    reply.status, reply.header("X-Error-Message") or str(error), _forwarded_headers(reply)
+                )
             except MegalfsError as error:
                 if not isinstance(error, NotFoundError | TemporaryError):
                     log.warning("%s: %s", escape_for_terminal(request.path), error.line)
@@ -196,10 +201,10 @@ class HubGateway:
             commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
         headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": "bytes"}
         if file is None:
-            told = {"X-Error-Code": "EntryNotFound", "X-Error-Message": "Entry not found"}
+            error_headers = {"X-Error-Code": "EntryNotFound", "X-Error-Message": "Entry not found"}
             if commit.is_current:  # with the commit, clients remember for good that the file is missing
-                told |= headers
-            return _refusal(404, f"no {path!r} in {repo.path}", told)
+                error_headers |= headers
+            return _refusal(404, f"no {path!r} in {repo.path}", error_headers)
         wanted = WantedFile(hub, repo, commit, file)
         self._loaded.was_asked_for(hub, repo, commit.id)
         await self._check_access(wanted)
@@ -230,7 +235,9 @@ class HubGateway:
         except (HubAbsentError, TemporaryError):  # a mirror may not support this request
             commit = await in_daemon_thread(hub.commit, repo, "main")
             return web.json_response(chosen_gguf(await in_daemon_thread(hub.files, repo, commit.id), tag))
-        return web.Response(body=reply.body, headers=_told(reply), content_type="application/json")
+        return web.Response(
+            body=reply.body, headers=_forwarded_headers(reply), content_type="application/json"
+        )
 
     def _look_up(self, hub: KnownHub, repo: HfRepo, revision: str, path: str) -> tuple[Commit, HfFile | None]:
         """Resolves a revision, and finds the path in its commit. Blocks."""
@@ -254,19 +261,19 @@ class HubGateway:
         # `_cached` checks access to a commit that is not current.
         if not wanted.commit.is_restricted or not wanted.commit.is_current:
             return
-        who = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
-        if who in self._let_in and self._node.now() - self._let_in[who] < LET_IN_S:
+        access_key = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
+        if access_key in self._admitted_at and self._node.now() - self._admitted_at[access_key] < ADMITTED_S:
             return
         try:
             await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
         except TemporaryError:
-            if who not in self._let_in:
+            if access_key not in self._admitted_at:
                 raise
             return
         except HubRefusalError:
-            self._let_in.pop(who, None)
+            self._admitted_at.pop(access_key, None)
             raise
-        self._let_in[who] = self._node.now()
+        self._admitted_at[access_key] = self._node.now()
 
     async def _send(
         self,
@@ -338,7 +345,7 @@ async def _write(request: web.Request, response: web.StreamResponse, block: byte
 
 @asynccontextmanager
 async def _signs_of_life(request: web.Request) -> AsyncIterator[None]:
-    """Tells a client that its answer will come: clients give up after 10 seconds without a byte.
+    """Keeps a client waiting for its response: clients give up after 10 seconds without a byte.
 
     RFC 9110 lets a server send `100 Continue` as often as it likes before the answer, and clients read past it.
     """
@@ -359,7 +366,7 @@ async def _signs_of_life(request: web.Request) -> AsyncIterator[None]:
 
 async def _has_no_such_version(_: web.Request) -> web.StreamResponse:
     """Xet clients request version 2 first, and fall back to version 1 after a 404."""
-    return _refusal(404, "only /v1/reconstructions is here")
+    return _refusal(404, "only /v1/reconstructions is supported")
 
 
 def _status_of(error: MegalfsError) -> int:
@@ -371,7 +378,7 @@ def _status_of(error: MegalfsError) -> int:
 
 def _answer(request: web.Request, reply: Reply) -> web.Response:
     """The Hub's answer without Xet hashes, so that clients download by plain HTTP."""
-    headers, body = _told(reply), reply.body
+    headers, body = _forwarded_headers(reply), reply.body
     if b'"xetHash"' in body:
         body = json.dumps(json.loads(body, object_hook=_without_xet)).encode()
     if found := _NEXT.search(reply.header("Link")):
@@ -379,8 +386,8 @@ def _answer(request: web.Request, reply: Reply) -> web.Response:
     return web.Response(body=body, headers=headers, content_type="application/json")
 
 
-def _told(reply: Reply) -> dict[str, str]:
-    return {name: value for name, value in reply.headers.items() if name.lower() in _TOLD}
+def _forwarded_headers(reply: Reply) -> dict[str, str]:
+    return {name: value for name, value in reply.headers.items() if name.lower() in _FORWARDED_HEADERS}
 
 
 def _without_xet(entry: dict[str, object]) -> dict[str, object]:
@@ -389,5 +396,5 @@ def _without_xet(entry: dict[str, object]) -> dict[str, object]:
 
 def _refusal(status_code: int, why: str, headers: Mapping[str, str] | None = None) -> web.Response:
     """An error response in the Hub's format, so that clients show the message."""
-    told = {"X-Error-Message": escape_for_terminal(why), **(headers or {})}
-    return web.json_response({"error": why}, status=status_code, headers=told)
+    error_headers = {"X-Error-Message": escape_for_terminal(why), **(headers or {})}
+    return web.json_response({"error": why}, status=status_code, headers=error_headers)

@@ -73,9 +73,9 @@ class LoadedModels:
         if (repo, revision) not in self._asked:
             self._asked.add((repo, revision))
             anonymous = replace(hub, token="", cached=None)
-            self._tasks.start(in_daemon_thread(self._give_out, anonymous, repo, revision))
+            self._tasks.start(in_daemon_thread(self._share_public, anonymous, repo, revision))
 
-    def _give_out(self, hub: KnownHub, repo: HfRepo, revision: str) -> None:
+    def _share_public(self, hub: KnownHub, repo: HfRepo, revision: str) -> None:
         """Shares the found files that the Hub lists for a public repository. Blocks."""
         if not self._found.has_model(repo):
             return

@@ -238,7 +238,7 @@ class Others:
             if sender != key:
                 raise RemoteProtocolError(f"another node answers at {place} now")
             if part.size > FILE_BYTES_MAX or len(part.octets) < min(PART_BYTES, part.size - len(content)):
-                raise RemoteProtocolError(f"{place} announces {part.size} bytes, and does not send them")
+                raise RemoteProtocolError(f"{place} announced {part.size} bytes, but did not send them")
             content += part.octets
             size = part.size
         return bytes(content)
@@ -246,15 +246,15 @@ class Others:
     async def _candidates(self, marker: Oid) -> list[HostPort]:
         """The nodes that may know a repository: from trackers, the settings and the LAN."""
         node = self._node
-        at, told = self._places.get(marker, (0.0, []))
-        if not told or node.now() - at > PLACES_S:
-            told = []
+        at, from_trackers = self._places.get(marker, (0.0, []))
+        if not from_trackers or node.now() - at > PLACES_S:
+            from_trackers = []
             for tracker in node.settings.trackers:
                 with suppress(MegalfsError, TimeoutError):
                     async with asyncio.timeout(DIAL_S):
-                        told += await node.announcer.ask(tracker, marker)
-            self._places[marker] = node.now(), told
-        places = [*self._more, *node.settings.peers, *told, *node.neighbours.places()]
+                        from_trackers += await node.announcer.ask(tracker, marker)
+            self._places[marker] = node.now(), from_trackers
+        places = [*self._more, *node.settings.peers, *from_trackers, *node.neighbours.places()]
         return list(dict.fromkeys(places))[:ASKED_MAX]
 
     async def _tell(self, asker: Asker, wanted: _HubQuery) -> _Part:

@@ -78,7 +78,7 @@ class Passing:
                 if hasher is not None:
                     states.append(_State(offset, hasher.copy()))
                     if offset == file.size and hasher.hexdigest() != file.etag:
-                        raise IntegrityError(f"{upstream.name} has other bytes than {file.oid}")
+                        raise IntegrityError(f"the bytes from {upstream.name} do not match {file.oid}")
                 if offset > start:
                     yield block[max(0, start - begun) :]
 

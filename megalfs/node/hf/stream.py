@@ -95,7 +95,7 @@ class HubStream:
         if manifest.oid != self._oid:
             self.refutations += 1
             partial.discard()
-            raise IntegrityError(f"{self._upstream.name} has other bytes than {self._oid}")
+            raise IntegrityError(f"the bytes from {self._upstream.name} do not match {self._oid}")
         stamp = partial.commit(replace=True, durable=False)
         self._node.store.adopt(self._target, manifest, stamp=stamp, is_computed=True)
         self._node.announcer.wake()

@@ -14,7 +14,7 @@ from megalfs.net.webseed import Origin, fill_from
 # Each block wakes other threads, so blocks grow until one takes about `BLOCK_S`.
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 8 << 10, 1 << 20
 BLOCK_S = 0.1
-TRIES_MAX = 4  # requests in a row that bring nothing
+TRIES_MAX = 4  # requests in a row that return no bytes
 RETRY_S = 0.5
 
 

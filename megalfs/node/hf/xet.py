@@ -89,12 +89,12 @@ class XetReads:
         if len(self._grants) > GRANTS_MAX:
             self._grants.popitem(last=False)
         url = f"{request.scheme}://{request.host}"
-        told = {
+        token_headers = {
             "X-Xet-Cas-Url": url,
             "X-Xet-Access-Token": grant,
             "X-Xet-Token-Expiration": str(expires),
         }
-        return web.json_response({"casUrl": url, "accessToken": grant, "exp": expires}, headers=told)
+        return web.json_response({"casUrl": url, "accessToken": grant, "exp": expires}, headers=token_headers)
 
     async def reconstruction(self, request: web.Request) -> web.Response:
         """Lists the chunks of a range of a file, with their URLs."""

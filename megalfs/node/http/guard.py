@@ -62,7 +62,7 @@ class Guard(Struct, frozen=True):
         if not self.is_our_name(host):
             return (
                 403,
-                f"{host!r:.100} is not one of this node's names; its owner names it in the setting host_names",
+                f"{host!r:.100} is not one of this node's names; its owner can add it to the setting host_names",
             )
         is_foreign = request.headers.get("Origin") not in {None, f"http://{host}", f"https://{host}"}
         if is_foreign or _is_for_another_page(request):
@@ -70,7 +70,7 @@ class Guard(Struct, frozen=True):
         key = self.key_of(request)
         if key is not None and not request.path.startswith(NODE_PATHS):
             # A peer that comes through a relay on this machine appears to have a local address.
-            return 403, "nodes ask for nothing but files here"
+            return 403, "nodes may request only files here"
         is_look = request.path in LOOK_PATHS
         if (
             not (is_look or self.allow_keys)
@@ -81,12 +81,12 @@ class Guard(Struct, frozen=True):
             or any(is_let_in(request) for is_let_in in self.logins)
         ):
             return None
-        who = (
+        allowed = (
             "this machine, and to clients with the token from the file that read_token names"
             if is_look
             else "listed keys"
         )
-        return 401, f"this node answers only to {who}"
+        return 401, f"this node answers only to {allowed}"
 
     async def look_up_name(self, host_header: str) -> None:
         """Resolves this machine's full name once, if that is needed to check a Host header.

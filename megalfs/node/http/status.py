@@ -131,15 +131,15 @@ def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
                    (({"via": "peer"}, node.swarms.bytes_sent()), ({"via": "http"}, totals.bytes_served_http))),
             Metric("bulk_answers_total", "counter", "Answers that carried many small files.",
                    (({}, totals.bulk_answers),)),
-            Metric("pieces_rejected_total", "counter", "Pieces that came with wrong bytes.", (({}, rejected),)),
+            Metric("pieces_rejected_total", "counter", "Pieces received with wrong bytes.", (({}, rejected),)),
             Metric("peers_dropped_total", "counter", "Peers banned since start.", (({}, node.hub.ban_count),)),
             Metric("tracker_requests_total", "counter", "Requests answered as a tracker.",
                    (({}, node.announcer.request_count),)),
             Metric("pull_failures_total", "counter", "Pulls that failed, by the name of their exit code.",
                    tuple(({"reason": word}, totals.pull_failures[code]) for code, word in REASONS.items())),
-            Metric("silent_seconds", "gauge", "How long a tracker, publisher or bucket has not answered; 0: it does.",
+            Metric("silent_seconds", "gauge", "Time since a tracker, publisher or bucket answered; 0 if it answers.",
                    tuple(({"place": place}, silent_s) for place, silent_s in node.last_answers.silence().items())),
-            Metric("troubles", "gauge", "What is wrong with this machine: megalfs status tells it.",
+            Metric("troubles", "gauge", "Problems of this machine; megalfs status lists them.",
                    (({}, len(node.troubles)),)),
             *_keeping(node),
         ]
@@ -153,12 +153,12 @@ def _keeping(node: PeerNode) -> Iterator[Metric]:
     if found.disk is not None:
         disk = found.disk
         yield Metric("disk_size_bytes", "gauge", "Size of the disk of the models.", (({}, disk.total),))
-        yield Metric("disk_free_bytes", "gauge", "Free on the disk of the models.", (({}, disk.free),))
+        yield Metric("disk_free_bytes", "gauge", "Free space on the disk of the models.", (({}, disk.free),))
         yield Metric("models_bytes", "gauge", "Disk space used by kept models.", (({}, disk.ours),))
     yield Metric(
         "keep_stale_seconds",
         "gauge",
-        "How long the newest version has been missing or unchecked; 0: it is here.",
+        "How long the newest version has been missing or unchecked; 0 if it is here.",
         tuple(({"name": each.name}, _stale_s(each, now, up_s)) for each in found.kept),
     )
     failed = sum(each.hook == "failed" for each in found.kept)

@@ -226,7 +226,7 @@ class Attempt:
             self.driver.found(*of_chunks(*run))
         if begun or claimed or reuse.chunks.count:
             self._local = threading.Thread(
-                target=self._bring_local, args=(begun, reuse), name="megalfs-local", daemon=True
+                target=self._reuse_local, args=(begun, reuse), name="megalfs-local", daemon=True
             )
             self._local.start()
         self._flusher = asyncio.create_task(self._flush())
@@ -234,7 +234,7 @@ class Attempt:
         if self.manifest.chunk_count == 0 and self.prover is None:
             self._changed()
 
-    def _bring_local(self, begun: list[Run], reuse: ReusePlan) -> None:
+    def _reuse_local(self, begun: list[Run], reuse: ReusePlan) -> None:
         """Rechecks the bytes that an earlier run left, then copies chunks from other files. Runs in a thread."""
         of_chunks = self.manifest.parts.of_chunks
 
@@ -306,7 +306,7 @@ class Attempt:
         self._changed()
 
     def source_lost(self) -> None:
-        """A source went away."""
+        """A source disconnected."""
         self._changed()
 
     def _settled(self) -> None:

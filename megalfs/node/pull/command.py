@@ -67,7 +67,7 @@ class PullSet:
         self._hub_pulls: list[HfPull] = []
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
-        self._whom: dict[Sources, Sources] = {}
+        self._merged_sources: dict[Sources, Sources] = {}
         self._stop = StopSignal()
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
@@ -391,9 +391,11 @@ class PullSet:
 
     def _sources_of(self, wanted: Wanted) -> Sources:
         """All sources for a file, starting with the TARGET's own. Cached, since a tree's files share them."""
-        if wanted.sources not in self._whom:
-            self._whom[wanted.sources] = wanted.sources | self._options.sources | self._node.settings.sources
-        return self._whom[wanted.sources]
+        if wanted.sources not in self._merged_sources:
+            self._merged_sources[wanted.sources] = (
+                wanted.sources | self._options.sources | self._node.settings.sources
+            )
+        return self._merged_sources[wanted.sources]
 
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
@@ -465,7 +467,7 @@ class PullSet:
                 progress=self._stop.go_on,
             )
         if not target.is_symlink():
-            with map_os_errors(f"cannot take up {str(target)!r}"):
+            with map_os_errors(f"cannot add {str(target)!r} to the index"):
                 store.add_place(Place(target.absolute(), Stamp.of(target.lstat())), oid)
         return self._found_here(job, size)
 

@@ -32,7 +32,7 @@ def no_source(node: PeerNode, request: PullRequest, sources: BlobSources, *, saw
         return sources.bucket_error
     if set(answers.values()) == {PeerAnswer.NOT_FOUND}:
         return NotFoundError(
-            f"{shown} is at none of the peers asked ({len(answers)})",
+            f"none of the peers asked ({len(answers)}) has {shown}",
             hint="if the file has changed, ask for a new link",
         )
     if PeerAnswer.NOT_YET in answers.values():

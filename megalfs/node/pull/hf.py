@@ -165,7 +165,7 @@ class HfPull:
         for file in files:
             if is_work_tree and (fault := work_tree_fault(file.path)) is not None:
                 self.notes.append(
-                    f"'{escape_for_terminal(file.path)}' is left out in a git work tree: {fault}"
+                    f"'{escape_for_terminal(file.path)}' is skipped in a git work tree: {fault}"
                 )
             else:
                 yield file

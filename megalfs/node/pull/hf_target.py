@@ -122,7 +122,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
             MegalfsError: the Hub refuses, or is unavailable and the cache lacks the model; or there is no such file.
         """
         if not self.hub.url and not self.is_offline:
-            raise ConfigError("no Hub is set", hint="hub_upstream in the settings names one, or HF_ENDPOINT")
+            raise ConfigError("no Hub is set", hint="set hub_upstream in the settings, or HF_ENDPOINT")
         reach.guide(self.hub.url)
         try:
             return self._listing(target)

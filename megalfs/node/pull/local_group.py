@@ -1,4 +1,4 @@
-"""Small files that a pull takes from this disk. A group of them waits for the disk once, not twice for each file."""
+"""Small files that a pull copies from this disk. A group needs one disk sync, instead of two for each file."""
 
 from __future__ import annotations
 

@@ -65,11 +65,13 @@ class _AskedPeer(Struct):
     retry_s: float = RETRY_S_MIN
 
 
-def not_listed(root: Root, who: str) -> NotAuthorisedError:
+def not_listed(root: Root, node_name: str) -> NotAuthorisedError:
     """The error for a node whose access list lacks our key."""
     key = root.load_key()
     own = f"yours, {key.public}" if key is not None else "yours: megalfs auth init makes one"
-    return NotAuthorisedError(f"{who} answers only keys that its owner lists", hint=f"send the owner {own}")
+    return NotAuthorisedError(
+        f"{node_name} answers only keys that its owner lists", hint=f"send the owner {own}"
+    )
 
 
 def node_url(peer: HostPort, path: str) -> str:
@@ -78,7 +80,7 @@ def node_url(peer: HostPort, path: str) -> str:
 
 
 class Offers:
-    """The peers of one blob and their offers. `changed` is called on the loop whenever an answer came."""
+    """The peers of one blob and their offers. `changed` is called on the loop whenever an answer arrives."""
 
     def __init__(
         self,
@@ -239,7 +241,7 @@ async def _ask_held(calls: Calls, peer: HostPort, oid: Oid) -> tuple[NodeKey, He
     key, held = await calls.ask_with_key(peer, "offers", WantedBlob(oid.raw), Held)
     if held.ready_s:
         retry_s = min(max(held.ready_s, RETRY_S_MIN), NOT_YET_S_MAX)
-        raise NotYetError(f"{peer} is still hashing what it has", retry_s=retry_s)
+        raise NotYetError(f"{peer} is still hashing its files", retry_s=retry_s)
     return key, held
 
 
@@ -268,11 +270,11 @@ async def fetch_manifest(
         part = await calls.ask(peer, "manifest", wanted, ManifestPart)
         size = part.size
         if not part.octets or size > MANIFEST_BYTES_MAX:
-            raise RemoteProtocolError(f"{peer} sends no manifest")
+            raise RemoteProtocolError(f"{peer} sent an empty or oversized manifest")
         encoded += part.octets
     manifest = await asyncio.to_thread(Manifest.decode, bytes(encoded), oid=oid)
     if manifest.id != manifest_id:
-        raise IntegrityError(f"{peer} sent another manifest than {manifest_id}")
+        raise IntegrityError(f"{peer} sent a manifest that does not match {manifest_id}")
     if size_max is not None and manifest.size != size_max:
-        raise IntegrityError(f"a manifest of {manifest.size} bytes where {size_max} are expected")
+        raise IntegrityError(f"the manifest describes {manifest.size} bytes, expected {size_max}")
     return manifest

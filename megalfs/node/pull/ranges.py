@@ -157,7 +157,7 @@ class Ranges:
                 block, manifest.lengths[first:stop].data, manifest.blake3[first:stop].data
             ):
                 self.tally.refused(source.name)
-                raise IntegrityError(f"{source.name} has other bytes than a manifest of {self._oid} says")
+                raise IntegrityError(f"the bytes from {source.name} do not match a manifest of {self._oid}")
             yield block[max(0, offset - start) : end - start]
             first = stop
 
@@ -197,7 +197,7 @@ async def find_ranges(
     plain = [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
     held, manifest = await asyncio.to_thread(_open, node, oid), None
     if held is None:
-        found = await _believed(node, oid, size, sources, peers)
+        found = await _trusted_manifest(node, oid, size, sources, peers)
         if found is not None:
             manifest, holders = found
             path = f"/v1/file/{oid}"
@@ -215,7 +215,7 @@ def _open(node: PeerNode, oid: Oid) -> OpenBlob | None:
         return None
 
 
-async def _believed(
+async def _trusted_manifest(
     node: PeerNode, oid: Oid, size: int, sources: Sources, others: Sequence[HostPort]
 ) -> tuple[Manifest, list[HostPort]] | None:
     """A trusted manifest, and the peers that have the whole blob under it."""

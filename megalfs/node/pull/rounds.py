@@ -75,7 +75,7 @@ class Rounds:
         if self._failed is not None and self._failed.is_confirmed_by(growing) and origins:
             names = ", ".join(map(shown_url, origins))
             raise IntegrityError(
-                f"{names} has other bytes than {self._request.oid}: two nodes have read the same"
+                f"the bytes from {names} do not match {self._request.oid}: two nodes read the same wrong bytes"
             )
         self._failed, self._current, self._liars = growing, None, self._liars | liars
 
@@ -86,4 +86,4 @@ class Rounds:
 
     def _blame(self, keys: Iterable[NodeKey]) -> None:
         for key in keys:
-            log.warning("wrong bytes of %s came by the word of %s", self._request.name, key)
+            log.warning("wrong bytes of %s were signed by %s", self._request.name, key)

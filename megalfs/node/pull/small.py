@@ -240,7 +240,7 @@ class BulkPull:
         return []
 
     def _ask(self, peer: HostPort, connection: BulkConnection, oids: list[Oid]) -> int:
-        """One exchange; returns how many blobs came."""
+        """Sends one request, and returns how many blobs arrived."""
         count = 0
         try:
             for oid, content in connection.ask(oids):
@@ -317,7 +317,7 @@ class BulkPull:
             syncs = self.node.settings.durable and self._names_first
             record_group(self.node.store, named, syncs=syncs)
         except MegalfsError as error:
-            log.warning("%d small files are there, and not served: %s", len(named), error)
+            log.warning("%d small files were written, but are not served: %s", len(named), error)
         named.clear()
 
     def _fail_rest(self, error: SpaceError) -> None:

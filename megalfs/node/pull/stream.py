@@ -217,7 +217,9 @@ class PlainPull(Struct):
                 if not receiver.receive(
                     reader.fill_from(offset), sink, *parts.of_chunks(*gap), has_proofs=False
                 ):
-                    raise IntegrityError(f"{source.name} has other bytes than a manifest of {self.oid} says")
+                    raise IntegrityError(
+                        f"the bytes from {source.name} do not match a manifest of {self.oid}"
+                    )
         finally:
             buffer.close()
 
@@ -249,14 +251,14 @@ class PlainPull(Struct):
                 return self._check_size(offset)
             self._start_over()
             if is_fresh:
-                raise IntegrityError(f"{source.name} has other bytes than {self.oid}")
+                raise IntegrityError(f"the bytes from {source.name} do not match {self.oid}")
             # The bytes kept from before may be the wrong ones, so retry this source without them.
             is_fresh = True
 
     def _check_size(self, size: int) -> None:
         """Raises SizeError if a pointer's size contradicts its oid. The source is not blamed for that."""
         if self.size not in {None, size}:
-            raise SizeError(f"{self.oid} has {size} bytes, not the {self.size} that are asked for")
+            raise SizeError(f"{self.oid} has {size} bytes, not the requested {self.size}")
 
     def _kept(self) -> tuple[hashlib._Hash, int]:
         """The hash and length of the bytes left by an earlier source or run. Drops them if they cannot be a prefix."""

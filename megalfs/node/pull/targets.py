@@ -82,7 +82,7 @@ def read_target(text: str, *, cwd: Path) -> Target:
         NotFoundError: the text is a path that does not exist.
     """
     if not text:
-        raise UsageError("an empty TARGET")
+        raise UsageError("TARGET is empty")
     pasted = unbroken(text).strip("<>")
     if pasted.lower().startswith(LINK_SCHEME) or _OID.match(pasted):
         text = pasted
@@ -191,7 +191,7 @@ def _pointers_below(directory: Path) -> Iterator[Wanted]:
 
 
 def files_below(directory: Path) -> Iterator[Path]:
-    """The files below a directory, those of `.git` left out."""
+    """The files below a directory, except those in `.git`."""
     for folder, folders, files in os.walk(directory):
         folders[:] = sorted(name for name in folders if name != ".git")
         yield from (Path(folder) / name for name in sorted(files))
@@ -214,9 +214,7 @@ def find_blob(store: Store, text: str) -> Blob:
             blob = _blob_of(store, read_target(text, cwd=Path()))
     if blob is None:
         _check_digits(store, text)
-        raise NotFoundError(
-            f"nothing like that was published or pulled here: {text!r}", hint=_near(store, text)
-        )
+        raise NotFoundError(f"no such file was published or pulled here: {text!r}", hint=_near(store, text))
     return blob
 
 

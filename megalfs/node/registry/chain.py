@@ -16,7 +16,7 @@ READ_S_MAX = 5.0  # at a time, so that a lookup answers during the first long re
 
 
 class StillReadingError(TemporaryError):
-    """The table is behind the chain. The next call goes on."""
+    """The table is behind the chain. The next call continues reading."""
 
 
 class UnregisteredError(NotFoundError):

@@ -36,7 +36,7 @@ class RegistryService:
         self.resolver = NameResolver(node.settings, repos, node.key, proxies)
         self._node, self._tasks = node, Tasks()
         self._turn = asyncio.Lock()  # strangers cause one lookup at a time on the Bitcoin node
-        if self.resolver.chain is not None:  # questions are not passed on, so they cannot circle
+        if self.resolver.chain is not None:  # requests are not forwarded, so they cannot loop
             p2p.register(STREAM, self._answer_node)
 
     def routes(self) -> list[web.RouteDef]:

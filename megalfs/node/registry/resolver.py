@@ -117,7 +117,7 @@ class NameResolver:
     async def learn(self, url: str, say: Callable[[str], None], key_of: KeyOf = _unknown_key) -> None:
         """Makes the registered name in a URL one of the user's names.
 
-        A name that the user set is never looked up. One that came from the registry is compared with it again.
+        A name that the user set is never looked up. A name from the registry is checked against it again.
 
         Raises:
             PolicyError: the name means another key than at its first use.

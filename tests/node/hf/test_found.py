@@ -33,7 +33,7 @@ def upstream(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
 
 @pytest.fixture
 def secret(tmp_path: Path) -> str:
-    """Of a cluster."""
+    """The path of a cluster secret."""
     (tmp_path / "secret").write_text(os.urandom(32).hex() + "\n")
     (tmp_path / "secret").chmod(0o600)
     return str(tmp_path / "secret")
@@ -43,7 +43,7 @@ Scene = Callable[[PeerNode, PeerNode, PeerNode], Coroutine[Any, Any, None]]
 
 
 def play(tmp_path: Path, upstream: str, secret: str, scene: Scene) -> None:
-    """With a node that has a cache, one of its cluster, and a stranger."""
+    """Runs a scene with a node that has a cache, a member of its cluster, and a stranger."""
 
     async def run() -> None:
         async with (
@@ -51,7 +51,7 @@ def play(tmp_path: Path, upstream: str, secret: str, scene: Scene) -> None:
             hub_node(tmp_path / "ours", cluster_secret=secret) as ours,
             hub_node(tmp_path / "stranger") as stranger,
         ):
-            while not node.announcer.found:  # noqa: ASYNC110 - the first look
+            while not node.announcer.found:  # noqa: ASYNC110 - the first scan
                 await asyncio.sleep(0.01)
             await scene(node, ours, stranger)
 
@@ -59,7 +59,7 @@ def play(tmp_path: Path, upstream: str, secret: str, scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_strangers_get_it_once_its_user_loads_it_and_the_hub_shows_it_to_everybody(
+def test_a_public_model_is_served_to_strangers_once_its_user_loads_it(
     tmp_path: Path, upstream: StandInHub, secret: str, *, is_shared: bool
 ) -> None:
     repository = upstream.add("acme/minilm", FILES)
@@ -85,10 +85,10 @@ def test_strangers_get_it_once_its_user_loads_it_and_the_hub_shows_it_to_everybo
 
 
 @pytest.mark.parametrize("why", ["gated", "private", "another", "away"])
-def test_what_the_hub_does_not_show_to_everybody_stays_in_the_cluster(
+def test_a_model_not_confirmed_as_public_stays_in_the_cluster(
     tmp_path: Path, upstream: StandInHub, secret: str, why: str
 ) -> None:
-    """Another: a model of this name is public, and has other files."""
+    """In the case `another`, a public model has the same name but other files."""
     repository = upstream.add("acme/minilm", FILES, is_gated=why == "gated", is_private=why == "private")
     fill_cache(tmp_path / "hub", "acme/minilm", repository)
     if why == "another":
@@ -111,7 +111,7 @@ def test_what_the_hub_does_not_show_to_everybody_stays_in_the_cluster(
 def test_another_user_of_the_machine_gets_it_without_a_second_download(
     tmp_path: Path, upstream: StandInHub, secret: str
 ) -> None:
-    """And a damaged one from the Hub."""
+    """A damaged file is downloaded from the Hub instead."""
     fill_cache(tmp_path / "hub", "acme/minilm", upstream.add("acme/minilm", FILES))
     wrong = upstream.add("acme/wrong", {"w.bin": WEIGHTS[::-1]})
     snapshot = fill_cache(tmp_path / "hub", "acme/wrong", wrong)

@@ -1,4 +1,4 @@
-"""Through a node a client gets whatever it gets without one."""
+"""Any download that works directly from the Hub also works through a node."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) ->
         with pytest.raises(Exception, match="IncompleteRead"):
             await get(node, FILE)
         resumed = await get(node, FILE, Range=f"bytes={len(WEIGHTS) - 9}-")
-        assert (resumed.status, resumed.body) == (200, WEIGHTS), "it must begin again"
+        assert (resumed.status, resumed.body) == (200, WEIGHTS), "the download must restart"
         assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)
@@ -87,7 +87,7 @@ def test_a_disk_that_fills_in_the_middle(
     play(tmp_path, upstream, scene)
 
 
-def test_what_everybody_sees_is_not_all_that_somebody_sees(tmp_path: Path, upstream: StandInHub) -> None:
+def test_a_model_list_depends_on_the_callers_token(tmp_path: Path, upstream: StandInHub) -> None:
     """A list of models includes the caller's private ones."""
 
     async def scene(node: PeerNode) -> None:
@@ -105,7 +105,7 @@ def test_what_everybody_sees_is_not_all_that_somebody_sees(tmp_path: Path, upstr
 
 
 def test_kinds_of_repositories_and_clients(tmp_path: Path, upstream: StandInHub) -> None:
-    """Kernels; the Hub's own store, version 2, where a node answers listed keys only; llama.cpp of 2025."""
+    """Covers kernel repositories, Xet version 2 at a node with `allow_keys`, and llama.cpp of 2025."""
     names = {"build/lib.so": b"1", "\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645.txt": b"2"}
     upstream.add("kernels/acme/rot", names)
     upstream.add("acme/gguf", {"m-Q4_K_M.gguf": b"4", "m-Q8_0.gguf": b"8", "mmproj-f16.gguf": b"p"})
@@ -154,7 +154,7 @@ def test_a_mirror_sends_its_clients_to_its_storage(tmp_path: Path, upstream: Sta
     assert set(tokens) == {None}
 
 
-def test_the_list_that_is_kept(tmp_path: Path, upstream: StandInHub) -> None:
+def test_a_public_answer_is_served_while_the_hub_is_down(tmp_path: Path, upstream: StandInHub) -> None:
     """While the Hub is down, other users get only the answers that it gave without a token."""
 
     async def scene(node: PeerNode) -> None:

@@ -81,7 +81,7 @@ def test_a_range(scene: Scene, value: str, start: int, stop: int | None) -> None
 
 
 @pytest.mark.parametrize("value", ["bytes=99999999-", "bytes=99999999-999999999", "bytes=-0"])
-def test_a_range_that_is_not_there(scene: Scene, value: str) -> None:
+def test_an_unsatisfiable_range_gets_416(scene: Scene, value: str) -> None:
     reply = scene.get(f"/v1/file/{scene.oid}", {"Range": value})
     assert reply.status == 416
     assert reply.headers["content-range"] == f"bytes */{len(scene.content)}"
@@ -99,8 +99,8 @@ def test_a_range_that_is_not_there(scene: Scene, value: str) -> None:
         "bytes=" + "9" * 5000 + "-",
     ],
 )
-def test_a_range_that_is_none(scene: Scene, value: str) -> None:
-    """RFC 9110 14.2: what cannot be read is ignored."""
+def test_a_malformed_or_multiple_range_is_ignored(scene: Scene, value: str) -> None:
+    """RFC 9110 14.2: a server may ignore a Range header."""
     reply = scene.get(f"/v1/file/{scene.oid}", {"Range": value})
     assert (reply.status, len(reply.body)) == (200, len(scene.content))
     assert "content-range" not in reply.headers
@@ -127,7 +127,7 @@ def test_an_empty_blob(scene: Scene) -> None:
 @pytest.mark.parametrize(
     "path", ["/v1/file/{}", "/v1/file/{}/chunks", "/v1/file/{}/have", "/v1/file/{}/manifests"]
 )
-def test_ids_that_are_none_and_unknown_ones(scene: Scene, path: str) -> None:
+def test_malformed_and_unknown_ids_are_rejected(scene: Scene, path: str) -> None:
     assert scene.get(path.format("0" * 64)).status == 404
     for bad in ("g" * 64, "0" * 65, "%2e%2e", "x"):
         assert scene.get(path.format(bad)).status == 400, bad
@@ -209,7 +209,7 @@ def test_a_partial_holder_serves_what_it_has_verified(scene: Scene) -> None:
 
 
 def listening_address(running: Running) -> str:
-    """The port that a pull listens on, by what the kernel says of its process."""
+    """The address that a pull listens on, read from /proc."""
     inodes = set()
     for entry in Path(f"/proc/{running.process.pid}/fd").iterdir():
         try:
@@ -283,7 +283,7 @@ def test_announce_and_peers(scene: Scene) -> None:
 
     wait_until(lambda: [peer["port"] for peer in peers()] == [seeder.ready["port"]], "the tracker knows it")
     seeder.stop()
-    wait_until(lambda: peers() == [], "the tracker forgets who left")
+    wait_until(lambda: peers() == [], "the tracker drops the stopped seeder")
 
 
 # Access control.
@@ -292,7 +292,7 @@ def test_announce_and_peers(scene: Scene) -> None:
 @pytest.mark.parametrize(
     "host", ["evil.example", "evil.example:7427", "127.0.0.1.evil.example", "", "a b", "["]
 )
-def test_another_host_name(scene: Scene, host: str) -> None:
+def test_a_foreign_host_header_is_rejected(scene: Scene, host: str) -> None:
     assert scene.get("/v1/status", {"Host": host}).status in {400, 403}
     assert scene.get(f"/v1/file/{scene.oid}", {"Host": host}).status in {400, 403}
 
@@ -305,11 +305,11 @@ def test_our_host_names(scene: Scene, host: str) -> None:
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "https://127.0.0.1"])
-def test_another_origin(scene: Scene, origin: str) -> None:
+def test_a_foreign_origin_header_is_rejected(scene: Scene, origin: str) -> None:
     assert scene.get("/v1/status", {"Origin": origin}).status == 403
 
 
-def test_no_way_to_write_or_to_leave_the_routes(scene: Scene) -> None:
+def test_writes_and_path_traversal_are_rejected(scene: Scene) -> None:
     for method in ("PUT", "DELETE", "POST", "PATCH"):
         assert ask(scene.server.address, f"/v1/file/{scene.oid}", method=method).status == 405
     for path in ("/v1/file/../../etc/passwd", "/v1/file/%2e%2e%2f%2e%2e", "/etc/passwd", "/v1/"):
@@ -423,5 +423,5 @@ def test_a_file_that_changes_while_it_is_sent(scene: Scene) -> None:
         file.seek(len(scene.content) - 100)
         file.write(b"edited")
     with pytest.raises((OSError, http.client.IncompleteRead)):
-        response.read()  # no clean end: what came is not taken for the blob
+        response.read()  # the response is aborted, so the client does not accept it as the blob
     connection.close()

@@ -55,7 +55,7 @@ def tracker(stage: Stage) -> Running:
 
 
 def record_of(name: str) -> bytes:
-    """A stranger's record, rightly signed."""
+    """A stranger's record, validly signed."""
     record = NameRecord(
         name=name, oid=Oid(bytes(32)), size=4, manifest=None, kind="blob", seq=1 << 40, expires=1 << 41
     )
@@ -67,9 +67,7 @@ def announce(address: str, names: list[bytes]) -> None:
     call(address, "announce", said, Struct)
 
 
-def test_a_name_that_a_stranger_announces_is_nobody_elses_word(
-    stage: Stage, node: Running, tracker: Running
-) -> None:
+def test_a_name_announced_by_a_stranger_is_not_trusted(stage: Stage, node: Running, tracker: Running) -> None:
     for each in (node, tracker):
         announce(each.address, [record_of("llama"), record_of("new")])
     (own,) = ask(node.address, "/v1/names?name=llama").json()
@@ -92,11 +90,11 @@ def test_a_name_that_a_stranger_announces_is_nobody_elses_word(
     ["/x.git/info/lfs/objects/batch", "/x.git/info/lfs/locks", "/x.git/info/lfs/verify"],
 )
 @pytest.mark.parametrize("bomb", [b"[" * 2_000_000, b'{"a":' * 500_000, b"[" + b"[]," * 1_000_000 + b"1]"])
-def test_json_that_only_costs_is_refused(node: Running, path: str, bomb: bytes) -> None:
+def test_json_bombs_are_rejected(node: Running, path: str, bomb: bytes) -> None:
     assert ask(node.address, path, method="POST", body=bomb).status == 400
 
 
-def test_who_takes_nothing_holds_up_nobody(node: Running) -> None:
+def test_clients_that_never_read_do_not_block_others(node: Running) -> None:
     """Sixteen clients request small files and never read the response. Then one client does read."""
     oid = hashlib.sha256(SMALL).digest()
     body = oid * 256
@@ -112,7 +110,7 @@ def test_who_takes_nothing_holds_up_nobody(node: Running) -> None:
     assert answer == len(SMALL).to_bytes(4, "big") + SMALL
 
 
-def test_a_large_manifest_as_json_is_made_as_it_is_taken(stage: Stage) -> None:
+def test_requests_for_a_large_json_manifest_do_not_block_the_node(stage: Stage) -> None:
     """A 100-byte request asks for megabytes. Sixty at once neither block other clients nor fill the memory."""
     seeder = stage.node("many chunks")
     with (seeder.directory / "sparse.bin").open("wb") as file:
@@ -151,7 +149,7 @@ def test_a_node_answers_while_a_thousand_signatures_are_checked(tracker: Running
     assert answers >= 5  # one or two, when the event loop is busy with the names
 
 
-def test_a_host_name_that_only_a_dead_resolver_knows(lan: Lan) -> None:
+def test_a_dead_resolver_does_not_block_other_clients(lan: Lan) -> None:
     """Resolving `evil.example`, to see if it is local, takes ten seconds. Other clients are served meanwhile."""
     ann = lan["ann"]
     etc = Path("/etc/netns") / ann.host.name
@@ -167,7 +165,7 @@ def test_a_host_name_that_only_a_dead_resolver_knows(lan: Lan) -> None:
     assert "403" not in asking.out
 
 
-def test_how_things_stand_is_for_this_machine(lan: Lan) -> None:
+def test_status_routes_answer_only_local_clients(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     ann.start("megalfs tracker", until="tracker on")
     ask = "curl -s -o /dev/null -w '%{http_code}' "

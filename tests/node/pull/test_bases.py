@@ -1,4 +1,4 @@
-"""A new version of a model crosses a link as the difference to the one before, where both ends have that."""
+"""A new version of a model is sent as a delta against the previous version, if both ends have that."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
 
 
 @pytest.mark.parametrize("whose", ["ann", "bob"], ids=["the sender's", "the receiver's"])
-def test_a_base_that_is_not_what_it_was_costs_time_only(lan: Lan, whose: str) -> None:
+def test_a_damaged_base_costs_time_only(lan: Lan, whose: str) -> None:
     """The base is silently damaged. Only wrong bytes show it, and no peer is blamed."""
     ann, bob = lan["ann"], lan["bob"]
     before = make_model(ann.home / "v1.safetensors", 12)
@@ -76,7 +76,9 @@ def test_a_base_that_is_truncated_meanwhile_costs_time_only(lan: Lan) -> None:
     link = ann.ok(f"megalfs publish {after.name}").out.strip()
     ann.host.shape(20)
     pull = bob.start(f"megalfs pull {link} --peer ann --json")
-    wait_until(lambda: any(int(each.get("bytes_wire", 0)) > MIB for each in pull.records), "some has come")
+    wait_until(
+        lambda: any(int(each.get("bytes_wire", 0)) > MIB for each in pull.records), "some bytes have arrived"
+    )
     with (bob.home / before.name).open("r+b") as file:
         file.truncate(5 * MIB)
     ann.host.shape(400)
@@ -86,8 +88,8 @@ def test_a_base_that_is_truncated_meanwhile_costs_time_only(lan: Lan) -> None:
     assert (bob.home / after.name).read_bytes() == after.read_bytes()
 
 
-def test_who_sends_only_false_differences_stops_nobody(lan: Lan) -> None:
-    """Also when it is asked for the bytes themselves. The file comes by another way, even from the same machine."""
+def test_a_pull_survives_a_peer_that_sends_only_false_deltas(lan: Lan) -> None:
+    """The peer sends deltas even when asked for plain bytes. The file arrives another way, from the same machine."""
     ann, bob = lan["ann"], lan["bob"]
     before = make_model(ann.home / "v1.safetensors", 8)
     after = tuned(ann.home / "v2.safetensors", before, 1e-4)

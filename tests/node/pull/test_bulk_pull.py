@@ -1,4 +1,4 @@
-"""Directories of many small files, pulled whole: few requests, groups on the disk, and what may go wrong on the way."""
+"""Pulls of directories with many small files: few requests, grouped writes, and failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ COUNT = 700  # several requests, and more than one group
 
 
 def make_tree(directory: Path, count: int = COUNT) -> dict[str, bytes]:
-    """Small files in some directories: an empty one, equal ones and one to execute among them."""
+    """Small files in some directories: including empty, identical and executable files."""
     rng = random.Random(20_261_126)
     contents = {
         f"{number % 7}/{number}.bin": rng.randbytes(rng.randint(1, 20_000)) for number in range(count)
@@ -46,7 +46,7 @@ def oid_of(content: bytes) -> Oid:
 
 
 def found_in(directory: Path) -> dict[str, bytes]:
-    """What lies below a directory."""
+    """The content of each file below a directory."""
     return {
         str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()
     }
@@ -76,7 +76,7 @@ def requests_of(seeder: Running) -> int:
     return int(next(line.split()[1] for line in lines if line.startswith("megalfs_bulk_answers_total ")))
 
 
-def test_a_directory_of_small_files_travels_in_few_answers_and_on_from_there(stage: Stage) -> None:
+def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage) -> None:
     contents = make_tree(stage.directory / "many")
     seeder = stage.node("seeder").seed(stage.directory / "many")
     first, second = stage.node("first"), stage.node("second")
@@ -111,7 +111,7 @@ def test_a_directory_of_small_files_travels_in_few_answers_and_on_from_there(sta
     assert verified.code == 0, verified.err
 
 
-def test_a_pull_that_is_killed_goes_on_with_what_is_missing(stage: Stage) -> None:
+def test_a_killed_pull_resumes_with_the_missing_files(stage: Stage) -> None:
     contents = make_tree(stage.directory / "many")
     seeder = stage.node("seeder").seed(stage.directory / "many")
     leecher = stage.node("leecher")
@@ -126,7 +126,7 @@ def test_a_pull_that_is_killed_goes_on_with_what_is_missing(stage: Stage) -> Non
     assert whole_in(many) == contents
 
 
-def test_what_a_killed_pull_left_among_the_files_is_removed_by_the_next(stage: Stage) -> None:
+def test_the_next_pull_removes_temporary_files_of_a_killed_pull(stage: Stage) -> None:
     make_tree(stage.directory / "many")
     seeder = stage.node("seeder").seed(stage.directory / "many")
     leecher = stage.node("leecher")
@@ -176,7 +176,7 @@ def liar(stage: Stage, directory: Path, name: str) -> Running:
     return seeder
 
 
-def test_wrong_bytes_cost_the_liar_and_come_from_another(stage: Stage) -> None:
+def test_wrong_bytes_are_rejected_and_fetched_from_another_peer(stage: Stage) -> None:
     contents = make_tree(stage.directory / "many", 60)
     bad = liar(stage, stage.directory / "many", "liar")
     alone, leecher = stage.node("alone"), stage.node("leecher")
@@ -248,7 +248,7 @@ def test_a_seeder_that_goes_away_ends_the_pull_soon(stage: Stage) -> None:
     assert len(error["files"]) > 100
 
 
-def test_what_was_never_published_stays_and_the_others_come(stage: Stage) -> None:
+def test_an_unknown_local_file_is_kept_and_the_other_files_arrive(stage: Stage) -> None:
     contents = make_tree(stage.directory / "many", 40)
     seeder = stage.node("seeder").seed(stage.directory / "many")
     leecher = stage.node("leecher")
@@ -266,7 +266,7 @@ def test_what_was_never_published_stays_and_the_others_come(stage: Stage) -> Non
 
 
 @pytest.mark.parametrize("durable", [True, False])
-def test_one_file_that_cannot_be_does_not_stop_its_group(tmp_path: Path, durable: bool) -> None:
+def test_one_unwritable_file_does_not_stop_its_group(tmp_path: Path, durable: bool) -> None:
     def new(name: str, content: bytes, *, may_replace: bool = False) -> NewFile:
         return NewFile(tmp_path / name, oid_of(content), content, False, may_replace)
 

@@ -42,7 +42,7 @@ def test_weights_cross_a_link_in_fewer_bytes(lan: Lan) -> None:
     assert (carol.home / model.name).read_bytes() == model.read_bytes()
 
 
-def test_status_says_in_how_many_bytes_files_travelled() -> None:
+def test_status_shows_the_bytes_on_the_wire() -> None:
     """The summary has one number if nothing was compressed."""
     state: dict[str, object] = {
         "running": True, "draining": False, "ready": True, "host": "10.77.0.1", "port": 7427, "key": "k", "pid": 1,

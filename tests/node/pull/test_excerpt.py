@@ -1,4 +1,4 @@
-"""`--layers` and `--experts`: what one node needs of a model, as files that every reader of safetensors takes."""
+"""`--layers` and `--experts`: pull the tensors that one node needs into valid safetensors files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TENSORS = {
 
 
 def shards() -> dict[str, bytes]:
-    """The model in two files with an index, the same weights once more, and what every node needs."""
+    """The model as two shards with an index, duplicates of its weights, and its config."""
     names = [f"model-0000{number}-of-00002.safetensors" for number in (1, 2)]
     files, weights = {"config.json": b'{"layers": 4}', "pytorch_model.bin": b"once more" * 999}, {}
     for number, name in enumerate(names):
@@ -70,7 +70,7 @@ def check(directory: Path, expected: set[str]) -> None:
     assert json.loads((directory / "model.safetensors.index.json").read_bytes())["weight_map"] == found
 
 
-def test_what_a_node_needs(machine: Megalfs, hub: StandInHub, tmp_path: Path) -> None:
+def test_only_the_chosen_tensors_are_fetched(machine: Megalfs, hub: StandInHub, tmp_path: Path) -> None:
     machine.ok("pull", "hf://acme/moe", "--layers", "2-3", "--experts", "0-1", "--no-discover")
     shared = {"model.embed_tokens.weight", "lm_head.weight"}
     chosen = shared | {f"model.layers.{layer}.q_proj.weight" for layer in (2, 3)}
@@ -93,20 +93,22 @@ def test_what_a_node_needs(machine: Megalfs, hub: StandInHub, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("is_named", [True, False], ids=["named", "of our cluster"])
-def test_from_a_neighbour(machine: Megalfs, hub: StandInHub, tmp_path: Path, *, is_named: bool) -> None:
-    """Trust: an excerpt cannot be proven by itself."""
+def test_an_excerpt_is_fetched_from_a_trusted_peer(
+    machine: Megalfs, hub: StandInHub, tmp_path: Path, *, is_named: bool
+) -> None:
+    """The peer must be trusted, since the file's SHA-256 cannot verify an excerpt."""
     other = Megalfs(tmp_path / "bob", environ=machine.environ | {"HF_HOME": str(tmp_path / "bob/hf")})
     try:
         if is_named:
-            who = ("--peer", other.serve("node", "start").address)
+            source = ("--peer", other.serve("node", "start").address)
         else:
             machine.ok("auth", "new-cluster", tmp_path / "secret")
             for each in (machine, other):
                 each.environ["MEGALFS_CLUSTER_SECRET"] = str(tmp_path / "secret")
-            who = ("--tracker", f"http://{other.serve('node', 'start').address}")
+            source = ("--tracker", f"http://{other.serve('node', 'start').address}")
         other.ok("pull", "hf://acme/moe", "--no-discover")
         sent = hub.bytes_sent
-        done = machine.ok("pull", "hf://acme/moe", "--experts", "7", *who, "-o", "x", "--json")
+        done = machine.ok("pull", "hf://acme/moe", "--experts", "7", *source, "-o", "x", "--json")
         assert hub.bytes_sent - sent < 10_000, done.out
         assert not done.records[-1]["rejected"]
     finally:
@@ -116,7 +118,7 @@ def test_from_a_neighbour(machine: Megalfs, hub: StandInHub, tmp_path: Path, *, 
     )
 
 
-def test_what_cannot_be(machine: Megalfs) -> None:
+def test_invalid_selections_are_usage_errors(machine: Megalfs) -> None:
     for argv, said in (
         (("hf://acme/moe", "--layers", "2-4"), "layers 0-3"),
         (("hf://acme/moe/*.json", "--layers", "0"), "no safetensors"),
@@ -127,7 +129,9 @@ def test_what_cannot_be(machine: Megalfs) -> None:
         assert (done.code, said in done.err) == (2, True), done.err
 
 
-def test_a_neighbour_that_has_other_bytes(machine: Megalfs, hub: StandInHub, tmp_path: Path) -> None:
+def test_wrong_bytes_from_a_peer_are_replaced_from_the_hub(
+    machine: Megalfs, hub: StandInHub, tmp_path: Path
+) -> None:
     """The peer's manifest is true, so its wrong bytes are detected. The rest comes from the Hub."""
     liar, name = Megalfs(tmp_path / "eve"), "model-00001-of-00002.safetensors"
     path = liar.directory / name
@@ -144,7 +148,7 @@ def test_a_neighbour_that_has_other_bytes(machine: Megalfs, hub: StandInHub, tmp
     check(machine.directory / "moe", layer)
 
 
-def test_a_killed_pull_goes_on(machine: Megalfs, hub: StandInHub) -> None:
+def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub) -> None:
     hub.add("acme/one", {"model.safetensors": FILES["consolidated.safetensors"]})
     hub.limiter, argv = (
         RateLimiter(2e6),
@@ -156,7 +160,7 @@ def test_a_killed_pull_goes_on(machine: Megalfs, hub: StandInHub) -> None:
     def written() -> int:
         return sum(path.stat().st_size for path in (machine.directory / "one").glob(".*-part"))
 
-    wait_until(lambda: written() > size // 2, "half of it came")
+    wait_until(lambda: written() > size // 2, "half of the file has arrived")
     killed.kill()
     hub.limiter = RateLimiter(None)
     before = hub.bytes_sent

@@ -38,7 +38,7 @@ SECONDS_MORE_MAX = 20.0
 
 @dataclass(frozen=True)
 class Scene:
-    """A model with an honest seeder, one that is limited, and a liar about all of it."""
+    """A model with an honest seeder, a rate-limited seeder, and a peer that sends only wrong bytes."""
 
     stage: Stage
     model: Path
@@ -64,17 +64,17 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
 
 
 def bytes_of(pulling: Running, field: str = "bytes_fetched") -> int:
-    """What the last progress object of a running pull says."""
+    """A byte count from the last progress object of a running pull."""
     found = [int(str(record.get(field, 0))) for record in pulling.records]
     return found[-1] if found else 0
 
 
 def start_pull(node: Megalfs, *argv: object) -> Running:
-    """A pull that is looked at while it runs."""
+    """Starts a pull in the background."""
     return node.start("pull", *argv, "-o", "got.bin", "--no-discover", "--json")
 
 
-def test_one_killed_one_lying_one_stalled(scene: Scene) -> None:
+def test_a_pull_survives_a_killed_a_lying_and_a_stalled_peer(scene: Scene) -> None:
     mortal = scene.stage.node("mortal").serve("seed", scene.model, "--limit-up", "4M")
     leecher = scene.stage.node("leecher")
     started_s = time.monotonic()
@@ -95,7 +95,7 @@ def test_one_killed_one_lying_one_stalled(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("spoil", ["cut", "flip", "refused"])
-def test_who_spoils_lanes_costs_time_and_harms_nobody(
+def test_tampered_lanes_cost_time_and_no_peer_is_blamed(
     scene: Scene, spoil: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An on-path attacker. Lanes are sealed, since the two ends do not see each other as local.
@@ -147,7 +147,7 @@ def test_a_peer_whose_proofs_are_false(scene: Scene) -> None:
         assert (leecher.directory / "got.bin").read_bytes() == scene.content
 
 
-def test_a_disk_that_forgot_is_noticed_by_the_node_or_by_those_who_ask_it(scene: Scene) -> None:
+def test_disk_corruption_is_detected_by_the_seeder_or_the_leecher(scene: Scene) -> None:
     bad = serve_bad_disk(scene.stage.node("bad disk"), scene.model, scene.true)
     leecher = scene.stage.node("leecher")
     summary = pulled(leecher, scene.oid, "--peer", bad.address, "--peer", scene.slow.address)
@@ -164,7 +164,10 @@ def test_a_peer_that_counts_in_chunks(scene: Scene) -> None:
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     (line,) = [line for line in done.err.splitlines() if "is dropped" in line]
     assert f"peer {old.address} is dropped" in line
-    assert f"{scene.true.chunk_count} pieces of {scene.oid}, which has {scene.true.parts.count} here" in line
+    assert (
+        f"it counts {scene.true.chunk_count} pieces of {scene.oid}, this node {scene.true.parts.count}"
+        in line
+    )
     assert "older version" in line
     summary = pulled(
         scene.stage.node("another"), scene.oid, "--peer", old.address, "--peer", scene.seeder.address
@@ -190,8 +193,8 @@ def test_no_peer(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("size", ["", ",size=5"])
-def test_who_says_nothing_is_asked_once(scene: Scene, size: str) -> None:
-    """Each further question would cost as many seconds."""
+def test_a_silent_peer_is_dialled_once(scene: Scene, size: str) -> None:
+    """Each further request would cost another timeout."""
     with socket.create_server(("127.0.0.1", 0)) as mute:
         link = f"megalfs:{scene.oid}{size}"
         place = "{}:{}".format(*mute.getsockname())
@@ -203,7 +206,7 @@ def test_who_says_nothing_is_asked_once(scene: Scene, size: str) -> None:
             mute.accept()
 
 
-def test_everybody_says_no(scene: Scene) -> None:
+def test_a_blob_that_no_source_has_is_not_found(scene: Scene) -> None:
     leecher = scene.stage.node("leecher")
     with plain_origin({}) as origin:
         argv = ["1" * 64, "--peer", scene.seeder.address, "--origin", origin.url("/{oid}")]
@@ -211,8 +214,8 @@ def test_everybody_says_no(scene: Scene) -> None:
     assert litter(leecher.directory) == []
 
 
-def test_a_liar_does_not_survive_a_resume(scene: Scene) -> None:
-    """Exit 4, then the same command with an honest peer more: nothing of the liar's is in the file."""
+def test_wrong_bytes_do_not_survive_a_resume(scene: Scene) -> None:
+    """The first pull exits with 4. The second adds an honest peer, and its file has none of the wrong bytes."""
     leecher = scene.stage.node("leecher")
     error_of(pull(leecher, scene.oid, "--peer", scene.liar.address), 4)
     pulled(leecher, scene.oid, "--peer", scene.liar.address, "--peer", scene.seeder.address)
@@ -264,7 +267,7 @@ def test_no_room_from_the_start(scene: Scene, small_disk: Path) -> None:
 
 
 def test_the_disk_fills_in_the_middle(scene: Scene, small_disk: Path) -> None:
-    """A server need not say the size: the disk fills when it fills, and the pull goes on where it stopped."""
+    """The server sends no size, so the disk fills during the pull. The next pull resumes where it stopped."""
     leecher = scene.stage.node("leecher")
     target = str(small_disk / "got.bin")
     with plain_origin({"/model": scene.content}) as origin:
@@ -315,4 +318,4 @@ def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
     assert all(shares.values()), shares
     assert 2 * shares["narrow"] < min(shares["quick"], shares["as quick"]), shares
     seconds = float(str(summary["seconds"]))
-    assert shares["narrow"] <= 2e6 * (seconds + 1), "at rest it may have saved up a second"
+    assert shares["narrow"] <= 2e6 * (seconds + 1), "an idle limiter allows a burst of one second"

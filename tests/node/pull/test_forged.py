@@ -94,7 +94,7 @@ def for_each(scene: Scene, kinds: Iterable[str], check: Callable[[Megalfs, Manif
     assert not failed
 
 
-def test_beside_a_true_one(scene: Scene) -> None:
+def test_a_forged_manifest_beside_the_true_one(scene: Scene) -> None:
     def check(leecher: Megalfs, manifest: Manifest, forger: str) -> None:
         summary = pulled(leecher, scene.link(manifest, forger, scene.seeder.address))
         assert (leecher.directory / "got.bin").read_bytes() == scene.content
@@ -104,7 +104,7 @@ def test_beside_a_true_one(scene: Scene) -> None:
     for_each(scene, FORGERIES, check)
 
 
-def test_first(scene: Scene) -> None:
+def test_a_forged_manifest_that_arrives_first(scene: Scene) -> None:
     """If the only peer that answers lies, the pull waits for the peers that the user named, and keeps its bytes."""
 
     def check(leecher: Megalfs, manifest: Manifest, forger: str) -> None:
@@ -112,7 +112,7 @@ def test_first(scene: Scene) -> None:
             argv = [scene.link(manifest, forger), "--peer", late.address, "-o", "got.bin", "--no-discover"]
             pulling = leecher.start("--verbose", "pull", *argv, "--json")
             found_out = (f"{manifest.id} is false", f"peer {forger}: ")  # a peer without such bytes hangs up
-            wait_until(lambda: any(each in pulling.err for each in found_out), "the forger came to nothing")
+            wait_until(lambda: any(each in pulling.err for each in found_out), "the forger has failed")
             late.open()
             done = pulling.wait()
         assert done.code == 0, done.err
@@ -125,8 +125,8 @@ def test_first(scene: Scene) -> None:
     for_each(scene, ("id", "state", "splice"), check)
 
 
-def test_alone_with_the_true_bytes(scene: Scene) -> None:
-    """The manifest lies, the bytes behind it do not: they arrive, proven as a whole."""
+def test_only_a_forged_manifest_with_the_true_bytes(scene: Scene) -> None:
+    """The manifest is false, but the bytes are true. They arrive, and are proven as a whole."""
 
     def check(leecher: Megalfs, manifest: Manifest, forger: str) -> None:
         pulled(leecher, scene.link(manifest, forger))
@@ -135,7 +135,7 @@ def test_alone_with_the_true_bytes(scene: Scene) -> None:
     for_each(scene, sorted(set(FORGERIES) - SPLICED), check)
 
 
-def test_alone_with_false_bytes(scene: Scene) -> None:
+def test_only_a_forged_manifest_with_false_bytes(scene: Scene) -> None:
     def check(leecher: Megalfs, manifest: Manifest, forger: str) -> None:
         error = error_of(pull(leecher, scene.link(manifest, forger)), 4)
         assert forger in error["message"] or forger in error["rejected"]
@@ -144,8 +144,8 @@ def test_alone_with_false_bytes(scene: Scene) -> None:
     for_each(scene, sorted(SPLICED), check)
 
 
-def test_a_withheld_piece_beside_a_true_one(scene: Scene) -> None:
-    """A forged id that is never served cannot be blamed: the pull leaves that manifest when nothing comes."""
+def test_a_forged_manifest_with_a_withheld_piece_is_abandoned(scene: Scene) -> None:
+    """A forged id that is never served cannot be blamed: the pull abandons that manifest when it stalls."""
     blake3 = scene.true.blake3.copy()
     blake3[3] ^= 0xFF
     # Without states it cannot be compared with the true one beforehand; the link names it, so it goes first.
@@ -155,7 +155,7 @@ def test_a_withheld_piece_beside_a_true_one(scene: Scene) -> None:
     summary = pulled(leecher, scene.link(forged, thief.address, scene.seeder.address))
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     assert scene.seeder.address not in summary["rejected"]
-    # What both manifests name was kept: not all of it came twice.
+    # Chunks that both manifests list were kept, so the file was not fetched twice.
     assert summary["bytes_fetched"] < 1.5 * scene.true.size
 
 
@@ -167,7 +167,7 @@ def test_a_withheld_piece_of_a_true_manifest(scene: Scene) -> None:
     assert summary["rejected"] == {}
 
 
-def test_a_withheld_piece_alone(scene: Scene) -> None:
+def test_a_pull_fails_if_its_only_peer_withholds_a_piece(scene: Scene) -> None:
     thief = serve_odd(scene.stage.node("thief"), scene.model, scene.true, "withhold", 3)
     leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
     done = pull(leecher, scene.link(scene.true, thief.address))
@@ -203,7 +203,7 @@ def test_a_signature_by_a_stranger_adds_nothing(scene: Scene) -> None:
     assert summary["rejected"] == {}
 
 
-def test_a_key_that_is_named_does_not_make_a_garbage_signature_good(scene: Scene) -> None:
+def test_an_invalid_signature_of_a_trusted_key_is_ignored(scene: Scene) -> None:
     manifest, _ = scene.forger("splice")
     key = scene.stage.node("owner")
     did = key.ok("auth", "init").out.strip()
@@ -216,7 +216,7 @@ def test_a_key_that_is_named_does_not_make_a_garbage_signature_good(scene: Scene
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
 
 
-def test_a_trusted_signature_saves_the_proof_and_always_proves(scene: Scene) -> None:
+def test_a_trusted_signature_replaces_the_proof_unless_proof_is_always(scene: Scene) -> None:
     """`proof = auto` takes a trusted signature for the proof; `always` finds out that it was misused."""
     manifest, _ = scene.forger("state")
     owner = scene.stage.node("owner")
@@ -244,7 +244,7 @@ def test_a_refuted_manifest_is_remembered_as_false(scene: Scene) -> None:
 
 
 def test_a_liar_that_adopts_a_manifest_of_another_size(scene: Scene) -> None:
-    """A pointer's size rules out manifests of another one before anything is fetched."""
+    """A pointer's size rules out manifests of another size before anything is fetched."""
     short = scene.stage.node("short")
     path = short.directory / "short.bin"
     path.write_bytes(scene.content[: 3 * MIB])

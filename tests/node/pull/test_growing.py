@@ -91,7 +91,7 @@ def test_four_nodes_take_one_copy(stage: Stage) -> None:
         assert origin.sent <= COPIES_MAX * len(content)
 
 
-def test_who_reads_for_all_is_killed(stage: Stage) -> None:
+def test_another_node_takes_over_when_the_origin_reader_is_killed(stage: Stage) -> None:
     """Another node continues with the bytes that no node has. The killed node recovers what it had."""
     content = random.Random(2).randbytes(SIZE)
     with plain_origin({"/model": content}) as origin:
@@ -102,7 +102,7 @@ def test_who_reads_for_all_is_killed(stage: Stage) -> None:
 
         wait_until(lambda: origin.sent > 0.4 * SIZE, "a good part was read")
         assert origin.limiter is not None
-        origin.limiter.rate = RATE_FIRST  # what only the reader has comes again
+        origin.limiter.rate = RATE_FIRST  # bytes that only the reader has are fetched again
         wait_until(lambda: all(told(each, "bytes_verified") > 0.3 * SIZE for each in pulls), "all have most")
         reader = max(pulls, key=lambda each: told(each, "bytes_origin"))
         reader.kill()
@@ -112,8 +112,8 @@ def test_who_reads_for_all_is_killed(stage: Stage) -> None:
         assert origin.sent <= COPIES_MAX * len(content)
 
 
-def test_who_reads_for_all_has_wrong_bytes(stage: Stage) -> None:
-    """Nothing proves a byte before the end: then the liar is named, and others read the origin once more."""
+def test_an_origin_reader_with_wrong_bytes_is_reported_and_replaced(stage: Stage) -> None:
+    """No byte is proven before the end. The liar is then logged, and the other nodes read the origin again."""
     content = random.Random(3).randbytes(6 * MIB)
     wrong = bytearray(content)
     wrong[0] ^= 1
@@ -132,14 +132,14 @@ def test_who_reads_for_all_has_wrong_bytes(stage: Stage) -> None:
 
         def have_come() -> bool:
             assert false.limiter is not None
-            false.limiter.rate = (len(content) - false.sent) / 20  # as slow as may be, or others would help
+            false.limiter.rate = (len(content) - false.sent) / 20  # no slower, or other nodes would help
             return all(peers_of(each) >= 2 for each in honest)
 
-        wait_until(have_come, "the others come before the liar is done")
+        wait_until(have_come, "the others join before the liar is done")
         true.sent = 0  # as in `begin`: each node reads for itself until all have met
         false.limiter.rate, true.limiter.rate = MIB, 4 * MIB
         check_done(honest, content)
-        assert any("by the word of did:key:" in each.err for each in honest)
+        assert any("were signed by did:key:" in each.err for each in honest)
         assert true.sent <= 2.1 * len(content)
         liar.wait()
         target = liar.out_path.parent / "got.bin"
@@ -147,8 +147,8 @@ def test_who_reads_for_all_has_wrong_bytes(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("had_it", [False, True])
-def test_somebody_reads_a_file_while_it_comes_from_its_origin(tmp_path: Path, *, had_it: bool) -> None:
-    """In order, and long before the whole is proven: this node reads it itself."""
+def test_a_client_reads_a_file_while_it_arrives_from_its_origin(tmp_path: Path, *, had_it: bool) -> None:
+    """The bytes are readable in order and before the proof, since this node reads the origin itself."""
     content = random.Random(4).randbytes(6 * MIB + 5)
     target = tmp_path / "got.bin"
 
@@ -198,7 +198,7 @@ with plain_origin({{"/model": open("model", "rb").read()}}, host="0.0.0.0", port
 
 
 def test_machines_of_a_lan_find_each_other_at_an_origin(lan: Lan) -> None:
-    """Nothing is named but the web server."""
+    """The web server is the only source that the pulls name."""
     content = random.Random(5).randbytes(40 * MIB)
     web = lan["web"]
     (web.home / "model").write_bytes(content)
@@ -211,11 +211,11 @@ def test_machines_of_a_lan_find_each_other_at_an_origin(lan: Lan) -> None:
         assert pulling.wait().code == 0, pulling.err
         assert (machine.home / "model").read_bytes() == content
     sent = int(serving.out.split()[-1])
-    assert sent <= 1.6 * len(content)  # a LAN needs a second or two to tell them of each other
+    assert sent <= 1.6 * len(content)  # LAN discovery takes a second or two
 
 
-def test_who_leaves_passes_on_only_what_is_on_his_disk(tmp_path: Path) -> None:
-    """What arrives while a pull ends is not written, and must not count as here."""
+def test_a_closing_pull_offers_only_written_pieces(tmp_path: Path) -> None:
+    """Pieces that arrive while a pull ends are not written, and must not be marked as held."""
     content = random.Random(6).randbytes(48 * MIB)
 
     async def leave(origin: Origin) -> None:
@@ -234,7 +234,7 @@ def test_who_leaves_passes_on_only_what_is_on_his_disk(tmp_path: Path) -> None:
         attempt = reading._pull._attempt
         assert attempt is not None
         closing = asyncio.create_task(reading.close())
-        while not attempt._sink.is_closed():  # noqa: ASYNC110 - no event tells
+        while not attempt._sink.is_closed():  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(0)
         sent = origin.sent
 
@@ -242,7 +242,7 @@ def test_who_leaves_passes_on_only_what_is_on_his_disk(tmp_path: Path) -> None:
             threads = {thread.name for thread in threading.enumerate()}
             return origin.sent > sent + MIB or "megalfs-origin" not in threads
 
-        wait_until(has_come, "more has come, or nothing will")  # the loop stands still, as on a busy machine
+        wait_until(has_come, "more bytes or the reader's end")  # the loop stands still, as on a busy machine
         await closing
         written = attempt.partial.path.read_bytes()
         for run in attempt.driver.swarm.have.runs():

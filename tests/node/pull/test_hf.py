@@ -56,7 +56,7 @@ def folder(machine: Megalfs, name: str) -> Path:
     return machine.directory / "hf" / "hub" / f"models--acme--{name}"
 
 
-def test_into_the_cache_of_the_hubs_clients(machine: Megalfs, hub: StandInHub) -> None:
+def test_a_model_is_pulled_into_the_hub_cache(machine: Megalfs, hub: StandInHub) -> None:
     done = machine.ok("pull", "hf://acme/minilm", "--no-discover")
     commit = hub.repositories["models/acme/minilm"].commit
     cache = folder(machine, "minilm")
@@ -73,7 +73,7 @@ def test_into_the_cache_of_the_hubs_clients(machine: Megalfs, hub: StandInHub) -
     assert hub.bytes_sent == sent
 
 
-def test_what_the_hubs_clients_have_comes_no_second_time(tmp_path: Path, hub: StandInHub) -> None:
+def test_an_intact_cached_file_is_not_downloaded_again(tmp_path: Path, hub: StandInHub) -> None:
     home, weights = tmp_path / "cia", hub.repositories["models/acme/minilm"].files["model.safetensors"]
     blobs = home / ".cache/huggingface/hub/models--acme--minilm/blobs"
     machine = Megalfs(home, environ={"HF_ENDPOINT": hub.url})
@@ -87,7 +87,7 @@ def test_what_the_hubs_clients_have_comes_no_second_time(tmp_path: Path, hub: St
     assert (blobs / weights.etag).read_bytes() == WEIGHTS
 
 
-def test_a_part_of_it_into_a_directory(machine: Megalfs, hub: StandInHub) -> None:
+def test_part_of_a_model_is_pulled_into_a_directory(machine: Megalfs, hub: StandInHub) -> None:
     machine.ok("pull", "hf://acme/minilm@refs/pr/1/onnx", "-o", "here/model", "--no-discover")
     found = {
         str(path.relative_to(machine.directory / "here/model"))
@@ -103,7 +103,7 @@ def test_a_part_of_it_into_a_directory(machine: Megalfs, hub: StandInHub) -> Non
     assert not (machine.directory / "here/model/model.safetensors").exists()
 
 
-def test_gated_files_stay_with_who_was_let_in(tmp_path: Path, machine: Megalfs, hub: StandInHub) -> None:
+def test_gated_files_are_not_served_to_strangers(tmp_path: Path, machine: Megalfs, hub: StandInHub) -> None:
     refused = machine.run("pull", "hf://acme/gated", "--no-discover")
     assert (refused.code, "HF_TOKEN" in refused.err) == (7, True), refused.err
     reader = machine_of(tmp_path / "bob", hub, HF_TOKEN=READER)
@@ -121,7 +121,9 @@ def test_gated_files_stay_with_who_was_let_in(tmp_path: Path, machine: Megalfs, 
     )
 
 
-def test_neighbours_have_it_already(tmp_path: Path, machine: Megalfs, hub: StandInHub) -> None:
+def test_weights_are_fetched_from_a_peer_that_has_them(
+    tmp_path: Path, machine: Megalfs, hub: StandInHub
+) -> None:
     machine.ok("pull", "hf://acme/minilm", "--no-discover")
     node, sent = machine.serve("node", "start"), hub.bytes_sent
     other = machine_of(tmp_path / "bob", hub)
@@ -139,7 +141,7 @@ def test_a_node_answers_while_the_hub_is_away(tmp_path: Path, machine: Megalfs, 
     machine.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
     gateway = {"HF_ENDPOINT": f"http://{machine.serve('node', 'start').address}"}
     machine.environ |= gateway
-    machine.ok("pull", "hf://acme/minilm", "--no-discover")  # the node hears what the Hub says of it
+    machine.ok("pull", "hf://acme/minilm", "--no-discover")  # the node caches the Hub's answers
     hub.is_down = True
     other = Megalfs(tmp_path / "bob", environ=gateway)
     try:
@@ -149,7 +151,7 @@ def test_a_node_answers_while_the_hub_is_away(tmp_path: Path, machine: Megalfs, 
     assert {path: (other.directory / "here" / path).read_bytes() for path in FILES} == FILES
 
 
-def test_what_there_is_not(machine: Megalfs) -> None:
+def test_missing_repositories_revisions_and_files_are_reported(machine: Megalfs) -> None:
     for target, code in (
         ("hf://acme/nothing", 7),
         ("hf://acme/minilm@v9", 3),
@@ -176,19 +178,19 @@ def test_what_there_is_not(machine: Megalfs) -> None:
         ("hf://gpt2@main/config.json", ("models", "gpt2", "main", "config.json")),
     ],
 )
-def test_how_a_target_is_read(text: str, expected: tuple[str, str, str, str]) -> None:
+def test_targets_are_parsed(text: str, expected: tuple[str, str, str, str]) -> None:
     kind, name, revision, pattern = expected
     assert HfTarget.parse(text) == HfTarget(HfRepo(kind, name), revision, pattern)  # type: ignore[arg-type]
 
 
-def test_no_target() -> None:
+def test_malformed_targets_are_rejected() -> None:
     for text in ("hf://", "hf://a/../b", "hf://a/b@"):
         with pytest.raises(UsageError):
             HfTarget.parse(text)
 
 
 @pytest.mark.parametrize("layout", ["shared", "moved", "read-only", "without links"])
-def test_a_model_is_whole_whatever_clients_wrote_it(tmp_path: Path, hub: StandInHub, layout: str) -> None:
+def test_a_cached_model_is_reused_in_every_cache_layout(tmp_path: Path, hub: StandInHub, layout: str) -> None:
     repository = hub.repositories["models/acme/minilm"]
     cache = tmp_path / "hf" / "hub"
     snapshot = fill_cache(cache, "acme/minilm", repository, is_shared=layout == "shared")
@@ -274,7 +276,7 @@ def test_another_pull_creates_the_targets_meanwhile(
 
 
 def pull(root: Path, target: str, options: PullOptions, **settings: Any) -> PullSummary:
-    """In this process."""
+    """Runs a pull in this process."""
 
     async def work(store: Store) -> PullSummary:
         return await run_pull(

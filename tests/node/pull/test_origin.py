@@ -48,7 +48,7 @@ def test_no_manifest_anywhere(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("template", ["/by/{oid}", "/by/{name}", "/by/"])
-def test_where_a_blob_lies_at_an_origin(scene: Scene, template: str) -> None:
+def test_origin_url_templates_are_expanded(scene: Scene, template: str) -> None:
     files = {f"/by/{scene.oid}": scene.content, "/by/model.safetensors": scene.content}
     leecher = scene.stage.node("template")
     link = scene.link.partition(",")[0] + ",name=model.safetensors"
@@ -59,7 +59,7 @@ def test_where_a_blob_lies_at_an_origin(scene: Scene, template: str) -> None:
 
 
 def test_a_manifest_from_a_peer(scene: Scene) -> None:
-    """Both are sources; what the peer brings is not asked of the origin."""
+    """Both are sources; pieces from the peer are not requested from the origin."""
     leecher = scene.stage.node("both")
     with plain_origin({"/model": scene.content}) as origin:
         summary = pulled(leecher, scene.link, "--origin", origin.url("/model"))
@@ -83,7 +83,7 @@ def test_a_server_without_range_is_used_beside_a_slow_peer(scene: Scene) -> None
 
 
 def test_a_manifest_known_here_and_only_an_origin(scene: Scene) -> None:
-    """A file that was lost since: its manifest is still in the root, so damage costs chunks, not the file."""
+    """The file was deleted, but its manifest is still in the root. So damage costs chunks, not the file."""
     leecher = scene.stage.node("manifest here")
     pulled(leecher, scene.link)
     (leecher.directory / "got.bin").unlink()
@@ -96,7 +96,7 @@ def test_a_manifest_known_here_and_only_an_origin(scene: Scene) -> None:
 @pytest.mark.parametrize("has_manifest", [True, False])
 @pytest.mark.parametrize("oddity", ["no range", "once 503", "once 429", "truncated once", "signed", "resets"])
 def test_oddities_that_cost_nothing(scene: Scene, oddity: str, *, has_manifest: bool) -> None:
-    """Connections that break, URLs that expire: nothing comes twice, whether chunks are known or not."""
+    """Broken connections and expired URLs cause no second download, with or without a manifest."""
     leecher = scene.stage.node(oddity)
     if has_manifest:
         pulled(leecher, scene.link)
@@ -144,7 +144,7 @@ def test_oddities_alone(scene: Scene, oddity: str, code: int) -> None:
     assert not (leecher.directory / "got.bin").exists()
 
 
-def test_other_bytes(scene: Scene) -> None:
+def test_an_origin_with_wrong_bytes_is_rejected(scene: Scene) -> None:
     leecher = scene.stage.node("other bytes")
     with plain_origin({"/model": scene.content[::-1]}) as origin:
         error = error_of(pull(leecher, scene.oid, "--origin", origin.url("/model")), 4)
@@ -172,7 +172,7 @@ def test_a_redirect_to_another_host_gets_no_credentials(scene: Scene) -> None:
         reach.name([front.url("/")])
         argv = [scene.oid, "--origin", front.url("/x")]
         pull(scene.stage.node("not redirected"), *argv, "--wait-peers", "1")
-        # a redirect does not lead to what listens on this machine, but to nodes of this user
+        # a redirect to this machine is followed only to a node of this user
         assert not real.asked
         marks.callback(reach.listening(int(real.address.partition(":")[2])))
         front.asked.clear()
@@ -190,7 +190,7 @@ def test_a_redirect_to_another_host_gets_no_credentials(scene: Scene) -> None:
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
 
 
-def test_a_server_that_closes_idle_connections_without_a_word() -> None:
+def test_a_server_that_silently_closes_idle_connections() -> None:
     from megalfs.net import reach
     from megalfs.net.webseed import Origin
 
@@ -204,7 +204,7 @@ def test_a_server_that_closes_idle_connections_without_a_word() -> None:
         origin.close()
 
 
-def test_a_slow_server_gives_signs_of_life() -> None:
+def test_a_slow_server_reports_progress_within_a_piece() -> None:
     """Progress comes long before a piece is whole, or the origin would seem silent and be asked again."""
     from megalfs.net import reach
     from megalfs.net.limiter import RateLimiter
@@ -215,7 +215,7 @@ def test_a_slow_server_gives_signs_of_life() -> None:
     class Held(RateLimiter):
         def wait(self, count: int, stop: threading.Event) -> None:
             self.asked = getattr(self, "asked", 0) + 1
-            assert self.asked == 1 or heard.wait(10), "a block has come, and nobody has said so"
+            assert self.asked == 1 or heard.wait(10), "a block arrived, but was not reported"
 
     content = bytes(128 << 10)
     with plain_origin({"/model": content}) as server:
@@ -227,7 +227,7 @@ def test_a_slow_server_gives_signs_of_life() -> None:
         origin.close()
 
 
-def test_what_nobody_waits_for_any_more_is_not_read() -> None:
+def test_cancelled_runs_are_not_read() -> None:
     from megalfs.core.bitfield import Run
     from megalfs.core.growing import Growing
     from megalfs.core.signing import SigningKey
@@ -333,7 +333,7 @@ def test_a_proxy_is_named_when_it_refuses(scene: Scene) -> None:
         (" , ", [], ["models.example"]),
     ],
 )
-def test_who_is_reached_without_the_proxy(entry: str, hosts: list[str], others: list[str]) -> None:
+def test_no_proxy_entries_select_the_direct_hosts(entry: str, hosts: list[str], others: list[str]) -> None:
     from urllib.parse import urlsplit
 
     from megalfs.net.proxy import Proxy

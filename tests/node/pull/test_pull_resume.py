@@ -1,4 +1,4 @@
-"""What was verified once is not fetched again: after kill -9, in two pulls at once, from an older version."""
+"""Verified bytes are not fetched again: after kill -9, in two pulls at once, from an older version."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ SEED = 20_261_121
 
 @dataclass(frozen=True)
 class Scene:
-    """A model on a seeder that is quick and on one that is limited."""
+    """A model on a fast seeder and on a rate-limited seeder."""
 
     stage: Stage
     model: Path
@@ -70,7 +70,7 @@ def start(node: Megalfs, *argv: object) -> Running:
 
 
 def verified(pulling: Running) -> int:
-    """What the last whole progress object says."""
+    """The verified bytes in the last complete progress object."""
     return max((int(str(r.get("bytes_verified", 0))) for r in pulling.records), default=0)
 
 
@@ -100,7 +100,7 @@ def test_kill_at_a_random_moment(scene: Scene, seed: int) -> None:
 
 
 def test_a_kill_with_a_part_of_most_chunks(scene: Scene) -> None:
-    """A seeder of several gives each a part here and a part there: few chunks are whole, the others count too."""
+    """A seeder with several leechers scatters parts among them. Parts of incomplete chunks are kept too."""
     seeder = scene.stage.node("of three").serve("seed", scene.model, "--limit-up", "6M")
     nodes = [scene.stage.node(f"leecher {number}") for number in range(3)]
     pulls = [start(node, scene.oid, "--peer", seeder.address) for node in nodes]
@@ -205,11 +205,11 @@ def test_a_lost_source_is_waited_for_longer_than_a_first_one(scene: Scene) -> No
     assert is_right(scene, node)
 
 
-def test_git_does_not_take_a_partial(scene: Scene) -> None:
+def test_git_ignores_partials(scene: Scene) -> None:
     node = scene.stage.node("work tree")
     for command in (["init", "-q", "."], ["worktree", "add", "-q", "--orphan", "-b", "two", "linked"]):
         if subprocess.run(["git", *command], cwd=node.directory, check=False, capture_output=True).returncode:
-            continue  # a git that knows no --orphan
+            continue  # this git has no --orphan
         tree = node.directory / "linked" if command[0] == "worktree" else node.directory
         pulling = node.start(
             "pull", scene.oid, *scene.slow, "-o", tree / "got.bin", "--no-discover", "--json"
@@ -231,7 +231,7 @@ def test_a_garbage_sidecar(scene: Scene) -> None:
     state.write_bytes(Random(SEED).randbytes(state.stat().st_size))
     summary = pulled(node, scene.oid, *scene.quick)
     assert (node.directory / "got.bin").read_bytes() == scene.content
-    del summary, before  # whose partial it was cannot be known for 30 s, so it may be left to `gc`
+    del summary, before  # the partial's owner is unknown for 30 s, so it may be left to `gc`
 
 
 def test_bytes_of_the_partial_that_changed(scene: Scene) -> None:
@@ -264,7 +264,7 @@ def test_two_pulls_of_one_target_from_two_roots(scene: Scene) -> None:
 
 
 def test_a_kill_under_a_manifest_and_only_an_origin_left(scene: Scene) -> None:
-    """The manifest was noted, so the origin is asked for what is missing."""
+    """The manifest was stored, so the origin is asked only for the missing chunks."""
     node = scene.stage.node("origin left")
     before = interrupted(scene, node, at=8 * MIB)
     with plain_origin({"/model": scene.content}) as origin:
@@ -276,7 +276,7 @@ def test_a_kill_under_a_manifest_and_only_an_origin_left(scene: Scene) -> None:
 
 @pytest.mark.parametrize("oddity", ["no range", "wrong range"])
 def test_only_a_server_without_ranges_is_left(scene: Scene, oddity: str) -> None:
-    """It sends the whole once more; what was verified is neither written again nor lost."""
+    """The server sends the whole file again. Verified bytes are neither rewritten nor lost."""
     node = scene.stage.node("whole only")
     interrupted(scene, node, at=8 * MIB)
     with plain_origin({"/model": scene.content}) as origin:
@@ -328,7 +328,9 @@ def test_an_older_version_that_was_published(scene: Scene, newer: tuple[bytes, s
     assert litter(node.directory) == []
 
 
-def test_an_older_version_that_nobody_knows(scene: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
+def test_an_unindexed_older_version_is_reused_with_force(
+    scene: Scene, newer: tuple[bytes, str, tuple[str, str]]
+) -> None:
     content, oid, peer = newer
     node = scene.stage.node("older unknown")
     target = node.directory / "got.bin"
@@ -352,7 +354,7 @@ def test_chunks_of_another_file_are_reused(scene: Scene, newer: tuple[bytes, str
 
 
 def test_a_reused_file_that_changed_since(scene: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
-    """What the index promises is hashed on the way: a flipped byte costs a chunk, not the pull."""
+    """Reused chunks are hashed while they are copied: a flipped byte costs a chunk, not the pull."""
     content, oid, peer = newer
     node = scene.stage.node("changed file")
     other = node.directory / "other.bin"

@@ -1,4 +1,4 @@
-"""Leechers help each other while they pull, by trackers and without being reachable; and what a pull says meanwhile."""
+"""Leechers help each other, through trackers and even when unreachable. Also covers a pull's progress output."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_second_leecher_gets_pieces_from_the_first(scene: Scene) -> None:
     assert from_others(done, scene.seeder) > MIB
 
 
-def test_who_cannot_be_reached_serves_over_what_it_dialled(scene: Scene) -> None:
+def test_an_unreachable_leecher_serves_over_its_outgoing_connection(scene: Scene) -> None:
     """The first does not listen at all; it dials the second, which gets pieces over that connection."""
     hidden, open_ = scene.stage.node("hidden"), scene.stage.node("open")
     port = free_port()
@@ -110,14 +110,14 @@ def test_two_leechers_that_never_meet(scene: Scene) -> None:
 
 
 def verified(pulling: Running) -> int:
-    """What the last whole progress object says."""
+    """The verified bytes in the last complete progress object."""
     return max((int(str(r.get("bytes_verified", 0))) for r in pulling.records), default=0)
 
 
-# What a pull says.
+# The output of a pull.
 
 
-def test_json_comes_twice_a_second_and_flushed(scene: Scene) -> None:
+def test_json_progress_is_flushed_twice_a_second(scene: Scene) -> None:
     node = scene.stage.node("json")
     pulling = start(scene, node, scene.link)
     times: list[float] = []
@@ -142,7 +142,7 @@ def test_json_comes_twice_a_second_and_flushed(scene: Scene) -> None:
     assert set(by_peer) == {scene.seeder.address}
 
 
-def test_a_line_on_a_pipe_and_one_at_the_end(scene: Scene) -> None:
+def test_piped_output_is_plain_lines_with_a_final_summary(scene: Scene) -> None:
     node = scene.stage.node("lines")
     done = node.ok("pull", scene.quick.link, "-o", "got.bin", "--no-discover")
     assert done.out == f"{node.directory / 'got.bin'}\n"
@@ -153,11 +153,11 @@ def test_a_line_on_a_pipe_and_one_at_the_end(scene: Scene) -> None:
     assert "\x1b" not in done.err
 
 
-def test_quiet_says_nothing(scene: Scene) -> None:
+def test_quiet_prints_nothing_to_stderr(scene: Scene) -> None:
     node = scene.stage.node("quiet")
     assert node.ok("pull", scene.quick.link, "-o", "got.bin", "--no-discover", "-q").err == ""
 
 
-def test_no_share_serves_nobody(scene: Scene) -> None:
+def test_a_pull_succeeds_with_no_share(scene: Scene) -> None:
     node = scene.stage.node("no share")
     assert pulled(node, scene.quick.link, "--no-share")["bytes_fetched"] >= len(scene.content)

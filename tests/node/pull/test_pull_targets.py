@@ -123,7 +123,7 @@ def test_a_pointer_with_the_wrong_size_is_not_filled(scene: Scene) -> None:
     assert litter(leecher.directory) == []
 
 
-def test_one_unknown_name_of_several_does_not_keep_back_the_others(scene: Scene) -> None:
+def test_one_unknown_name_does_not_stop_the_other_targets(scene: Scene) -> None:
     leecher = scene.stage.node("one unknown")
     work = leecher.directory / "work"
     work.mkdir()
@@ -136,7 +136,7 @@ def test_one_unknown_name_of_several_does_not_keep_back_the_others(scene: Scene)
     assert (work / scene.oid("tiny.json")).read_bytes() == scene.contents["tiny.json"]
     lines = [line for line in leecher.run(*argv).err.splitlines() if "nobody-knows-this" in line]
     assert len([line for line in lines if line.startswith("megalfs: nobody-knows-this: ")]) == 1
-    # Nothing at all: the failure's own code.
+    # If every target fails, the exit code is that of the failure.
     assert leecher.run("pull", "no-such", "nor-this", *scene.peer, "--no-discover").code == 3
 
 
@@ -160,7 +160,7 @@ def test_a_tree_is_recreated(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("dest", [None, "got"])
-def test_the_oid_of_a_tree_alone_brings_its_files(scene: Scene, dest: str | None) -> None:
+def test_the_bare_oid_of_a_tree_pulls_its_files(scene: Scene, dest: str | None) -> None:
     leecher, oid = scene.stage.node(f"bare tree {dest}"), scene.oid("sharded")
     for _ in range(2):
         leecher.ok("pull", oid, *scene.peer, "--no-discover", *(() if dest is None else ("-o", dest)))
@@ -191,8 +191,8 @@ def test_a_tree_names_the_x_bits_of_equal_files(new_node: Callable[[str], Megalf
     assert leecher.ok("verify").out.count("ok") == leecher.ok("verify").out.count("\n") == 7
 
 
-def test_a_tree_that_was_begun_at_dest_goes_on_there(new_node: Callable[[str], Megalfs]) -> None:
-    """The first run makes DEST; for the second one it is a directory that exists, but not one to pull into."""
+def test_an_interrupted_tree_resumes_at_dest(new_node: Callable[[str], Megalfs]) -> None:
+    """The first run creates DEST. The second run must reuse it, and not create the tree inside it."""
     node, leecher = new_node("publisher"), new_node("leecher")
     (node.directory / "tree").mkdir()
     (node.directory / "tree" / "model.bin").write_bytes(model_bytes(6 * MIB))
@@ -225,7 +225,7 @@ def test_a_tree_goes_to_dest_whatever_a_dead_run_left(scene: Scene, stands: str)
         assert found - set(litter(got)) == {"config.json", "nothing", "run.sh", "weights/one.safetensors"}
 
 
-def test_a_new_version_takes_away_what_the_old_one_had(new_node: Callable[[str], Megalfs]) -> None:
+def test_a_new_version_removes_unedited_files_of_the_old_one(new_node: Callable[[str], Megalfs]) -> None:
     node, leecher = new_node("publisher"), new_node("leecher")
     tree, got = node.directory / "bert", leecher.directory / "bert"
     tree.mkdir()
@@ -253,8 +253,8 @@ def test_a_new_version_takes_away_what_the_old_one_had(new_node: Callable[[str],
     assert leecher.run("pull", "bert", "--no-discover").code == 3
 
 
-def test_a_tree_is_not_spilt_among_other_things(scene: Scene) -> None:
-    """What a stranger calls `bin` would land among the user's own programs."""
+def test_a_tree_is_not_merged_into_an_unrelated_directory(scene: Scene) -> None:
+    """A stranger's tree named `bin` would land among the user's own programs."""
     leecher = scene.stage.node("bin")
     (leecher.directory / "bin").mkdir()
     (leecher.directory / "bin" / "tool").write_text("mine")
@@ -266,7 +266,7 @@ def test_a_tree_is_not_spilt_among_other_things(scene: Scene) -> None:
     assert (leecher.directory / "bin" / "run.sh").exists()
 
 
-def test_a_tree_where_a_file_stands(scene: Scene) -> None:
+def test_a_tree_does_not_replace_a_file(scene: Scene) -> None:
     leecher = scene.stage.node("tree on a file")
     (leecher.directory / "got").write_bytes(b"mine")
     error = error_of(pull(leecher, str(scene.records["sharded"]["link"]), *scene.peer, target="got"), 2)
@@ -274,7 +274,7 @@ def test_a_tree_where_a_file_stands(scene: Scene) -> None:
     assert (leecher.directory / "got").read_bytes() == b"mine"
 
 
-def test_a_name_that_no_file_can_have(scene: Scene) -> None:
+def test_an_overlong_name_is_a_usage_error(scene: Scene) -> None:
     leecher = scene.stage.node("long name")
     error_of(pull(leecher, scene.oid("tiny.json"), *scene.peer, target="n" * 256), 2)
     error_of(pull(leecher, "n" * 256, *scene.peer), 2)
@@ -294,7 +294,7 @@ def test_missing_parent_directories_are_made(
 
 
 @pytest.mark.parametrize("name", ["tiny.json", "sharded"])
-def test_a_stranger_chooses_no_name_with_a_dot(scene: Scene, name: str) -> None:
+def test_a_link_cannot_choose_a_dot_file_name(scene: Scene, name: str) -> None:
     """Programs obey ~/.profile and ~/.ssh, so the user must give such a name explicitly."""
     leecher = scene.stage.node("dot")
     link = str(scene.records[name]["link"]).replace(f"name={name}", "name=.profile")
@@ -307,7 +307,7 @@ def test_a_stranger_chooses_no_name_with_a_dot(scene: Scene, name: str) -> None:
 
 
 @pytest.mark.parametrize("path", [".git/config", "sub/GIT~1/config"])
-def test_a_tree_brings_no_repository(scene: Scene, path: str) -> None:
+def test_a_tree_with_a_git_directory_is_rejected(scene: Scene, path: str) -> None:
     node, leecher = scene.stage.node("evil"), scene.stage.node("victim")
     line = f"{scene.oid('tiny.json')} {len(scene.contents['tiny.json'])} - {path}\n"
     (node.directory / "tree").write_text(f"megalfs tree 1\n{line}")
@@ -361,7 +361,7 @@ def test_a_file_that_is_not_there(scene: Scene, target: str) -> None:
     assert error_of(done, 3)["message"] == f"no such file: '{target}'"
 
 
-def test_what_is_done_of_several_is_said(scene: Scene) -> None:
+def test_a_partly_failed_pull_lists_the_finished_files(scene: Scene) -> None:
     leecher = scene.stage.node("some of several")
     oids = ["0" * 64, scene.oid("tiny.json")]
     path = str(leecher.directory / oids[1])
@@ -372,11 +372,11 @@ def test_what_is_done_of_several_is_said(scene: Scene) -> None:
             assert done.records[-1]["files"] == [{"oid": oids[1], "path": path, "size": 15}]
         else:
             assert done.out == f"{path}\n"
-            assert f"{oids[0]} is at none of the peers asked (1)" in done.err
+            assert f"none of the peers asked (1) has {oids[0]}" in done.err
 
 
 @pytest.mark.parametrize("target", ["README", "0" * 63, "megalfs:123"])
-def test_what_is_no_target(scene: Scene, target: str) -> None:
+def test_invalid_targets_are_rejected(scene: Scene, target: str) -> None:
     leecher = scene.stage.node("no target")
     (leecher.directory / "README").write_text("not a pointer\n")
     done = leecher.run("pull", target, *scene.peer, "--no-discover", "--json")
@@ -388,7 +388,7 @@ def test_what_is_no_target(scene: Scene, target: str) -> None:
 
 @dataclass(frozen=True)
 class Names:
-    """Two publishers that signed the same name for different files, and a tracker that heard of one."""
+    """Two publishers that signed the same name for different files, and a tracker that knows one of them."""
 
     one: Running
     one_key: str
@@ -434,7 +434,7 @@ def test_a_name_from_a_peer_that_the_user_named(scene: Scene, names: Names) -> N
 def test_a_name_from_a_tracker_needs_its_key(scene: Scene, names: Names) -> None:
     argv = ["--tracker", f"http://{names.tracker.address}"]
     leecher = scene.stage.node("name by tracker")
-    assert names.one_key in error_of(pull_name(leecher, *argv), 10)["message"]  # what there is to accept
+    assert names.one_key in error_of(pull_name(leecher, *argv), 10)["message"]  # the key to accept
     assert not (leecher.directory / "got.bin").exists()
     done = pull_name(leecher, *argv, "--key", names.one_key)
     assert done.code == 0, done.err
@@ -495,13 +495,13 @@ def test_an_expired_name(scene: Scene) -> None:
     assert "expired" in error["message"]
 
 
-def test_a_name_nobody_knows(scene: Scene) -> None:
+def test_an_unknown_name_is_reported(scene: Scene) -> None:
     error_of(pull(scene.stage.node("no name"), "nobody/knows", *scene.peer), 3)
     error_of(pull(scene.stage.node("no peer"), "nobody/knows", "--peer", "127.0.0.1:9"), 5)
 
 
 def test_a_named_tree_after_an_interrupted_pull(scene: Scene) -> None:
-    """The directory is there already, without a pointer in it: the same command goes on with the name."""
+    """The directory is there already, without a pointer in it: the same command resumes by the name."""
     node = scene.stage.node("tree publisher")
     tree = node.directory / "sharded"
     tree.mkdir()
@@ -530,14 +530,14 @@ def test_an_unknown_file_is_kept_without_force(scene: Scene) -> None:
     assert target.read_bytes() == scene.contents["tiny.json"]
 
 
-def test_what_was_pulled_is_replaced_without_force(scene: Scene) -> None:
+def test_a_pulled_file_is_replaced_without_force(scene: Scene) -> None:
     leecher = scene.stage.node("pulled before")
     pulled(leecher, scene.oid("tiny.json"), *scene.peer)
     pulled(leecher, scene.oid("one-chunk.bin"), *scene.peer)
     assert (leecher.directory / "got.bin").read_bytes() == scene.contents["one-chunk.bin"]
 
 
-def test_what_was_edited_since_is_kept(scene: Scene) -> None:
+def test_a_file_edited_after_its_pull_is_kept(scene: Scene) -> None:
     leecher = scene.stage.node("edited")
     pulled(leecher, scene.oid("tiny.json"), *scene.peer)
     with (leecher.directory / "got.bin").open("ab") as file:
@@ -549,10 +549,10 @@ def test_what_was_edited_since_is_kept(scene: Scene) -> None:
 def test_a_right_file_costs_no_network(scene: Scene) -> None:
     leecher = scene.stage.node("right file")
     (leecher.directory / "got.bin").write_bytes(scene.contents["model.safetensors"])
-    nobody = ["--peer", "127.0.0.1:9"]
-    summary = pulled(leecher, scene.oid("model.safetensors"), *nobody)
+    dead_peer = ["--peer", "127.0.0.1:9"]
+    summary = pulled(leecher, scene.oid("model.safetensors"), *dead_peer)
     assert summary["bytes_fetched"] == 0
-    assert pulled(leecher, scene.oid("model.safetensors"), *nobody)["bytes_fetched"] == 0
+    assert pulled(leecher, scene.oid("model.safetensors"), *dead_peer)["bytes_fetched"] == 0
 
 
 def test_a_blob_on_this_disk_costs_no_network_and_shares_no_inode(scene: Scene) -> None:
@@ -569,14 +569,16 @@ def test_a_blob_on_this_disk_costs_no_network_and_shares_no_inode(scene: Scene) 
 
 
 def make_symlink(path: Path) -> None:
-    """To a file that must not be touched."""
+    """Creates a symlink to a file that must not be touched."""
     (path.parent / "precious").write_bytes(b"precious")
     path.symlink_to(path.parent / "precious")
 
 
 @pytest.mark.parametrize("force", [[], ["--force"]], ids=["", "force"])
 @pytest.mark.parametrize("make", [make_symlink, os.mkfifo, Path.mkdir], ids=["symlink", "fifo", "directory"])
-def test_what_is_never_replaced(scene: Scene, make: Callable[[Path], None], force: list[str]) -> None:
+def test_symlinks_fifos_and_directories_are_never_replaced(
+    scene: Scene, make: Callable[[Path], None], force: list[str]
+) -> None:
     leecher = scene.stage.node("never replaced")
     target = leecher.directory / "got.bin"
     make(target)
@@ -613,7 +615,7 @@ def test_a_symlink_is_kept_when_the_blob_lies_on_this_disk(scene: Scene, force: 
 
 
 def test_holes_stay_holes(new_node: Callable[[str], Megalfs]) -> None:
-    """A sparse file takes as little on the other side, whether its chunks are known or not."""
+    """A pulled sparse file stays sparse, with or without a manifest."""
     node = new_node("publisher")
     path = node.directory / "sparse.bin"
     with path.open("wb") as file:

@@ -64,7 +64,7 @@ def test_a_cluster_starts_from_a_bucket(new_node: Callable[[str], Megalfs], s3: 
     gpus[0].ok("keep", "m")  # looks at once
     for gpu in gpus:
         config = gpu.root / "models" / "m" / "sub" / "config.json"
-        wait_until(lambda config=config: config.read_text() == "2", "the others hear of it by the tracker")
+        wait_until(lambda config=config: config.read_text() == "2", "the others learn of it from the tracker")
     store.ok("unpublish", "m", "--to", URL)
     wait_until(lambda: "withdrawn" in gpus[0].ok("keep", "m").err, "the bucket has the withdrawal")
     assert not any(each["held"] for each in store.ok("ls", "--json").records), (
@@ -98,14 +98,14 @@ def test_a_bucket_that_others_filled(megalfs: Megalfs, s3: str) -> None:
     assert (megalfs.directory / "model.bin").read_bytes() == data
 
 
-def test_an_endpoint_that_is_away_is_named(megalfs: Megalfs) -> None:
+def test_an_unreachable_endpoint_is_reported(megalfs: Megalfs) -> None:
     endpoint = f"http://127.0.0.1:{free_port()}"
     megalfs.environ |= KEYS | {"AWS_ENDPOINT_URL": endpoint}
     key = megalfs.ok("auth", "init").out.split()[0]
     assert f"cannot reach {endpoint}" in megalfs.run("pull", "m", "--key", key, "--origin", URL).err
 
 
-def test_what_changes_while_it_is_sent_is_not_there(
+def test_an_upload_with_wrong_bytes_leaves_no_object(
     s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in (KEYS | {"AWS_ENDPOINT_URL": s3}).items():
@@ -143,7 +143,7 @@ class Instance(BaseHTTPRequestHandler):
         """Logs nothing."""
 
 
-def test_the_role_of_an_instance_opens_it(megalfs: Megalfs, s3: str) -> None:
+def test_an_instance_role_grants_access_to_the_bucket(megalfs: Megalfs, s3: str) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), Instance) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         endpoint = f"http://127.0.0.1:{server.server_port}"

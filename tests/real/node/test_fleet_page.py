@@ -17,7 +17,7 @@ __all__ = ["lan"]
 HOSTILE = "<img/src=x/onerror=document.title=1>"
 
 
-def test_names_of_others_are_text_on_the_page(megalfs: Megalfs) -> None:
+def test_strings_from_other_machines_are_shown_as_plain_text(megalfs: Megalfs) -> None:
     kept = Kept(name=HOSTILE, path=HOSTILE, state="failed", why=HOSTILE)
     disk = Disk(path=HOSTILE, total=100, free=1, ours=1)
     state = MachineState(name=HOSTILE, at=HOSTILE, rack=HOSTILE, kept=(kept,), disk=disk)
@@ -31,7 +31,7 @@ def test_names_of_others_are_text_on_the_page(megalfs: Megalfs) -> None:
     assert page.title != "1"
 
 
-def test_the_page_fits_desks_and_phones(megalfs: Megalfs) -> None:
+def test_the_page_fits_desktop_and_phone_screens(megalfs: Megalfs) -> None:
     """In light and dark mode. The screenshots stay in the test's directory, for work on the page."""
     for name in ("llama-4-scout", "minilm"):
         (megalfs.directory / name).write_bytes(name.encode() * 1_000_000)
@@ -47,7 +47,7 @@ def test_the_page_fits_desks_and_phones(megalfs: Megalfs) -> None:
                 f"http://{node.address}/", megalfs.directory, until="1 needs you",
                 width=width, is_dark=is_dark, picture=picture,
             )  # fmt: skip
-            assert page.width <= width, "nothing is beside the window"
+            assert page.width <= width, "nothing overflows the window"
             assert not page.faults
             assert (megalfs.directory / picture).stat().st_size > 5000
             papers.append(page.paper)

@@ -102,7 +102,9 @@ def table(user: Machine, path: str) -> Reply:
     return request(user, 7427, f"GET /v1/registry/{path}")
 
 
-def test_the_page(isolated: Lan, bitcoin: Bitcoin, watcher: Callable[[str], Machine]) -> None:
+def test_the_commands_of_the_docs_page_work(
+    isolated: Lan, bitcoin: Bitcoin, watcher: Callable[[str], Machine]
+) -> None:
     share(ann := watcher("ann"))
     ann.start("megalfs node start", until="ctrl-c")
     watcher("bob")

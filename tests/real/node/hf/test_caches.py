@@ -1,4 +1,4 @@
-"""Caches that real clients of the Hub wrote: megalfs finds the models there, and the clients go on undisturbed."""
+"""Caches that real clients of the Hub wrote: megalfs finds the models there, and the clients keep working."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def upstream() -> Iterator[StandInHub]:
 
 
 @pytest.mark.parametrize("version", ["2.x", "0.36"])
-def test_what_clients_downloaded_is_here(tmp_path: Path, upstream: StandInHub, version: str) -> None:
+def test_models_that_clients_downloaded_are_found(tmp_path: Path, upstream: StandInHub, version: str) -> None:
     """Version 2 takes large files by Xet, which this node speaks, and shares them between models behind symlinks."""
     home, made = tmp_path / "ann", []
     settings = {"MEGALFS_HUB_UPSTREAM": upstream.url, "HF_ENDPOINT": upstream.url}

@@ -1,4 +1,4 @@
-"""The Hub's own clients, unmodified, get their models from a node: HF_ENDPOINT is all that they are told."""
+"""The Hub's own clients, unmodified, get their models from a node: only HF_ENDPOINT is set."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ Cluster = Callable[..., list[tuple[Running, HfClient]]]
 
 @pytest.fixture
 def new_gateway(tmp_path: Path, upstream: StandInHub) -> Iterator[NewGateway]:
-    """Starts a node on a machine of its own, for a user whose clients are of a version."""
+    """Starts a node on a machine of its own, and returns it with a client of the given version."""
     made: list[Megalfs] = []
 
     def make(name: str = "ann", version: str = "2.x", **settings: str) -> tuple[Running, HfClient]:
@@ -83,7 +83,7 @@ def cluster(new_gateway: NewGateway, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def snapshot(client: HfClient, name: str = "acme/minilm") -> dict[str, bytes]:
-    """What a client shows its user of the only commit that it has."""
+    """The files of the only commit in a client's cache."""
     (found,) = (client.cache / f"models--{name.replace('/', '--')}" / "snapshots").iterdir()
     return {str(path.relative_to(found)): path.read_bytes() for path in found.rglob("*") if path.is_file()}
 
@@ -94,7 +94,7 @@ def sent(node: Running) -> int:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_client_gets_a_model_that_nobody_has_yet(
+def test_a_client_gets_a_model_that_no_node_has_yet(
     new_gateway: NewGateway, upstream: StandInHub, version: str
 ) -> None:
     node, client = new_gateway(version=version)
@@ -106,13 +106,11 @@ def test_a_client_gets_a_model_that_nobody_has_yet(
     assert sent(node) == count  # the second process finds all of it
 
 
-def test_what_a_node_has_is_one_file_with_what_its_clients_have(
-    new_gateway: NewGateway, upstream: StandInHub
-) -> None:
+def test_node_and_clients_share_one_copy_of_a_file(new_gateway: NewGateway, upstream: StandInHub) -> None:
     node, client = new_gateway()
     client.ok("hf", "download", "acme/minilm", "--include", "*.safetensors")
     (blob,) = (path for path in client.cache.rglob("blobs/*") if path.stat().st_size == len(WEIGHTS))
-    wait_until(lambda: blob.stat().st_nlink == 1, "the node's own name of it is gone")
+    wait_until(lambda: blob.stat().st_nlink == 1, "the node's hard link is gone")
     (link,) = client.cache.rglob("snapshots/*/model.safetensors")
     # Another repository has the same file: a client finds it in its place before it asks for a byte.
     upstream.add("acme/fork", {"weights.safetensors": WEIGHTS})
@@ -125,7 +123,7 @@ def test_what_a_node_has_is_one_file_with_what_its_clients_have(
     assert fork.stat().st_ino == link.stat().st_ino
 
 
-def test_gated_models_are_for_whom_the_hub_lets_in(
+def test_gated_models_need_a_token_that_the_hub_accepts(
     new_gateway: NewGateway, upstream: StandInHub, tmp_path: Path
 ) -> None:
     upstream.add("acme/gated", {"model.safetensors": WEIGHTS}, is_gated=True)
@@ -176,11 +174,11 @@ def test_work_goes_on_when_the_hub_is_away(cluster: Cluster, upstream: StandInHu
     assert ask(bobs.address, "/api/models/acme/minilm/tree/main/2_Dense").status == 404
     assert ask(bobs.address, "/api/models/acme/minilm").json()["siblings"]
     unknown = ask(bobs.address, "/acme/other/resolve/main/config.json")
-    assert unknown.status == 523  # clients go on with their cache at once
+    assert unknown.status == 523  # clients fall back to their cache at once
     assert "did not answer" in unknown.headers["x-error-message"]
     weights = "/acme/minilm/resolve/main/model.safetensors"
     assert ask(bobs.address, weights, {"Range": "bytes=0-99"}).body == WEIGHTS[:100]
-    bob.ok("hf", "download", "acme/minilm")  # whose node has never heard of it
+    bob.ok("hf", "download", "acme/minilm")  # bob's node has never seen this model
     assert snapshot(bob) == FILES
     shutil.rmtree(ann.cache.parent)
     ann.ok("hf", "download", "acme/minilm")
@@ -226,7 +224,7 @@ def test_a_slow_stranger_is_enough_while_the_hub_is_away(
 
 
 @pytest.mark.long
-def test_what_nobody_has_is_said_while_the_client_listens(
+def test_an_unavailable_file_is_reported_before_the_client_times_out(
     new_gateway: NewGateway, upstream: StandInHub
 ) -> None:
     _, client = new_gateway()
@@ -261,14 +259,14 @@ def test_four_cold_machines_take_one_copy(cluster: Cluster, upstream: StandInHub
     for (_, client), each in zip(machines, running, strict=True):
         assert each.wait(RUN_S_MAX) == 0
         assert snapshot(client) == FILES
-    assert upstream.bytes_sent <= 1.5 * len(WEIGHTS)  # some comes before they have heard of each other
+    assert upstream.bytes_sent <= 1.5 * len(WEIGHTS)  # some bytes arrive before the nodes find each other
 
 
 @pytest.mark.parametrize("version", ["2.x", "0.36"])
-def test_a_cache_that_knows_the_hub_itself(
+def test_a_cache_first_filled_from_the_hub_works_through_a_node(
     new_gateway: NewGateway, upstream: StandInHub, version: str
 ) -> None:
-    """Its clients then ask for large files where the Hub's own store is, and for nothing else."""
+    """Such clients request large files only through Xet."""
     node, client = new_gateway(version=version)
     client.ok("hf", "download", "acme/minilm", "--include", "config.json", HF_ENDPOINT=upstream.url)
     client.ok("hf", "download", "acme/minilm")
@@ -277,9 +275,7 @@ def test_a_cache_that_knows_the_hub_itself(
     assert upstream.bytes_sent <= 1.05 * len(WEIGHTS)
 
 
-def test_files_that_clients_take_only_from_the_hubs_own_store(
-    new_gateway: NewGateway, upstream: StandInHub
-) -> None:
+def test_huge_files_are_offered_through_xet(new_gateway: NewGateway, upstream: StandInHub) -> None:
     repository = upstream.add("acme/huge", {})
     repository.files["model.gguf"] = huge = StoredFile(b"GGUF", is_large=True, missing=51 * 10**9)
     node, client = new_gateway()
@@ -297,18 +293,18 @@ def test_files_that_clients_take_only_from_the_hubs_own_store(
 
 
 def test_a_full_disk_of_the_node_costs_its_clients_nothing(new_gateway: NewGateway) -> None:
-    """The node's log has it."""
+    """The node logs the error."""
     node, _ = new_gateway()
     prlimit(node.process.pid, RLIMIT_FSIZE, (1 << 20, 1 << 20))
     assert ask(node.address, "/acme/minilm/resolve/main/model.safetensors").body == WEIGHTS
     assert "free some space" in node.err
 
 
-def test_a_killed_node_goes_on_where_it_was(new_gateway: NewGateway, upstream: StandInHub) -> None:
+def test_a_killed_node_resumes_its_download(new_gateway: NewGateway, upstream: StandInHub) -> None:
     upstream.limiter = RateLimiter(4 << 20)
     node, client = new_gateway()
     running = client.start("hf", "download", "acme/minilm")
-    wait_until(lambda: upstream.bytes_sent > 0.4 * len(WEIGHTS), "a good part has come")
+    wait_until(lambda: upstream.bytes_sent > 0.4 * len(WEIGHTS), "a good part has arrived")
     node.kill()
     running.kill()
     running.wait()
@@ -369,8 +365,8 @@ TINY = {
 }
 
 
-def test_what_vllm_asks(new_gateway: NewGateway, upstream: StandInHub) -> None:
-    """Which files there are, the headers of the weights, then all of them."""
+def test_the_requests_of_vllm_are_served(new_gateway: NewGateway, upstream: StandInHub) -> None:
+    """vLLM lists the files, reads the headers of the weights, and then downloads all files."""
     upstream.add("acme/tiny", TINY)
     node, client = new_gateway()
     client.ok("python", "-c", VLLM_LOAD)
@@ -381,14 +377,16 @@ def test_what_vllm_asks(new_gateway: NewGateway, upstream: StandInHub) -> None:
 
 
 @pytest.mark.long
-def test_what_transformers_asks(new_gateway: NewGateway, upstream: StandInHub) -> None:
+def test_the_requests_of_transformers_are_served(new_gateway: NewGateway, upstream: StandInHub) -> None:
     upstream.add("acme/tiny", TINY)
     _, client = new_gateway(version=TRANSFORMERS)
     client.ok("python", "-c", TRANSFORMERS_LOAD)
     client.ok("python", "-c", TRANSFORMERS_LOAD, HF_HUB_OFFLINE="1")
 
 
-def test_a_web_page_makes_a_browser_here_fetch_nothing(new_gateway: NewGateway, upstream: StandInHub) -> None:
+def test_a_web_page_cannot_make_a_local_browser_fetch_models(
+    new_gateway: NewGateway, upstream: StandInHub
+) -> None:
     """Neither by an image or frame with a local address, nor by a name that its author resolves to 127.0.0.1."""
     address = new_gateway()[0].address
     link, picture = (
@@ -432,7 +430,7 @@ def test_a_model_of_the_hub_itself(new_gateway: NewGateway) -> None:
     assert sent(node) == count
 
 
-def test_other_machines_ask_a_node_of_their_own(lan: Lan) -> None:
+def test_hub_requests_from_other_machines_are_rejected(lan: Lan) -> None:
     """Unless the settings name their network."""
     start, look = (
         "env MEGALFS_HUB_UPSTREAM=http://127.0.0.1:9",

@@ -29,7 +29,7 @@ def hub() -> Iterator[StandInHub]:
         yield stand_in
 
 
-def test_the_hubs_clients_take_it_for_theirs(tmp_path: Path, hub: StandInHub) -> None:
+def test_hub_clients_accept_a_pulled_model_in_their_cache(tmp_path: Path, hub: StandInHub) -> None:
     home = tmp_path / "cia"
     config = {"config.json": b'{"model_type": "bert", "hidden_size": 24}'}
     hub.add("acme/tiny", config | {"model.safetensors": WEIGHTS})
