@@ -345,12 +345,12 @@ def encode_weights(
         ValueError: an invalid element or lead, a wrong size of `out` or `base`, or a kernel that cannot run.
     """
     if lead and not 0 <= lead < reference_weights.ELEMENTS.get(element or "", (0, ()))[0]:
-        raise ValueError(f"no number of {element} begins {lead} bytes later")
+        raise ValueError(f"invalid lead of {lead} bytes for the element type {element}")
     if element is not None and element not in reference_weights.ELEMENTS:
-        raise ValueError(f"no weights are of type {element!r}")
+        raise ValueError(f"unknown element type {element!r}")
     target = view_of(out).cast("B")
     if len(target) < encoded_size_max(view_of(buffer).nbytes):
-        raise ValueError(f"{len(target)} bytes are no room for what {view_of(buffer).nbytes} may become")
+        raise ValueError(f"out has {len(target)} bytes, too few to encode {view_of(buffer).nbytes} bytes")
     if _is_reference("weights", kernel):
         encoded = reference_weights.encode(buffer, element or "", lead, base)
         target[: len(encoded)] = encoded

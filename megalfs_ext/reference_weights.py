@@ -231,7 +231,7 @@ class _Reader:
 
     def take(self, size: int) -> bytes:
         if size > len(self.data) - self.at:
-            raise ValueError("no encoded weights")
+            raise ValueError("invalid encoded weights")
         self.at += size
         return self.data[self.at - size : self.at]
 
@@ -240,7 +240,7 @@ def _decode_field(source: _Reader, count: int) -> bytes:
     levels: list[tuple[bytes, list[int]]] = []
     while (kind := source.take(1)[0]) == LEVEL:
         if len(levels) == LEVELS_MAX:
-            raise ValueError("no encoded weights")
+            raise ValueError("invalid encoded weights")
         chosen = source.take(3)
         planes = [int.from_bytes(source.take(-(-count // 8)), "little")]
         planes.append(
@@ -250,7 +250,7 @@ def _decode_field(source: _Reader, count: int) -> bytes:
         levels.append((chosen, digits))
         count = digits.count(3)
     if kind not in (AS_IT_IS, ONE_SYMBOL):
-        raise ValueError("no encoded weights")
+        raise ValueError("invalid encoded weights")
     symbols = source.take(count) if kind == AS_IT_IS else source.take(1) * count
     for chosen, digits in reversed(levels):
         deeper = iter(symbols)
@@ -293,7 +293,7 @@ def decode(encoded: BufferLike, out: BufferLike, base: BufferLike | None = None)
             continue
         kind, lead, is_steps = head & 15, head >> 4 & 7, head >= AGAINST_BASE
         if not 0 < kind < len(_NAMES) or lead >= min(ELEMENTS[_NAMES[kind]][0], size):
-            raise ValueError("no encoded weights")
+            raise ValueError("invalid encoded weights")
         count, tail = divmod(size - lead, ELEMENTS[_NAMES[kind]][0])
         around = source.take(lead + tail)
         if not is_steps:
@@ -301,7 +301,7 @@ def decode(encoded: BufferLike, out: BufferLike, base: BufferLike | None = None)
         elif known is not None:
             numbers = _decode_steps(source, known[at + lead : at + size - tail], _NAMES[kind])
         else:
-            raise ValueError("no encoded weights without their base")
+            raise ValueError("these encoded weights need their base")
         target[at : at + size] = around[:lead] + numbers + around[lead:]
     if source.at != len(source.data):
-        raise ValueError("bytes behind the encoded weights")
+        raise ValueError("extra bytes after the encoded weights")

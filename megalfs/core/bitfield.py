@@ -115,7 +115,7 @@ class Bitfield:
         return field
 
     def to_bytes(self) -> bytes:
-        """One bit a piece, the first piece in the highest bit, as BitTorrent's bitfield (BEP 3)."""
+        """One bit per piece, the first piece in the highest bit, as BitTorrent's bitfield (BEP 3)."""
         return np.packbits(self.bits).tobytes()
 
     @property

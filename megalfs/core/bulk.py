@@ -39,7 +39,7 @@ def encode_oids(oids: Sequence[Oid]) -> bytes:
 def decode_oids(body: bytes) -> list[Oid]:
     """Reads `encode_oids`; raises UsageError."""
     if not body or len(body) % DIGEST_BYTES or len(body) > OIDS_MAX * DIGEST_BYTES:
-        raise UsageError(f"a request of {len(body)} bytes: not 1 to {OIDS_MAX} oids")
+        raise UsageError(f"a request of {len(body)} bytes is not a list of 1 to {OIDS_MAX} oids")
     return [Oid(body[start : start + DIGEST_BYTES]) for start in range(0, len(body), DIGEST_BYTES)]
 
 

@@ -86,11 +86,11 @@ def encode(message: Message) -> bytes:
     """
     kind, payload = _payload(message)
     if 1 + len(payload) > FRAME_BYTES_MAX:
-        raise LocalProtocolError(f"frame of {len(payload)} bytes: {type(message).__name__}")
+        raise LocalProtocolError(f"{type(message).__name__} of {len(payload)} bytes does not fit in a frame")
     return _HEAD.pack(1 + len(payload), kind) + payload
 
 
-def _payload(message: Message) -> tuple[int, bytes]:  # noqa: PLR0911, PLR0912 - one arm a message reads best
+def _payload(message: Message) -> tuple[int, bytes]:  # noqa: PLR0911, PLR0912 - one arm per message reads best
     match message:
         case HaveRuns(manifest, runs):
             return _HAVE_RUNS, manifest.raw + _pack_runs(runs)
@@ -140,7 +140,7 @@ def _payload(message: Message) -> tuple[int, bytes]:  # noqa: PLR0911, PLR0912 -
 
 def _pack_runs(runs: tuple[Run, ...]) -> bytes:
     if len(runs) > HAVE_RUNS_MAX:
-        raise LocalProtocolError(f"{len(runs)} runs in one frame")
+        raise LocalProtocolError(f"too many runs in one frame: {len(runs)}")
     return b"".join([_RUN.pack(first, count) for first, count in runs])
 
 
@@ -179,7 +179,7 @@ def _pack_hello(hello: Hello) -> bytes:
 
 def _pack_peers(peers: tuple[PeerAddress, ...]) -> bytes:
     if len(peers) > PEERS_MAX:
-        raise LocalProtocolError(f"{len(peers)} peers in one frame")
+        raise LocalProtocolError(f"too many peers in one frame: {len(peers)}")
     return b"".join([_pack_text(peer.host) + _U16.pack(peer.port) + peer.instance for peer in peers])
 
 
@@ -198,7 +198,7 @@ class _Payload:
 
     def take(self, size: int) -> bytes:
         if size > self.left:
-            raise RemoteProtocolError(f"frame ends early: {size} bytes wanted, {self.left} there")
+            raise RemoteProtocolError(f"frame ends early: {size} bytes are needed, {self.left} are left")
         part = self._raw[self._at : self._at + size]
         self._at += size
         return part
@@ -227,13 +227,13 @@ class _Payload:
     def runs(self) -> tuple[Run, ...]:
         size = self.left
         if size % _RUN.size or size > HAVE_RUNS_MAX * _RUN.size:
-            raise RemoteProtocolError(f"{size} bytes of runs")
+            raise RemoteProtocolError(f"a list of runs has an invalid length: {size} bytes")
         return tuple(_checked_run(first, count) for first, count in _RUN.iter_unpack(self.take(size)))
 
     def text(self) -> str:
         size = self.u8()
         if size > TEXT_BYTES_MAX:
-            raise RemoteProtocolError(f"text of {size} bytes")
+            raise RemoteProtocolError(f"text is too long: {size} bytes")
         raw = self.take(size)
         try:
             text = raw.decode()
@@ -256,7 +256,7 @@ _manifest_id = lru_cache(maxsize=64)(ManifestId)
 
 def _checked_run(first: int, count: int) -> Run:
     if count < 1 or first > PIECES_MAX - count:
-        raise RemoteProtocolError(f"no run: {count} pieces from {first}")
+        raise RemoteProtocolError(f"invalid run: {count} pieces from {first}")
     return Run(first, count)
 
 
@@ -355,7 +355,7 @@ _READERS: dict[int, Callable[[_Payload], Message]] = {
 
 
 class Decoder:
-    """Turns bytes, in whatever pieces they come, into messages.
+    """Turns arbitrarily split bytes into messages.
 
     It stops after a `Data` header, because what follows is not a frame; `take_trailing` gives that rest.
     """
@@ -392,7 +392,7 @@ class Decoder:
         while len(self._buffer) - at >= _HEAD.size:
             length, kind = _HEAD.unpack_from(self._buffer, at)
             if not 1 <= length <= FRAME_BYTES_MAX:
-                raise RemoteProtocolError(f"frame of {length} bytes")
+                raise RemoteProtocolError(f"invalid frame length: {length} bytes")
             end = at + _U32.size + length
             if len(self._buffer) < end:
                 break

@@ -193,7 +193,7 @@ class Fleet(Struct):
 
 
 def brought_up(seen: list[SeenMachine], signed: Mapping[Name, int]) -> list[SeenMachine]:
-    """Marks a name as not ready on machines that have not yet heard of its newest version.
+    """Marks a name as not ready on machines that have not yet seen its newest version.
 
     Otherwise all machines would seem to have a version that was just published.
 
@@ -239,7 +239,7 @@ def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
             for one in state.troubles
         ]
         if state.left:
-            text = f"{state.left} more names are kept there: this tracker takes {len(state.kept)}"
+            text = f"keeps {state.left} more names; this tracker lists only {len(state.kept)}"
             found.append(FleetFinding("slow", state.name, "", text))
         # A local version stays when its name cannot be followed, for example because it expired.
         found += [
@@ -272,7 +272,7 @@ def _slow(seen: list[SeenMachine]) -> list[FleetFinding]:
 def sentence(seen: list[SeenMachine], needing: int) -> str:
     """`46 of 64 machines have everything. 16 fetch. 2 need you.`"""
     if not seen:
-        return "No machine has said yet what it keeps."
+        return "No machine has reported yet."
     whole = sum(each.seen_s < SILENT_S and all(k.state == "ready" for k in each.state.kept) for each in seen)
     busy = sum(any(k.state == "fetching" for k in each.state.kept) for each in seen if each.seen_s < SILENT_S)
     parts = [f"{whole} of {len(seen)} machines {'has' if whole == 1 else 'have'} everything."]

@@ -137,7 +137,7 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         digest, key = claim[:DIGEST_BYTES], NodeKey(claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES])
         if claim != self._claims.get(piece):
             if key in self.liars:
-                raise PolicyError(f"{key} has lied about {self.oid}")
+                raise PolicyError(f"{key} has signed false claims about {self.oid}")
             verify(key, "piece", self._subject(piece, digest), claim[DIGEST_BYTES + KEY_BYTES :])
         return digest
 

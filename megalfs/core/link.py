@@ -57,7 +57,7 @@ class Link(Struct, frozen=True, kw_only=True):
         """Reads a link.
 
         Raises:
-            UsageError: no link, or a parameter that is malformed, unsafe, or given too often.
+            UsageError: the text is not a link, or a parameter is malformed, unsafe, or given too often.
         """
         if not text.lower().startswith(LINK_SCHEME) or len(text) > LINK_CHARS_MAX:
             raise UsageError(f"not a link: {text[:80]!r}", hint="megalfs:<oid>,name=... is expected")
@@ -65,7 +65,7 @@ class Link(Struct, frozen=True, kw_only=True):
         oid, _, query = rest.partition("?" if "?" in rest else ",")
         if _CUT_OFF.match(oid):
             raise UsageError(
-                f"the link is cut off: {len(oid)} of its first 64 digits are there",
+                f"the link is cut off: it has only {len(oid)} of the oid's 64 digits",
                 hint="if the link spans two lines, join them without a space",
             )
         values = _values(query.split("&" if "?" in rest else ","))

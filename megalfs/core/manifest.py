@@ -313,12 +313,12 @@ def _subject(fields: Mapping[str, JsonValue], asked_for: Oid | None) -> _Subject
     match fields:
         case {"oid": str(oid), "size": int(size), "profile": str(profile)} if _OID.match(oid):
             if type(size) is not int:
-                raise IntegrityError(f"a manifest of size {size!r}")
+                raise IntegrityError(f"invalid size in a manifest: {size!r}")
             subject = _Subject(Oid.parse(oid), size, profile)
         case _:
             raise IntegrityError("a manifest without oid, size and profile")
     if asked_for not in (None, subject.oid):
-        raise IntegrityError(f"a manifest of {subject.oid} where one of {asked_for} was asked for")
+        raise IntegrityError(f"asked for a manifest of {asked_for}, got a manifest of {subject.oid}")
     return subject
 
 

@@ -104,7 +104,7 @@ class NameRecord(Struct, frozen=True, kw_only=True):
                 )
             case _:
                 raise UsageError(
-                    f"a name record lacks a field or has one of another type: {str(fields)[:200]!r}"
+                    f"a name record lacks a field or has a field of the wrong type: {str(fields)[:200]!r}"
                 )
 
     def is_expired(self, now: float) -> bool:
@@ -169,7 +169,7 @@ class SignedName(Struct, frozen=True):
             case {"key": str(by), "record": dict(record), "signature": str(signature), **rest} if not rest:
                 signed = cls(NameRecord.from_fields(record), NodeKey.parse(by), decode_signature(signature))
             case _:
-                raise UsageError("a signed name is {key, record, signature}")
+                raise UsageError("a signed name must have exactly the fields key, record and signature")
         if signed.encode() != text:
             raise UsageError("bad name record: not canonical")
         return signed
@@ -194,7 +194,7 @@ def check_successor(known: SignedName | None, offered: SignedName) -> None:
 
 def _number(name: str, value: JsonValue) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= SIZE_MAX:
-        raise UsageError(f"{name} in a name record is {str(value)[:40]!r}")
+        raise UsageError(f"invalid {name} in a name record: {str(value)[:40]!r}")
     return value
 
 

@@ -71,7 +71,7 @@ def work_tree_fault(path: str) -> str | None:
     for name in path.split("/"):
         plain = _as_git_folds(name)
         if plain in _GIT_READS or _SHORT_NAMES.match(plain) or _GIT_DIRECTORY.match(plain):
-            return "git would obey it"
+            return "git would read it as configuration"
     return None
 
 
@@ -86,9 +86,9 @@ def paths_faults(paths: Iterable[str]) -> Iterator[str]:
     ordered = sorted((f"{_fold(path)}/", path) for path in paths)
     for (above, upper), (below, lower) in pairwise(ordered):
         if above == below:
-            yield f"{escape_for_terminal(lower)} and {escape_for_terminal(upper)} are one name"
+            yield f"{escape_for_terminal(lower)} and {escape_for_terminal(upper)} collide on some file systems"
         elif below.startswith(above):
-            yield f"{escape_for_terminal(upper)} is a file, and the directory of {escape_for_terminal(lower)}"
+            yield f"{escape_for_terminal(upper)} is both a file and the directory of {escape_for_terminal(lower)}"
     names = [name for name, _ in ordered]
     files = set(names)
 

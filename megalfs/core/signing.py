@@ -87,7 +87,7 @@ def verify(key: NodeKey, kind: str, payload: bytes, signature: bytes) -> None:
     if is_anybodys(key):
         raise PolicyError(f"{key} is not a usable key: a point of small order")
     if not is_signed_by(key, _message(kind, payload), signature):
-        raise PolicyError(f"the {kind} signature of {key} does not fit")
+        raise PolicyError(f"the {kind} signature of {key} is invalid")
 
 
 def is_signed_by(key: NodeKey, message: bytes, signature: bytes) -> bool:

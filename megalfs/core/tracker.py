@@ -135,17 +135,17 @@ class TrackerAnnouncement(Struct, frozen=True, kw_only=True):
         address = HostPort.parse(str(HostPort(self.host or source, self.port)))
         at, waiting = split_relayed(address) or (address, key)
         if waiting != key or not is_dialable(at, source):
-            raise UsageError(f"an announcement of {str(address)!r} from {source}")
+            raise UsageError(f"{source} may not announce the address {str(address)!r}")
         within = HostPort.parse(self.within) if self.within else None
         if within is not None and not is_dialable(within, source):
-            raise UsageError(f"an announcement of {self.within!r} from {source}")
+            raise UsageError(f"{source} may not announce the address {self.within!r}")
         return TrackedPeer(key, instance, address.host, address.port, labels, source, within)
 
     @property
     def listing(self) -> Listing:
         """The blobs; raises UsageError."""
         if len(self.whole) % DIGEST_BYTES or len(self.partial) % DIGEST_BYTES:
-            raise UsageError("an announcement with half an oid")
+            raise UsageError("an announcement with a truncated oid")
         return Listing(self.whole, self.partial)
 
 

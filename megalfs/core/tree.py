@@ -48,7 +48,9 @@ class Tree(Struct, frozen=True):
         if len(self.entries) > TREE_ENTRIES_MAX:
             raise IntegrityError(f"a tree of {len(self.entries)} files; the limit is {TREE_ENTRIES_MAX}")
         for entry in self.entries:
-            fault = path_fault(entry.path) or (None if 0 <= entry.size <= SIZE_MAX else "its size is refused")
+            fault = path_fault(entry.path) or (
+                None if 0 <= entry.size <= SIZE_MAX else "its size is out of range"
+            )
             if fault is not None:
                 raise IntegrityError(
                     f"the path '{escape_for_terminal(entry.path[:300])}' is refused: {fault}"
@@ -101,7 +103,7 @@ class Tree(Struct, frozen=True):
             raise IntegrityError("a tree that is not UTF-8") from e
         lines = text.split("\n")
         if lines.pop() or len(lines) > TREE_ENTRIES_MAX:
-            raise IntegrityError("a tree that does not end with its last line, or is too long")
+            raise IntegrityError("a tree that does not end with a newline, or has too many files")
         return cls(tuple(_entry(line) for line in lines))
 
 

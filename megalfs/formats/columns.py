@@ -108,7 +108,7 @@ def _read_header(magic: bytes, version: int, data: bytes) -> tuple[dict[str, Jso
             f"{magic.decode('ascii')} version {found_version} is unknown", hint="upgrade megalfs"
         )
     if header_bytes > min(HEADER_BYTES_MAX, len(data) - _PREAMBLE.size):
-        raise IntegrityError(f"a header of {header_bytes} bytes")
+        raise IntegrityError(f"invalid header length: {header_bytes} bytes")
     end = _PREAMBLE.size + header_bytes
     try:
         header = strict_json.parse_canonical(data[_PREAMBLE.size : end])

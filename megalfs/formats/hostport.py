@@ -25,7 +25,7 @@ class HostPort(Struct, frozen=True, order=True, gc=False):
 
     @classmethod
     def parse(cls, text: str, *, default_port: int | None = None) -> HostPort:
-        """Reads `HOST:PORT`; IPv6 addresses stand in brackets.
+        """Reads `HOST:PORT`; IPv6 addresses are in brackets.
 
         Args:
             default_port: taken when the text names none.

@@ -34,7 +34,9 @@ class Digest(Struct, frozen=True, order=True, gc=False):
             UsageError: `text` is anything else.
         """
         if not _HEX.match(text.lower()):
-            raise UsageError(f"no {cls.__name__.lower()}: {text[:80]!r}", hint="64 hex digits are expected")
+            raise UsageError(
+                f"invalid {cls.__name__.lower()}: {text[:80]!r}", hint="64 hex digits are expected"
+            )
         return cls(bytes.fromhex(text))
 
     def __str__(self) -> str:

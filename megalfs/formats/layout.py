@@ -95,7 +95,7 @@ def _tensor_fault(tensor: Tensor) -> str | None:
 
 
 def regions(layout: Layout | Plain, size: int, avg: int) -> array[int]:
-    """Ends of the regions that are chunked each on its own: ascending, unique, the last one `size`.
+    """Ends of the regions that are chunked separately: ascending, unique, the last one `size`.
 
     The header is one region, every tensor start and end is a cut, and so is each outermost index of a tensor
     of three or more dimensions whose slice has at least `avg` bytes (fused experts). When that would make

@@ -113,7 +113,7 @@ def chunks_from_json(value: JsonValue) -> ChunkColumns:
     for row in value:
         offset, length, row_sha256, row_blake3 = _chunk_row(row)
         if offset != end:
-            raise IntegrityError(f"a chunk at {offset} where the one before ends at {end}")
+            raise IntegrityError(f"a chunk starts at {offset}, but the previous chunk ends at {end}")
         end += length
         lengths.append(length)
         sha256 += row_sha256
@@ -202,7 +202,7 @@ def _lengths_fault(lengths: LengthSummary, size: int, length_max: int) -> str | 
         return f"chunks of {lengths.total} bytes in a blob of {size}"
     if size and not 0 < lengths.least <= lengths.most <= length_max:
         return f"a chunk of {lengths.least} or {lengths.most} bytes; the limit is {length_max}"
-    return "a chunk of no bytes" if size == 0 and lengths.chunks else None
+    return "the empty blob has a chunk" if size == 0 and lengths.chunks else None
 
 
 def encode_manifest(

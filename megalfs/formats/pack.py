@@ -115,7 +115,7 @@ class PackReader:
             starts.add(offset)
             offset = end
         if offset != self._end:
-            raise IntegrityError(f"the pack has more than the {self.count} objects that its header says")
+            raise IntegrityError(f"the pack has more than the {self.count} objects that its header declares")
 
     def _read(self, length: int, offset: int) -> bytes:
         """Never reads into the checksum."""

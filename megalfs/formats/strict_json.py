@@ -55,7 +55,7 @@ def encode(value: JsonValue) -> bytes:
     """The canonical form: sorted keys, no spaces, UTF-8 unescaped.
 
     Raises:
-        JsonFault: a string holds a lone surrogate, which UTF-8 cannot say.
+        JsonFault: a string holds a lone surrogate, which UTF-8 cannot encode.
     """
     try:
         return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode("utf-8")

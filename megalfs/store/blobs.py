@@ -256,7 +256,7 @@ class Store:
         """
         path = path.absolute()
         if stamp is None:
-            with map_os_errors(f"cannot take up {str(path)!r}"):
+            with map_os_errors(f"cannot add {str(path)!r} to the index"):
                 stamp = Stamp.of(path.lstat())
         if stamp.size != manifest.size:
             raise ChangedError(f"{str(path)!r} has {stamp.size} bytes, its manifest {manifest.size}")
@@ -305,7 +305,7 @@ class Store:
         """As `adopt`, for a blob whose SHA-256 was proven as a whole and that has no manifest."""
         path = path.absolute()
         if stamp is None:
-            with map_os_errors(f"cannot take up {str(path)!r}"):
+            with map_os_errors(f"cannot add {str(path)!r} to the index"):
                 stamp = Stamp.of(path.lstat())
         return self.record(Place(path, stamp), oid, None)
 

@@ -325,7 +325,7 @@ def kind_of(mode: int) -> str:
 
 
 def is_network_file_system(path: Path) -> bool:
-    """True when other machines may mount the same files (statfs f_type); False where that cannot be asked."""
+    """True when other machines may mount the same files (statfs f_type); False if statfs cannot tell."""
     if not sys.platform.startswith("linux"):
         return False
     import ctypes

@@ -204,7 +204,7 @@ def drop_link(path: Path) -> None:
 
 
 def hf_token(environ: Mapping[str, str], *, is_asked: bool = False) -> str:
-    """The token that this user's clients show the Hub; "" when there is none.
+    """The token that this user's clients send to the Hub; "" when there is none.
 
     Args:
         is_asked: the caller asked for the token, so `HF_HUB_DISABLE_IMPLICIT_TOKEN` does not apply.

@@ -126,7 +126,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     if isinstance(what, Oid) and len(targets) > 1 and not is_forced:
         listed = ", ".join(repr(str(path)) for path in targets)
         raise UsageError(
-            f"{what} lies in {len(targets)} places: {listed}", hint="name one, or --force for all"
+            f"{what} is stored at {len(targets)} paths: {listed}", hint="name one, or --force for all"
         )
     chosen = [(path, oid) for target in targets for path, oid in _files_at(store, target)]
     partials = [
@@ -151,7 +151,10 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     changed = [] if is_forced else [path for path, oid in chosen if not _is_as_it_was(store, path, oid)]
     if changed:
         more = f", and so did {len(changed) - 1} others" if len(changed) > 1 else ""
-        raise PolicyError(f"{str(changed[0])!r} changed since{more}", hint="--force removes it all the same")
+        raise PolicyError(
+            f"{str(changed[0])!r} changed since it was published or pulled{more}",
+            hint="--force removes it anyway",
+        )
     with map_os_errors("cannot remove everything"):
         for start in range(0, len(chosen), REMOVED_AT_ONCE):
             with nullcontext() if is_dry else store.index.change():

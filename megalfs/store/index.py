@@ -316,7 +316,7 @@ class Index:
     def small_below(self, directory: Path, *, is_signed: bool) -> dict[bytes, tuple[Stamp, Oid | None]]:
         """The stamps of the good files below a directory, by path.
 
-        A file comes with its oid if the record log has its manifest; with `is_signed`, only if this host signs that.
+        A file's oid is included if the record log has its manifest; with `is_signed`, only if this host signs it.
         """
         start = os.path.join(os.fsencode(directory), b"")  # noqa: PTH118 - adds the slash
         query = """SELECT path, dev, ino, size, mtime_ns, ctime_ns,

@@ -352,7 +352,7 @@ class ChainThread:
         self.hasher = megalfs_ext.ChainHasher()
         self.sha256: list[bytes] = []
         self._free: queue.SimpleQueue[memoryview | BaseException] = queue.SimpleQueue()
-        self._full: queue.SimpleQueue[tuple[Window, int] | None] = queue.SimpleQueue()  # at most one a slot
+        self._full: queue.SimpleQueue[tuple[Window, int] | None] = queue.SimpleQueue()  # at most one per slot
         window, slots = (SLOT_BYTES, SLOTS) if self.hasher.chunk_share == 1 else (LANES_BYTES, LANES_SLOTS)
         is_one_window = size <= SLOT_BYTES
         for _ in range(1 if is_one_window else slots):

@@ -44,7 +44,7 @@ class KnownNodes:
         self._db = db
 
     def put(self, node: KnownNode) -> None:
-        """Stores what a node says about itself. Above NODES_MAX the node with the oldest record is dropped."""
+        """Stores a node's description of itself. Above NODES_MAX the node with the oldest record is dropped."""
         addresses, http = (" ".join(map(str, each)) for each in (node.addresses, node.http))
         with self._db.writing() as db:
             db.execute(

@@ -54,7 +54,7 @@ def read_history(root: Root, name: str) -> list[SignedName]:
         try:
             signed = SignedName.parse(line, name=name)
         except MegalfsError as error:  # a crash while it was written
-            log.info("a damaged line of '%s': %s", escape_for_terminal(name), error)
+            log.info("skipped a damaged line in the history of '%s': %s", escape_for_terminal(name), error)
         else:
             found[signed.signature] = signed
     return list(found.values())

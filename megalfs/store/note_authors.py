@@ -58,7 +58,7 @@ def _secret(text: str) -> bytes:
     """Parses a hex secret. Raises ValueError, as libsecp256k1 does for an invalid scalar."""
     secret = bytes.fromhex(text)
     if len(secret) != SECRET_BYTES:
-        raise ValueError("another length")
+        raise ValueError("wrong length")
     return secret
 
 

@@ -106,7 +106,7 @@ class RepoNotes:
                 if bytes.fromhex(Note.read(text).id) not in here:
                     taken.append(Note.parse(text))
             except UsageError as error:  # perhaps written by a newer version
-                log.debug("a note of %s is passed over: %s", self._repo, error)
+                log.debug("skipped a note of %s: %s", self._repo, error)
             except PolicyError as error:
                 forged = error
                 break

@@ -77,7 +77,10 @@ class OpenBlob:
         """
         if self._is_spoiled:
             self._withdraw()
-            raise ChangedError(f"{str(self.path)!r} cannot be read as it was hashed", hint="look at the disk")
+            raise ChangedError(
+                f"{str(self.path)!r} is unreadable, or returns other bytes than were hashed",
+                hint="check the disk",
+            )
         if self.stamp is None:
             return
         status = os.fstat(self.fd)

@@ -314,7 +314,7 @@ class Partial:
         assert manifest.oid == self.oid
         if self.manifest is not None and self.manifest.id == manifest.id:
             return self.have.copy()
-        with map_os_errors(f"cannot go on with {str(self.path)!r}"):
+        with map_os_errors(f"cannot continue with {str(self.path)!r}"):
             fresh = PartialState.of(self.oid, manifest.size, manifest, self._part_name, self._state.owner)
             kept = Bitfield(manifest.chunk_count)
             reader = ChunkReader(self.fd, manifest)
@@ -396,7 +396,7 @@ class Partial:
         """Saves what is marked, and the heartbeat; the driver calls it every 200 ms or so.
 
         Raises:
-            BusyError: another machine believed this process dead and took the partial over.
+            BusyError: another machine considered this process dead and took the partial over.
         """
         with self._lock:
             bits = self._claimed() if self._is_changed else None

@@ -197,7 +197,7 @@ def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all opens it to everybody"
     elif not audience.readers and audience.is_closed(entry.oid):
-        yield f"{entry.path} was pulled as private, or is in something private; --reader all opens it to everybody"
+        yield f"{entry.path} was pulled as private, or is part of something private; --reader all opens it to everybody"
     for path in audience.still_open[:SHOWN_MAX]:
         yield f"everybody still gets {path}, which is in {entry.path} too"
 

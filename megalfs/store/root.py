@@ -129,7 +129,7 @@ class Root(Struct, frozen=True):
         maker = _read_marker(path, machine) or (_make(path, machine) if create or is_damaged else None)
         if maker is None:
             raise NotFoundError(
-                f"no megalfs root at {str(path)!r}", hint="megalfs publish, seed or auth init makes one"
+                f"no megalfs root at {str(path)!r}", hint="megalfs publish, seed or auth init creates one"
             )
         network = is_network_file_system(path) if is_network is None else is_network
         if not network and maker != machine and not (path / "hosts" / machine).exists():

@@ -68,7 +68,7 @@ def in_the_way(target: Path) -> PolicyError:
     """The error for a target that the user created, or edited after it was pulled."""
     return PolicyError(
         f"{str(target)!r} exists, and its bytes were never published or pulled",
-        hint="--force replaces it, -o DEST takes another place",
+        hint="--force replaces it, -o DEST writes elsewhere",
     )
 
 

@@ -63,7 +63,7 @@ class TreeDirectory:
         other = None if earlier or may_mix else next(self._others(), None)
         if other is not None:
             raise PolicyError(
-                f"{str(self.path)!r} holds other things, such as '{escape_for_terminal(other)}'",
+                f"{str(self.path)!r} holds unrelated files, such as '{escape_for_terminal(other)}'",
                 hint=f"-o {escape_for_terminal(str(self.path / self._name))} puts it in there; --force mixes them",
             )
         self._check_space()
@@ -150,9 +150,9 @@ class TreeDirectory:
                     yield path
 
     def _check_space(self) -> None:
-        stands = next(each for each in (self.path, *self.path.parents) if each.is_dir())
-        with map_os_errors(f"cannot use {str(stands)!r}"):
-            found = os.statvfs(stands)
+        existing = next(each for each in (self.path, *self.path.parents) if each.is_dir())
+        with map_os_errors(f"cannot use {str(existing)!r}"):
+            found = os.statvfs(existing)
         free = found.f_bavail * found.f_frsize
         if self.tree.total_size <= free:
             return

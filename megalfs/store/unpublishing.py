@@ -135,7 +135,7 @@ def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
 
 
 def first_original(store: Store, paths: Iterable[Path]) -> Path | None:
-    """The first of these files that was published here and did not come by a pull."""
+    """The first of these files that was published here and was not pulled."""
     key = store.root.load_key()
 
     @cache

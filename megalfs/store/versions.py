@@ -278,8 +278,8 @@ class Room(Struct, frozen=True):
     def check(self, size: int, *, promised: int) -> None:
         """Raises SpaceError if `size` more bytes do not fit. `promised` bytes are already reserved."""
         for left, what, hint in (
-            (self.free, "free", "free some, or let keep_dir name a larger disk"),
-            (self.quota, "left of keep_quota", "raise that, or keep less"),
+            (self.free, "free", "free some space, or set keep_dir to a larger disk"),
+            (self.quota, "left of keep_quota", "raise keep_quota, or keep fewer names"),
         ):
             if left is not None and size > left - promised:
                 left = max(0, left - promised)

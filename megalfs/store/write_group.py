@@ -133,7 +133,7 @@ def remove_left_behind(root: Root) -> None:
 def _journal(root: Root, parts: Sequence[_TemporaryFile]) -> Iterator[None]:
     """Lists the temporary files while a group is being written."""
     path = root.groups / f"{nonce()}.json"
-    with map_os_errors("cannot note which files are being written"):
+    with map_os_errors("cannot record which files are being written"):
         path.parent.mkdir(mode=0o700, exist_ok=True)
         write_json(
             path,

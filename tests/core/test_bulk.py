@@ -1,4 +1,4 @@
-"""Many small blobs in one exchange: the codec and the plan, drawn; the group of files on the disk; whole pulls."""
+"""Many small blobs in one exchange: the codec, the plan (generated inputs), file groups on disk, whole pulls."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_oids_round_trip(count: int) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 31, 33, 32 * OIDS_MAX + 32])
-def test_what_is_no_list_of_oids_is_refused(length: int) -> None:
+def test_an_invalid_list_of_oids_is_refused(length: int) -> None:
     with pytest.raises(UsageError, match=f"{length} bytes"):
         decode_oids(bytes(length))
 
@@ -65,13 +65,13 @@ def shown(oids: list[Oid]) -> str:
     return "".join(str(int.from_bytes(each.raw, "big")) for each in oids)
 
 
-def test_what_one_peer_lacks_another_one_is_asked_for() -> None:
+def test_a_blob_that_one_peer_lacks_is_requested_from_another() -> None:
     plan = plan_of("123", "ab")
     assert shown(plan.take("a")) == "123"
     assert plan.take("b") == []  # everything is asked for
     plan.came(oid(1))
     plan.refused("a", oid(2))
-    assert plan.take("a") == []  # it said that it lacks 2
+    assert plan.take("a") == []  # peer a lacks blob 2
     assert shown(plan.take("b")) == "2"
     plan.came(oid(2))
     plan.came(oid(3))
@@ -79,7 +79,7 @@ def test_what_one_peer_lacks_another_one_is_asked_for() -> None:
     assert plan.leftover == []
 
 
-def test_what_nobody_has_is_left_over() -> None:
+def test_a_blob_that_no_peer_has_is_left_over() -> None:
     plan = plan_of("12", "ab")
     plan.take("a")
     plan.came(oid(1))
@@ -91,7 +91,7 @@ def test_what_nobody_has_is_left_over() -> None:
     assert shown(plan.leftover) == "2"
 
 
-def test_a_peer_that_goes_leaves_its_blobs_to_the_others() -> None:
+def test_the_blobs_of_a_dropped_peer_are_requeued() -> None:
     plan = plan_of("12", "ab")
     asked = plan.take("a")
     plan.gone("a")
@@ -109,14 +109,14 @@ def test_an_exchange_that_ends_late_takes_nothing_back() -> None:
     asked = plan.take("a")
     plan.refused("a", oid(1))
     assert shown(plan.take("b")) == "1"
-    plan.unanswered(asked)  # by now it is b's to answer
+    plan.unanswered(asked)  # it is now requested from b
     assert not plan.take("a")
     plan.refused("b", oid(1))
     assert plan.is_done
     assert shown(plan.leftover) == "1"
 
 
-def test_what_comes_from_a_peer_that_was_given_up_is_not_asked_for_again() -> None:
+def test_a_late_blob_from_a_dropped_peer_is_not_requested_again() -> None:
     plan = plan_of("12", "ab")
     plan.take("a")
     plan.gone("a")
@@ -161,7 +161,7 @@ class Crowd:
         taken = self.plan.take(peer)
         for blob in taken:
             assert blob not in self.asked, "two peers are asked for one blob"
-            assert blob not in self.came, "what is here is asked for"
+            assert blob not in self.came, "a received blob is requested again"
             self.asked[blob] = peer
         now, is_lost = self.clock.now, False
         for blob in taken:  # an answer has its blobs in order, and may break off
@@ -197,11 +197,11 @@ class Crowd:
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 100))
-def test_whatever_is_lost_or_late_all_comes_that_anybody_has(first: int) -> None:
+def test_every_available_blob_arrives_despite_loss_and_delay(first: int) -> None:
     for seed in range(first, first + 100):
         crowd = Crowd(seed)
         crowd.run()
-        assert crowd.plan.is_done, f"seed {seed}: {len(crowd.asked)} blobs are waited for"
+        assert crowd.plan.is_done, f"seed {seed}: {len(crowd.asked)} blobs are still requested"
         assert crowd.came | set(crowd.plan.leftover) == set(crowd.plan.sizes), f"seed {seed}"
         assert not crowd.came & set(crowd.plan.leftover), f"seed {seed}"
         had = {blob for peer in crowd.plan.peers for blob in crowd.has[peer]}

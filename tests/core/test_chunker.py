@@ -134,7 +134,7 @@ def test_profile_ids(profile: Profile) -> None:
     assert Profile.parse(profile.id) == profile
 
 
-def test_the_default_profile_is_the_promised_one() -> None:
+def test_the_default_profile_is_as_documented() -> None:
     assert DEFAULT_PROFILE.id == "tensor-fastcdc-64-256-1024/1"
 
 

@@ -104,7 +104,7 @@ def test_messages_come_back_whole_and_byte_by_byte(messages: list[Message]) -> N
 
 
 @given(st.lists(not_data, max_size=2), data, st.binary(max_size=100))
-def test_what_follows_a_data_header_is_left_alone(
+def test_bytes_after_a_data_header_are_not_decoded(
     before: list[Message], header: Message, trailing: bytes
 ) -> None:
     decoder = Decoder()
@@ -184,7 +184,7 @@ def test_unknown_types_are_skipped() -> None:
     assert Decoder().feed(frame(200, b"later") + encode(Ping(7))) == [Ping(7)]
 
 
-def test_our_own_mistakes_are_ours() -> None:
+def test_encoding_an_invalid_message_is_a_local_error() -> None:
     for message in (
         HaveRuns(MANIFEST, (Run(0, 1),) * (codec.HAVE_RUNS_MAX + 1)),
         Peers(MANIFEST, (PeerAddress("x" * 254, 1, bytes(16)),)),

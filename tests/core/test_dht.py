@@ -130,7 +130,7 @@ def test_a_search_ends_at_the_nearest_nodes_of_different_networks() -> None:
     assert count <= 64
 
 
-def test_a_search_that_is_led_on_forever_stops() -> None:
+def test_a_search_with_endless_referrals_stops() -> None:
     search, count = Search(bytes(20), [SOURCE], {}), 0
     while not search.is_done:
         (node,) = search.to_query()
@@ -143,7 +143,7 @@ def test_a_search_that_is_led_on_forever_stops() -> None:
 @pytest.mark.parametrize(
     "text", ["127.0.0.1:6881", "169.254.0.7:6881", "224.0.0.7:6881", "11.0.0.2:22", "11.0.0.2:0"]
 )
-def test_strangers_cannot_name_every_address(text: str) -> None:
+def test_forbidden_addresses_in_replies_are_ignored(text: str) -> None:
     address = packed(HostPort.parse(text))
     search = Search(bytes(20), [SOURCE], {})
     search.replied(
@@ -237,7 +237,7 @@ def test_spellings_of_a_server_url(text: str) -> None:
     ["file:///a", "file:a", "/a", "ext::sh", "fd::3", "--upload-pack=a:b", "ssh://-oProxyCommand=a/b", "ssh://-o@a/b",
      "a:-b", "https://a.org:99999/b", "https://a.org/b\nc", "https://ann:secret@a.org", "gittorrent::gittorrent::a"],
 )  # fmt: skip
-def test_what_is_not_a_server_url(text: str) -> None:
+def test_invalid_server_urls_are_refused_without_showing_secrets(text: str) -> None:
     with pytest.raises(UsageError) as raised:
         ServerUrl.parse(text)
     assert "secret" not in str(raised.value)

@@ -46,21 +46,21 @@ def chosen(names: list[str], *, layers: str = "", experts: str = "") -> list[str
     return list(filter(share.chooser(tensors(names)), names))
 
 
-def test_layers_and_what_belongs_to_none() -> None:
+def test_a_layer_selection_includes_tensors_outside_layers() -> None:
     first = chosen(LLAMA, layers="0-5")
     assert first == LLAMA[: 3 + 6 * 3]
     assert chosen(LLAMA, layers="6-11") == LLAMA[:3] + LLAMA[3 + 6 * 3 :]
     assert chosen(GPT2, layers="0,10-11") == [*GPT2[:3], *GPT2[-2:]]
 
 
-def test_experts_keep_what_all_of_them_share() -> None:
+def test_an_expert_selection_includes_shared_tensors() -> None:
     assert len(chosen(MIXTRAL, experts="0-3")) == 4 * (1 + 4)
     kept = chosen(DEEPSEEK, experts="8-15", layers="0-2")
     assert len(kept) == 1 + 2 * (2 + 8)
     assert "model.layers.1.mlp.shared_experts.up_proj.weight" in kept
 
 
-def test_the_layers_are_the_language_models() -> None:
+def test_layer_numbers_refer_to_the_language_model() -> None:
     kept = chosen(SEEING, layers="0-2")
     assert len(kept) == 24 * 8 + 3
 
@@ -77,12 +77,14 @@ def test_the_layers_are_the_language_models() -> None:
         (LLAMA, "1-", "", "not a range"),
     ],
 )
-def test_what_a_model_does_not_have(names: list[str], layers: str, experts: str, said: str) -> None:
+def test_layers_and_experts_that_a_model_lacks_are_refused(
+    names: list[str], layers: str, experts: str, said: str
+) -> None:
     with pytest.raises(UsageError, match=said):
         chosen(names, layers=layers, experts=experts)
 
 
-def test_the_new_file_is_one_for_every_reader() -> None:
+def test_an_excerpt_is_a_valid_safetensors_file() -> None:
     arrays = {f"model.layers.{n}.w": np.arange(n * 7, dtype=np.float32) for n in range(5)}
     arrays["norm"] = np.array([True])
     whole = safetensors.numpy.save(arrays, metadata={"format": "pt", "odd": 'ü"'})

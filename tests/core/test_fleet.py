@@ -24,7 +24,7 @@ def state(name: str, how: str = "ready", *, rate: int = 0, free: int = 50, why: 
     return MachineState(name=name, at="", kept=(kept,), disk=Disk(path="/", total=100, free=free, ours=1))
 
 
-def test_who_needs_somebody() -> None:
+def test_findings_list_the_machines_that_need_attention() -> None:
     fleet = Fleet()
     said = [
         state("dead"), state("fine"), state("full", free=2), state("broken", "failed", why="no space"),
@@ -38,13 +38,13 @@ def test_who_needs_somebody() -> None:
     assert found["dead"] == ("bad", "not heard of for 5 min")
     assert found["broken"] == ("bad", "no space")
     assert found["slow"][0] == found["full"][0] == "slow"
-    assert found["expired"] == ("slow", "the name has expired"), "what is here stays"
+    assert found["expired"] == ("slow", "the name has expired"), "the local version stays"
     assert found.keys() == {"dead", "broken", "slow", "full", "expired"}
     assert sentence(seen, 2) == "3 of 9 machines have everything. 4 fetch. 2 need you."
     assert len(fleet.seen(now=90_000.0)) == 0, "after a day they are forgotten"
 
 
-def test_a_machine_speaks_for_its_key() -> None:
+def test_a_report_replaces_the_machines_previous_report() -> None:
     fleet = Fleet()
     for now, each in enumerate((state("a", "fetching"), state("a"))):
         fleet.put(NodeKey(bytes(32)), each, now=now)
@@ -68,7 +68,7 @@ def test_copies_of_one_disk_are_two_machines() -> None:
     assert [each.state.name for each in fleet.seen(now=300)] == ["renamed", "two"]
 
 
-def test_who_has_not_heard_of_a_new_version_lacks_it() -> None:
+def test_a_machine_that_has_not_seen_the_newest_version_is_not_ready() -> None:
     def seen(key: str, have: int) -> SeenMachine:
         kept = Kept(name="m", path="", key=key, seq=have, have=have, state="ready")
         return SeenMachine(replace(state("a"), kept=(kept,)), 0)
@@ -79,11 +79,11 @@ def test_who_has_not_heard_of_a_new_version_lacks_it() -> None:
     assert states(seen("k", 1), seen("k", 2)) == ["fetching", "ready"]
     assert states(seen("k", 2), told=3) == ["fetching"]
     assert states(seen("k", 2), seen("other", 1), seen("", 1), told=2) == ["ready"] * 3, (
-        "jobs stay where they are"
+        "pinned jobs keep their version"
     )
 
 
-def test_who_says_most_is_forgotten_first() -> None:
+def test_the_largest_reports_are_evicted_first() -> None:
     fleet, long = Fleet(), "x" * 1_000_000
     fleet.put(NodeKey(b"h" * 32), state("honest"), now=0)
     for number in range(200):

@@ -32,7 +32,7 @@ def read_by(*keys: SigningKey, round_: int) -> Growing:
         ([LIAR, US], [LIAR, OTHER], False),
     ],
 )
-def test_who_tells_the_same_twice_does_not_confirm_himself(
+def test_a_peer_cannot_confirm_its_own_claim(
     first: list[SigningKey], second: list[SigningKey], is_confirmed: bool
 ) -> None:
     assert read_by(*first, round_=0).is_confirmed_by(read_by(*second, round_=1)) == is_confirmed

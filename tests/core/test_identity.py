@@ -141,7 +141,7 @@ def test_signatures_bind_kind_payload_and_key() -> None:
             verify(key, kind, payload, given_signature)
 
 
-def test_what_is_signed_is_the_promised_message() -> None:
+def test_the_signed_message_has_the_documented_format() -> None:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
     signature = sign_manifest(ME, MANIFEST).signature

@@ -40,11 +40,11 @@ def test_the_newest_is_fetched_beside_the_old_one() -> None:
     assert plan(version(1), version(2)) == " / 2 / 1 / "
 
 
-def test_the_version_before_stays_a_while() -> None:
+def test_the_previous_version_stays_for_the_grace_period() -> None:
     before = version(1, left_at=9.5 * HOUR)
     assert plan(before, version(2)) == " / 2 /  / 1"
     assert plan(before, version(2), now=11 * HOUR) == " / 2 / 1 / "
-    assert plan(before, version(2), is_followed=False) == " /  / 2,1 / ", "but not for nobody"
+    assert plan(before, version(2), is_followed=False) == " /  / 2,1 / ", "but not without a subscriber"
 
 
 def test_a_job_stays_on_its_version() -> None:
@@ -53,7 +53,7 @@ def test_a_job_stays_on_its_version() -> None:
     assert plan(version(1, is_whole=False), version(2), jobs=(1,)) == "1 / 2 /  / "
 
 
-def test_a_new_version_is_nothing_to_a_job() -> None:
+def test_a_pinned_job_ignores_a_new_version() -> None:
     """Otherwise each check would record the version and drop it again."""
     record = NameRecord(
         name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
@@ -64,7 +64,7 @@ def test_a_new_version_is_nothing_to_a_job() -> None:
     assert len(with_newest([version(1)], [job, Subscription(name="m", directory="/models")], newest)) == 2
 
 
-def test_another_key_is_followed_whatever_the_one_before_dated() -> None:
+def test_a_new_key_is_followed_even_if_its_record_is_older() -> None:
     """A key was replaced: the last version of the old one is newer than what the new one signed first."""
     record = NameRecord(
         name="m", oid=Oid.parse("2" * 64), size=0, manifest=None, kind="tree", seq=2, expires=3
@@ -75,7 +75,7 @@ def test_another_key_is_followed_whatever_the_one_before_dated() -> None:
     assert [each.oid for each in found.fetch] == ["2" * 64]
 
 
-def test_what_came_of_an_older_version_helps_the_newest() -> None:
+def test_an_incomplete_older_version_stays_until_the_newest_is_complete() -> None:
     begun = version(2, is_whole=False)
     assert plan(version(1), begun, version(3, is_whole=False)) == "3 / 1 /  / 2"
     assert plan(version(1), begun, version(3)) == " / 3 / 2,1 / "

@@ -45,7 +45,7 @@ def test_a_full_link_round_trips() -> None:
     assert Link.parse(text.replace(",", "?", 1).replace(",", "&")) == FULL  # as a URL's query
 
 
-def test_a_link_means_nothing_to_a_shell() -> None:
+def test_a_link_has_no_shell_metacharacters() -> None:
     name = "~a b'\"$(id)`id`;&|<>(){}[]*?!#%,=.bin"
     text = str(msgspec.structs.replace(FULL, name=name))
     assert re.fullmatch(r"[A-Za-z0-9:/%.,=_-]+", text)
@@ -58,7 +58,7 @@ def test_a_bare_link() -> None:
     assert Link.parse(BARE + "?") == Link.parse("MEGALFS:" + OID.upper()) == Link.parse(BARE)
 
 
-def test_what_people_type() -> None:
+def test_the_query_form_duplicates_and_unknown_parameters_are_accepted() -> None:
     link = Link.parse(
         f"{BARE}?peer=[::1]:80&peer=host:7427&peer=host:7427&tracker=http://t:1/&key={DID}&new=1&&x"
     )
@@ -126,7 +126,7 @@ def test_bad_links_are_refused(text: str) -> None:
 
 
 def test_a_link_that_ends_too_early_is_named() -> None:
-    with pytest.raises(UsageError, match="cut off: 40 of its first 64 digits"):
+    with pytest.raises(UsageError, match="cut off: it has only 40 of the oid's 64 digits"):
         Link.parse(BARE[: len("megalfs:") + 40])
 
 
@@ -141,7 +141,7 @@ def test_a_link_that_ends_too_early_is_named() -> None:
         "http://host/" + "x" * 2036,
     ],
 )
-def test_urls_that_are_taken(url: str) -> None:
+def test_urls_that_are_accepted(url: str) -> None:
     assert parse_http_url(url) == url
 
 

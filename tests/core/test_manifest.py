@@ -88,7 +88,7 @@ def test_digests_are_of_the_chunks() -> None:
         assert made.sha256[index].tobytes() == hashlib.sha256(chunk).digest()
 
 
-def test_promised_json() -> None:
+def test_the_json_has_the_documented_format() -> None:
     made = publish(safetensors_blob())
     told = json.loads(made.to_json())
     assert {"oid", "size", "chunks", "version", "profile", "states", "tensors"} <= set(told)
@@ -128,7 +128,7 @@ def test_pieces_covering(data: st.DataObject) -> None:
 
 
 def made_up(lengths: list[int], **changes: Any) -> Manifest:
-    """A manifest of chunks nobody hashed."""
+    """A manifest with made-up digests."""
     count = len(lengths)
     ids = np.random.default_rng(count).integers(0, 256, (2, count, 32), np.uint8)
     fields: dict[str, Any] = {
@@ -203,7 +203,7 @@ def test_faults_are_refused(fault: str) -> None:
         FAULTS[fault]()
 
 
-def test_the_largest_chunk_is_taken() -> None:
+def test_the_largest_chunk_is_accepted() -> None:
     assert made_up([1 << 20]).size == 1 << 20
 
 

@@ -28,7 +28,7 @@ SIGNED = SignedName.sign(ME, RECORD)
 
 
 def signed_fields(fields: Any) -> bytes:
-    """Anything at all, properly signed: what a malicious key can make."""
+    """Arbitrary content with a valid signature, as an attacker can make it."""
     signature = encode_signature(ME.sign("name", strict_json.encode(fields)))
     return strict_json.encode({"key": str(ME.public), "record": fields, "signature": signature})
 
@@ -42,7 +42,7 @@ def test_round_trips(record: NameRecord) -> None:
     assert signed_fields(record.to_fields()) == signed.encode()
 
 
-def test_the_record_is_the_promised_one() -> None:
+def test_the_record_has_the_documented_format() -> None:
     fields = json.loads(SIGNED.encode())["record"]
     assert set(fields) == {"name", "oid", "size", "manifest", "kind", "seq", "expires"}
 
@@ -142,7 +142,7 @@ def test_expiry_takes_now() -> None:
 
 
 @pytest.mark.parametrize("name", ["m", "model.safetensors", "org/model", "a" * 255, "ä ö", "-x", "0" * 63])
-def test_names_that_are_taken(name: str) -> None:
+def test_names_that_are_accepted(name: str) -> None:
     assert parse_name(name) == name
 
 

@@ -150,7 +150,7 @@ def pieces_with(have: str) -> Pieces:
         ("      x", "     x ", "     x "),
     ],
 )
-def test_what_can_be_verified_without_proofs(have: str, wanted: str, provable: str) -> None:
+def test_pieces_that_can_be_verified_without_proofs(have: str, wanted: str, provable: str) -> None:
     assert (pieces_with(have).provable(bits(wanted).bits) == bits(provable).bits).all()
 
 
@@ -259,7 +259,7 @@ def test_every_run_arrives_from_a_seeder(manifest: Manifest, fd: int) -> None:
             assert sink.content.count(0) >= manifest.size - size
 
 
-def test_who_holds_one_part_passes_it_on_with_its_proof(manifest: Manifest, fd: int, tmp_path: Path) -> None:
+def test_a_node_with_one_part_serves_it_with_its_proof(manifest: Manifest, fd: int, tmp_path: Path) -> None:
     _, first, _ = cut_chunk(manifest)
     relay = MemorySink(manifest)
     assert relay.receive(bytes(sent_by(ChunkProofs(manifest), manifest, fd, first + 1, 1)), first + 1, 1)
@@ -291,8 +291,8 @@ def test_a_wrong_proof(manifest: Manifest, fd: int) -> None:
         assert not sink.receive(bytes(sent), first, 1)
         assert sink.corrupt == [first]
         assert not any(sink.content)
-        assert sink.receive(bytes(right), first, 1), "a lie must not stay"
-        assert not sink.receive(bytes(sent), first, 1), "nor pass once the truth is known"
+        assert sink.receive(bytes(right), first, 1), "a false proof must not be stored"
+        assert not sink.receive(bytes(sent), first, 1), "a false proof must not pass after the true one"
 
 
 def test_a_proof_is_of_one_chunk_and_of_its_length(manifest: Manifest, fd: int) -> None:
@@ -356,7 +356,7 @@ def long_pieces() -> Pieces:
     [
         (0, 1150, 9),  # eleven would fit: the last two are of a chunk of three
         (0, 1200, 12),
-        (3, 1000, 10),  # ends with a chunk; where it begins is not ours to move
+        (3, 1000, 10),  # ends with a chunk; its start is fixed
         (0, 750, 7),  # a short one may end anywhere
         (38, 1200, 2),
     ],
@@ -366,11 +366,11 @@ def test_long_runs_end_with_a_chunk(first: int, size: int, count: int) -> None:
 
 
 @pytest.mark.parametrize(("end", "size", "count"), [(40, 1150, 11), (40, 1050, 8), (40, 750, 7), (2, 900, 2)])
-def test_and_begin_with_one_when_they_are_taken_from_the_end(end: int, size: int, count: int) -> None:
+def test_long_runs_taken_from_the_end_begin_with_a_chunk(end: int, size: int, count: int) -> None:
     assert long_pieces().fit_before(end, size) == count
 
 
 def test_runs_lie_side_by_side_from_chunk_to_chunk() -> None:
     pieces = long_pieces()
     assert {pieces.grid(at, 1200) for at in range(29)} <= {at for at in range(29) if at % 4 < 2}
-    assert pieces.grid(11, 250) == 10  # short ones do not care
+    assert pieces.grid(11, 250) == 10  # short runs ignore chunk boundaries

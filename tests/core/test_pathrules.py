@@ -31,7 +31,7 @@ from megalfs.core.pathrules import escape_for_terminal, name_fault, path_fault, 
         "é" * 127,
     ],
 )
-def test_paths_that_are_taken(path: str) -> None:
+def test_paths_that_are_accepted(path: str) -> None:
     assert path_fault(path) is None
 
 
@@ -113,7 +113,7 @@ def test_a_name_is_one_part() -> None:
         "x/.MegaLFS.TOML",
     ],
 )
-def test_what_git_obeys_is_refused_in_a_work_tree(path: str) -> None:
+def test_git_configuration_files_are_refused_in_a_work_tree(path: str) -> None:
     assert work_tree_fault(path) is not None
 
 
@@ -146,7 +146,7 @@ def test_a_repository_without_work_tree_is_refused_too() -> None:
 @pytest.mark.parametrize(
     "path", ["git", ".gitignore", ".github/x", "a.git", "x.gitattributes", "git~10x", ".gitx"]
 )
-def test_what_git_does_not_obey_is_taken(path: str) -> None:
+def test_other_files_are_accepted_in_a_work_tree(path: str) -> None:
     assert work_tree_fault(path) is None
 
 
@@ -187,7 +187,7 @@ def test_escaped_text_is_printable_and_nothing_is_lost(text: str) -> None:
     assert "".join(shown).encode("latin-1", "backslashreplace").decode("unicode_escape") == text
 
 
-def test_deep_paths_fill_no_memory() -> None:
+def test_deep_paths_need_little_memory() -> None:
     """Each directory of each path as a string would take 400 MB of these 400 KB."""
     paths = [f"{index}/{'a/' * 2000}x" for index in range(100)]
     tracemalloc.start()

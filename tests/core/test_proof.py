@@ -126,7 +126,7 @@ def test_links_from_the_end_prove_their_bytes_at_once() -> None:
         assert proof.proven_from == segment.offset
 
 
-def test_a_piece_told_twice_counts_once() -> None:
+def test_a_piece_reported_twice_counts_once() -> None:
     proof = Proof(TRUE)
     for _ in range(3):
         proof.on_disk([(TRUE.chunk_count - 1, 1)])
@@ -180,7 +180,7 @@ def test_spliced_with_its_own_states_fails_at_a_link_too() -> None:
     assert proof.proven_from == TRUE.size
 
 
-def test_a_forged_id_is_a_piece_nobody_can_deliver() -> None:
+def test_a_forged_chunk_id_makes_one_piece_undeliverable() -> None:
     """True bytes never match the manifest, so nothing is written. It starves, and no peer is blamed."""
     piece = TRUE.chunk_count // 2
     manifest = forged(blake3=changed(TRUE.blake3, piece))
@@ -195,7 +195,7 @@ def test_a_forged_id_is_a_piece_nobody_can_deliver() -> None:
     assert fits(TRUE, first, count, BLOB)
 
 
-def test_a_forged_cut_is_two_pieces_nobody_can_deliver() -> None:
+def test_a_forged_cut_makes_two_pieces_undeliverable() -> None:
     lengths = TRUE.lengths.copy()
     middle = int(np.argmax(lengths[1:-1])) + 1  # the largest: its length may shrink
     lengths[middle] -= 1

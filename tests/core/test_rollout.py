@@ -26,7 +26,7 @@ def links(names: list[str], *versions: Version, withdrawn: tuple[str, ...] = ())
 
 
 @pytest.mark.parametrize("name", ["m", "@m", "m@", "org/@m", "a@b/c", "hf/org/model@v2"])
-def test_names_that_are_no_channels(name: str) -> None:
+def test_names_that_are_not_channels(name: str) -> None:
     assert without_channel(name) == name
 
 

@@ -66,7 +66,7 @@ def table() -> TrackerTable:
     return TrackerTable(rng=Random(1))
 
 
-def test_who_announced_is_named_until_it_expires(table: TrackerTable) -> None:
+def test_an_announced_peer_is_listed_until_it_expires(table: TrackerTable) -> None:
     announce(table, 1, remote="10.0.0.1")
     ((peer, is_complete),) = table.peers(OID, now=EXPIRY_S - 1)
     assert (peer.host, peer.port, is_complete) == ("10.0.0.1", 7427, True)
@@ -74,14 +74,14 @@ def test_who_announced_is_named_until_it_expires(table: TrackerTable) -> None:
     assert table.peers(OID, now=EXPIRY_S) == []
 
 
-def test_what_is_announced_again_replaces_what_was(table: TrackerTable) -> None:
+def test_a_new_announcement_replaces_the_previous_one(table: TrackerTable) -> None:
     announce(table, 1, remote="10.0.0.1", blobs={OID: True, OTHER: True})
     announce(table, 1, remote="10.0.0.1", blobs={OTHER: True}, now=1.0)
     assert table.peers(OID, now=2.0) == []
     assert len(table.peers(OTHER, now=2.0)) == 1
 
 
-def test_who_leaves_is_forgotten_and_nobody_leaves_for_others(table: TrackerTable) -> None:
+def test_leaving_removes_only_the_entries_of_the_same_key(table: TrackerTable) -> None:
     """Instances are public and keys are proven, so an announcement affects only instances of its own key."""
     announce(table, 1, remote="10.0.0.1", blobs={OID: True, OTHER: True})
     announce(table, 2, remote="10.0.0.1", is_leaving=True)
@@ -92,7 +92,7 @@ def test_who_leaves_is_forgotten_and_nobody_leaves_for_others(table: TrackerTabl
     assert table.peers(OID, now=0.0) == table.peers(OTHER, now=0.0) == []
 
 
-def test_who_fills_the_table_has_only_himself_to_push_out(
+def test_a_flood_of_blobs_does_not_evict_other_addresses(
     table: TrackerTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tracker, "ENTRIES_MAX", 1000)
@@ -102,11 +102,11 @@ def test_who_fills_the_table_has_only_himself_to_push_out(
         announce(table, number, remote=f"10.9.9.{number % 2}", blobs=junk)
     assert sources(table, now=1.0) == ["10.0.0.1"]
     assert 500 < table.oid_count <= 1000
-    table.peers(OTHER, now=EXPIRY_S)  # whatever is asked: what has expired takes no room
+    table.peers(OTHER, now=EXPIRY_S)  # any query removes expired entries
     assert table.oid_count == 0
 
 
-def test_a_node_with_many_blobs_tells_them_in_parts(table: TrackerTable) -> None:
+def test_a_node_with_many_blobs_announces_them_in_parts(table: TrackerTable) -> None:
     peer = node(1, said(), remote="10.0.0.1")
 
     def tell(*parts: Mapping[Oid, bool]) -> None:
@@ -119,13 +119,15 @@ def test_a_node_with_many_blobs_tells_them_in_parts(table: TrackerTable) -> None
     tell({OID: True}, {OTHER: True})
     assert known() == [True, True]
     tell({OTHER: True}, {OID: True})
-    assert known() == [True, True], "what came into another part stays"
+    assert known() == [True, True], "a blob that moved to another part stays"
     tell({OTHER: True})
     assert known() == [False, True]
     assert table._entry_count == 1
 
 
-def test_further_parts_make_room_for_first_ones(table: TrackerTable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_later_parts_are_evicted_before_first_parts(
+    table: TrackerTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tracker, "ENTRIES_MAX", 10)
     first, second = (node(number, said(), remote=f"10.0.0.{number}") for number in (1, 2))
     rest = Listing.of({Oid(bytes([number]) * 32): True for number in range(2, 10)})
@@ -133,24 +135,24 @@ def test_further_parts_make_room_for_first_ones(table: TrackerTable, monkeypatch
     assert table.announce(first, one, now=0.0, parts=2)
     assert table.announce(first, rest, now=0.0, part=1, parts=2)
     assert table.announce(second, one, now=0.0, parts=2)
-    assert not table.announce(second, rest, now=0.0, part=1, parts=2), "and the node hears of it"
+    assert not table.announce(second, rest, now=0.0, part=1, parts=2), "the eviction is reported to the node"
     assert table.announce(second, Listing.of({OID: True, OTHER: True}), now=0.0)
     assert sorted(sources(table, now=0.0)) == ["10.0.0.1", "10.0.0.2"]
 
 
-def test_the_address_that_the_node_advertises_is_told(table: TrackerTable) -> None:
+def test_the_advertised_address_is_listed(table: TrackerTable) -> None:
     announce(table, 1, remote="172.17.0.2", host="node7.cluster")
     assert table.peers(OID, now=0.0)[0][0].host == "node7.cluster"
 
 
-def test_who_waits_at_a_relay_is_there_for_others_and_at_home_for_neighbours() -> None:
+def test_only_neighbours_get_the_private_address_of_a_relayed_node() -> None:
     key = NodeKey((1).to_bytes(32, "big"))
     relayed, own = at_relay(HostPort("relay.example.org", 9000), key), HostPort("192.168.1.7", 7427)
     waiting = replace(said(relayed.host, relayed.port), within=str(own))
     peer = node(1, waiting, remote="198.51.100.7")
     assert peer.places("203.0.113.1") == [relayed]
     assert peer.places("198.51.100.7") == [own, relayed]
-    with pytest.raises(UsageError):  # nobody speaks for another key
+    with pytest.raises(UsageError):  # a node cannot announce another key's relayed address
         node(2, waiting, remote="198.51.100.7")
     with pytest.raises(UsageError):
         node(1, replace(waiting, within="127.0.0.1:7427"), remote="198.51.100.7")
@@ -166,7 +168,7 @@ def test_ten_thousand_fakes_from_one_address_do_not_push_out_the_real_ones(table
     assert len(found) == 8 + PEERS_PER_SOURCE_MAX
 
 
-def test_a_full_table_takes_room_from_the_crowd(table: TrackerTable) -> None:
+def test_a_full_table_evicts_from_the_busiest_address(table: TrackerTable) -> None:
     announce(table, 1, remote="10.0.0.1")
     for number in range(PEERS_PER_OID_MAX + 200):
         announce(table, 1000 + number, remote=f"10.1.{number % 70}.1", now=1.0)
@@ -190,7 +192,7 @@ def test_an_answer_is_bounded_and_mixes_whole_and_partial_holders(table: Tracker
     assert sum(is_complete for _, is_complete in found) == 25
 
 
-def test_near_ones_come_first(table: TrackerTable) -> None:
+def test_near_peers_come_first(table: TrackerTable) -> None:
     for number in range(60):
         labels = Labels("", "r1" if number == 7 else "r2", "z")
         announce(table, number, remote=f"10.0.{number}.1", labels=labels)
@@ -207,7 +209,7 @@ def test_near_ones_come_first(table: TrackerTable) -> None:
         ("10.0.0.2", 22),
     ],
 )
-def test_a_tracker_sends_nobody_to_places_that_are_nobodys_node(host: str, port: int) -> None:
+def test_announcements_of_forbidden_addresses_are_refused(host: str, port: int) -> None:
     with pytest.raises(UsageError):
         node(1, said(host, port), remote="10.0.0.1")
 
@@ -216,7 +218,7 @@ def test_loopback_may_name_loopback() -> None:
     assert node(1, said("127.0.0.1"), remote="127.0.0.1").host == "127.0.0.1"
 
 
-def test_what_is_no_announcement_is_refused() -> None:
+def test_malformed_announcements_are_refused() -> None:
     with pytest.raises(UsageError):
         node(1, said(labels=Labels("a b")), remote="10.0.0.1")
     with pytest.raises(UsageError):
@@ -236,7 +238,7 @@ def told(table: NameTable, name: str, *, now: float = 0.0, is_any: bool = True) 
     return table.find(name, keys=frozenset(), is_any=is_any, now=now)
 
 
-def test_a_name_is_told_until_it_expires_and_by_key_first() -> None:
+def test_a_name_is_listed_until_it_expires_with_requested_keys_first() -> None:
     table, ours, theirs = NameTable(), signed("llama", 1), signed("llama", 2)
     assert table.renew([ours.encode()], now=0.0) == [ours.encode()]
     table.put([theirs, ours], source="10.0.0.1", now=0.0)
@@ -258,12 +260,12 @@ def test_a_name_does_not_go_back_at_a_tracker() -> None:
     assert [each.record.seq for each in told(table, "llama")] == [3]
 
 
-def test_who_tells_many_names_pushes_out_his_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_of_names_does_not_evict_other_senders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker, "NAMES_PER_SENDER_MAX", 30)
     monkeypatch.setattr(tracker, "NAMES_MAX", 40)
     table = NameTable()
     table.put([signed("honest")], source="10.0.0.1", now=0.0)
-    for number in range(8):  # of one network: IPv6 gives everybody any number of addresses
+    for number in range(8):  # one network: an IPv6 user has any number of addresses
         names = [signed(f"n{number}-{index}") for index in range(10)]
         table.put(names, source=f"2001:db8::{number}", now=1.0)
     assert len(table) == 31

@@ -95,7 +95,7 @@ def test_another_version_needs_an_upgrade() -> None:
         Tree.decode(b"megalfs tree 2\n")
 
 
-def test_the_largest_size_is_taken() -> None:
+def test_the_largest_size_is_accepted() -> None:
     assert Tree.decode(HEAD + line("a", size=str((1 << 63) - 1))).total_size == (1 << 63) - 1
 
 

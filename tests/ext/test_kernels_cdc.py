@@ -263,7 +263,7 @@ def test_sizes_out_of_their_limits_are_refused(kernel, sizes):
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
-def test_limits_themselves_are_taken(kernel):
+def test_limits_themselves_are_accepted(kernel):
     assert megalfs_ext.cut_points(b"abc", 64, 256, 1024, kernel=kernel).tolist() == [3]
     assert megalfs_ext.cut_points(
         b"abc", 1 << 20, 4 << 20, 16 << 20, normalization=3, kernel=kernel

@@ -145,7 +145,7 @@ def test_joins_of_too_few_too_many_and_broken_values_are_refused(kernel):
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
-def test_any_contiguous_buffer_is_taken_and_no_other(kernel):
+def test_only_contiguous_buffers_are_accepted(kernel):
     raw = RANDOM[: GROUP_BYTES + 1000]
     values, digest = megalfs_ext.blake3_groups(raw), blake3(raw).digest()
     words = np.frombuffer(raw, np.uint32)

@@ -416,7 +416,7 @@ def test_chunks_that_do_not_fit_the_buffer_are_refused_by_the_chain(kernel):
 
 
 @pytest.mark.parametrize("kernel", SHA256)
-def test_the_chain_takes_what_lies_behind_the_chunks(kernel):
+def test_the_chain_hashes_the_bytes_after_the_last_chunk(kernel):
     hasher = ChainHasher(kernel=kernel)
     assert 0 <= hasher.chunk_share <= 1
     for ends in ([], [0], [1], [64, 99], [100], [3, 70, 70]):
@@ -551,7 +551,7 @@ def test_ends_that_do_not_fit_are_refused(call, kernels):
             call(bytes(100), np.array([50, 0, 100, 0], np.uint32), kernel=kernel)
 
 
-def test_any_contiguous_buffer_is_taken():
+def test_any_contiguous_buffer_is_accepted():
     raw = RANDOM[:5000]
     expected = blake3(raw).digest()
     for buffer in (raw, bytearray(raw), memoryview(raw), np.frombuffer(raw, np.uint8).reshape(50, 100)):

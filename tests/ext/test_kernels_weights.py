@@ -84,7 +84,7 @@ def test_every_kernel_gives_what_the_reference_gives(name):
 
 
 @pytest.mark.parametrize("element", ["BF16", "F16", "F32", "F8_E4M3", "F8_E5M2"])
-def test_a_named_element_needs_no_look(element):
+def test_weights_round_trip_with_a_given_element_type(element):
     raw = SMALL[element]
     assert len(encode(raw, element=element)) < 0.95 * len(raw)
     width = {"BF16": 2, "F16": 2, "F32": 4}.get(element, 1)
@@ -195,7 +195,7 @@ def test_a_base_that_is_missing_or_another_one():
             megalfs_ext.decode_weights(encoded, out, base=bytes(len(base)), kernel=kernel)
 
 
-def test_what_is_no_encoding_is_refused():
+def test_invalid_encodings_are_refused():
     raw = SMALL["BF16"][:5000]
     encoded = encode(raw)
     for kernel in KERNELS:
@@ -205,18 +205,18 @@ def test_what_is_no_encoding_is_refused():
         for wrong in (encoded + b"\0", b"\x0f" + encoded[1:], b"\x21" + encoded[1:], b""):
             with pytest.raises(ValueError, match="encoded weights"):
                 decode(wrong, len(raw), kernel)
-        deep = b"\x01" + b"\x01\0\0\0" * 40  # levels of nothing
+        deep = b"\x01" + b"\x01\0\0\0" * 40  # empty levels
         with pytest.raises(ValueError, match="encoded weights"):
             decode(deep, 1, kernel)
 
 
-def test_arguments_that_fit_nothing_are_refused():
+def test_invalid_arguments_are_refused():
     out = bytearray(100)
     with pytest.raises(ValueError, match="I64"):
         megalfs_ext.encode_weights(bytes(8), out, "I64")
     for element, lead in (("BF16", 2), ("F32", -1), (None, 1)):
-        with pytest.raises(ValueError, match="begins"):
+        with pytest.raises(ValueError, match="invalid lead of"):
             megalfs_ext.encode_weights(bytes(8), out, element, lead)
     for kernel in KERNELS:
-        with pytest.raises(ValueError, match="no room"):
+        with pytest.raises(ValueError, match="too few to encode"):
             megalfs_ext.encode_weights(bytes(100), out, kernel=kernel)

@@ -25,4 +25,4 @@ def test_the_vbmi2_kernel_gives_what_portable_c_gives(tmp_path):
     for raw in (values.tobytes(), (values.view("<u4") >> 16).astype("<u2").tobytes()[1:]):
         done = subprocess.run([program], input=raw, capture_output=True, check=False)
         assert done.returncode == 0, done.stdout
-        assert done.stdout.startswith(b" 0."), "without a name, the kernel looked and found weights"
+        assert done.stdout.startswith(b" 0."), "without an element type, the kernel detects the weights"

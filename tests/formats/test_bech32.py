@@ -19,7 +19,7 @@ def test_the_examples_of_the_standard() -> None:
 
 
 @pytest.mark.parametrize("at", range(0, len(NSEC), 3))
-def test_a_wrong_character_shows_and_the_secret_does_not(at: int) -> None:
+def test_a_wrong_character_is_reported_without_the_secret(at: int) -> None:
     wrong = NSEC[:at] + ("q" if NSEC[at] != "q" else "p") + NSEC[at + 1 :]
     for text in (wrong, NSEC[:at], NSEC[:at] + NSEC[at + 1 :]):
         with pytest.raises(UsageError) as refused:

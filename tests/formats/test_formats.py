@@ -126,14 +126,14 @@ def test_too_many_tensors() -> None:
     assert layout_fault(Layout("safetensors", 1, tensors), 1) == "too-many-tensors"
 
 
-def test_a_dtype_from_the_future_and_unknown_fields_are_taken() -> None:
+def test_unknown_dtypes_and_fields_are_accepted() -> None:
     blob = blob_of({"a": {"dtype": "F2_X", "shape": [32], "data_offsets": [0, 4], "new": "x"}}, b"abcd")
     assert layout_of(blob).tensors[0].length == 4
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.data())
-def test_what_the_library_refuses_we_refuse(data: st.DataObject) -> None:
+def test_the_library_accepts_every_header_that_we_accept(data: st.DataObject) -> None:
     """The library accepts every mutated header that we accept, and reads the same bytes."""
     blob = bytearray(blob_of({"ab": U8, "c": {**U8, "data_offsets": [4, 8]}}, b"abcdefgh"))
     for _ in range(data.draw(st.integers(1, 3))):

@@ -20,7 +20,7 @@ SCALARS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "
 
 @dataclass
 class Writer:
-    """Writes what it is told, right or wrong."""
+    """Writes the given values without validating them."""
 
     version: int = 3
     alignment: int = 32

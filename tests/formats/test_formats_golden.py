@@ -28,7 +28,7 @@ ME = SigningKey(bytes(range(32)))
 
 
 def stream(size: int) -> bytes:
-    """SHA-256 of 0, 1, 2, ...: bytes that anybody can make again."""
+    """SHA-256 of 0, 1, 2, ...: reproducible bytes."""
     return b"".join(hashlib.sha256(struct.pack("<Q", i)).digest() for i in range(-(-size // 32)))[:size]
 
 

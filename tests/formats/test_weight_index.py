@@ -1,4 +1,4 @@
-"""Which files of a sharded model its index names, and what a publish and a pull say of those that are missing."""
+"""The shards that a model's index names, and the warnings of publish and pull about missing shards."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ def test_missing(name: str, shards: list[object], names: list[str], missing: lis
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"{", b'{"weight_map": 1}', b"[" * 100_000, b"\xff"])
-def test_what_is_no_index_names_nothing(content: bytes) -> None:
+def test_an_invalid_index_names_no_shards(content: bytes) -> None:
     assert missing_shards(INDEX, content, []) == []
 
 
-def test_publish_and_pull_say_so(new_node: Callable[[str], Megalfs], tmp_path: Path) -> None:
+def test_publish_and_pull_warn_of_missing_shards(new_node: Callable[[str], Megalfs], tmp_path: Path) -> None:
     model = tmp_path / "model"
     model.mkdir()
     (model / "one.safetensors").write_bytes(b"1" * 100)

@@ -1,6 +1,6 @@
 """Feeds mutated encodings of weights to every kernel; `make sanitize` runs it under ASan and UBSan.
 
-Invariant: no matter what comes, all kernels fill the buffer with the same bytes, or all refuse.
+Invariant: for any input, all kernels fill the buffer with the same bytes, or all refuse.
 
     python tests/fuzz/fuzz_weights.py [--seconds 60] [--seed N]
 """

@@ -1,4 +1,4 @@
-"""Swarms, gossip and sync on a virtual clock: the real core, and a network, a disk and peers that fail as told."""
+"""Swarms, gossip and sync on a virtual clock: the real core, and a network, a disk and peers with injected faults."""
 
 import os
 

@@ -98,7 +98,7 @@ class GossipWorld:
         return repo
 
     def inject(self, number: int, peer: int, frame: bytes) -> None:
-        """A frame that `peer` sends to `number`, whatever it is."""
+        """Delivers an arbitrary frame from `peer` to `number`."""
         self.at(self.now + 0.01, number, functools.partial(self._receive, number, peer, frame))
 
     def run(self, seconds: float) -> None:
@@ -110,7 +110,7 @@ class GossipWorld:
         self.now = until
 
     def at(self, when: float, number: int, event: Callable[[], None]) -> None:
-        """Lets something happen to a node, if it is up by then."""
+        """Applies an event to a node, if it is up by then."""
         heapq.heappush(self._events, (when, next(self._order), number, event))
 
     def _receive(self, number: int, peer: int, frame: bytes) -> None:

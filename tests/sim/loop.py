@@ -44,7 +44,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         done: asyncio.Future[T] = self.create_future()
         try:
             done.set_result(func(*args))
-        except Exception as error:  # noqa: BLE001 - whoever awaits it gets it, as from a thread
+        except Exception as error:  # noqa: BLE001 - raised in the awaiting task, as from a thread
             done.set_exception(error)
         return done
 

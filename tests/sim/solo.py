@@ -57,7 +57,7 @@ class Solo:
     def join(
         self, number: int, holds: str | None = None, *, tier: Tier = Tier.ZONE, origin: bool = False
     ) -> PeerId:
-        """Connects a peer; `holds` is its drawing, "all", or None when it says nothing yet."""
+        """Connects a peer; `holds` is its drawing, "all", or None if it has announced nothing yet."""
         peer = PeerId(number)
         kind = PeerKind.ORIGIN if origin else PeerKind.NODE
         self.swarm.connected(

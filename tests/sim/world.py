@@ -44,7 +44,7 @@ class Link:
 
 
 class Transfer:
-    """A run on its way to `node` from a peer; tells both swarms what a driver would."""
+    """A run on its way to `node` from a peer; notifies both swarms as a driver would."""
 
     def __init__(self, node: Node, peer: PeerId, run: Run, *, is_lie: bool) -> None:
         self.node, self.peer, self.run = node, peer, run
@@ -177,7 +177,7 @@ class Node:
             self.pump()
 
     def pump(self) -> None:
-        """Performs what the swarm wants and sets its timer."""
+        """Performs the swarm's effects and sets its timer."""
         world = self.world
         world.touched.add(self)
         if not self.is_alive:
@@ -275,7 +275,7 @@ class Node:
             del self.incoming[transfer]
 
     def _serve(self, peer: PeerId, run: Run) -> None:
-        assert self.verified.has_all(*run), "served what was not verified"
+        assert self.verified.has_all(*run), "served an unverified piece"
         link = self.links.get(peer)
         if link is None:
             self.swarm.served(peer, run.first, run.count, ok=False, now=self.now)
@@ -426,7 +426,7 @@ class World:
                 return
             self.may_be_done = False
             assert self.clock.now <= limit, f"not done after {limit} s: {self.describe()}"
-            assert self._step(), f"nothing happens any more: {self.describe()}"
+            assert self._step(), f"no event is left: {self.describe()}"
 
     @property
     def is_done(self) -> bool:

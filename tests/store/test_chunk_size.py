@@ -34,7 +34,9 @@ def lengths_of(node: Megalfs, record: dict[str, object]) -> tuple[str, list[int]
 
 
 @pytest.mark.parametrize(("size", "average"), [("64K", 64 << 10), ("128K", 128 << 10), ("4M", 4 << 20)])
-def test_a_file_is_cut_and_pulled_so(new_node: NewNode, size: str, average: int) -> None:
+def test_a_file_is_cut_and_pulled_with_the_given_chunk_size(
+    new_node: NewNode, size: str, average: int
+) -> None:
     owner, puller = new_node("owner"), new_node("puller")
     record = publish(owner, "--chunk-size", size)
     profile, lengths = lengths_of(owner, record)
@@ -59,7 +61,7 @@ def test_another_size_is_another_manifest_of_the_same_blob(new_node: NewNode) ->
 
 
 @pytest.mark.parametrize("size", ["63K", "100K", "8M", "32K", "0K", "big", "-1M", "1G"])
-def test_what_is_no_chunk_size(new_node: NewNode, size: str) -> None:
+def test_invalid_chunk_sizes_are_refused(new_node: NewNode, size: str) -> None:
     node = new_node("node")
     (node.directory / "model.bin").write_bytes(b"x")
     done = node.run("publish", "model.bin", f"--chunk-size={size}")

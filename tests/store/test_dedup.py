@@ -53,7 +53,7 @@ def cost(before: list[bytes], after: list[bytes]) -> int:
 
 
 def header_bytes(content: bytes) -> int:
-    """Of a safetensors file."""
+    """The header size of a safetensors file."""
     return 8 + int.from_bytes(content[:8], "little")
 
 

@@ -1,4 +1,4 @@
-"""A disk that cannot read what it was given: the blob is withdrawn, peers are told so, and the node goes on."""
+"""A disk that fails reads: the blob is withdrawn, peers are notified, and the node keeps running."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def status_of(url: str) -> int:
         return error.code
 
 
-def test_who_has_it_elsewhere_gets_it(
+def test_a_pull_completes_from_a_second_seeder(
     failing: Running, new_node: Callable[[str], Megalfs], tmp_path: Path, contents: dict[str, bytes]
 ) -> None:
     good = new_node("good").seed(tmp_path / "source" / "many")
@@ -74,7 +74,7 @@ def test_who_has_it_elsewhere_gets_it(
         assert (leecher.directory / "many" / name).read_bytes() == content
 
 
-def test_alone_it_says_that_it_has_it_no_more(
+def test_the_only_seeder_withdraws_unreadable_blobs(
     failing: Running, new_node: Callable[[str], Megalfs], tmp_path: Path
 ) -> None:
     leecher = new_node("leecher")
@@ -82,7 +82,7 @@ def test_alone_it_says_that_it_has_it_no_more(
     done = leecher.run(*argv)
     assert done.code in {3, 4, 5, 9}, done.err  # the list itself may have been read before
     assert "Traceback" not in done.err + failing.err
-    assert done.records[-1].get("rejected") in ({}, None)  # nobody is blamed
+    assert done.records[-1].get("rejected") in ({}, None)  # no peer is blamed
     assert list((leecher.directory).rglob("*.bin")) == []
 
     def is_withdrawn() -> bool:

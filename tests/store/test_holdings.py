@@ -27,7 +27,7 @@ def make_model(directory: Path, *, seed: int = 1) -> Path:
     return directory
 
 
-def test_a_directory_is_one_thing(tmp_path: Path) -> None:
+def test_a_directory_is_listed_as_one_entry(tmp_path: Path) -> None:
     model, single = make_model(tmp_path / "llama"), tmp_path / "single.bin"
     with make_store(tmp_path) as store:
         published(store, single, b"alone")
@@ -40,12 +40,12 @@ def test_a_directory_is_one_thing(tmp_path: Path) -> None:
         bundle = store.root.host / "repos" / "bundles" / "tiny.bundle"
         bundle.parent.mkdir(parents=True)
         published(store, bundle, b"commits")
-        assert len(holdings(store)) == 2, "a repository is no file"
+        assert len(holdings(store)) == 2, "a repository's bundle is not listed"
         (model / "parts" / "one.bin").unlink()
         llama = next(each for each in holdings(store) if each.is_directory)
         assert (llama.state, llama.files_held) == (FileState.MISSING, 2)
         store.repair()
-        assert llama in holdings(store), "where a tree lies outlives the index"
+        assert llama in holdings(store), "a tree's directory survives a rebuild of the index"
 
 
 def test_what_was_published_can_be_removed(tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ def test_what_was_published_can_be_removed(tmp_path: Path) -> None:
 
         report = remove(store, model)
         assert report.freed_bytes >= dry.freed_bytes
-        assert [path.name for path in model.iterdir()] == ["notes.txt"], "only what was published goes"
+        assert [path.name for path in model.iterdir()] == ["notes.txt"], "only published files are removed"
         assert store.find(tree.oid) is None
         remove(store, oid)
         assert not single.exists()
@@ -84,7 +84,7 @@ def test_work_and_copies_are_not_removed_unasked(tmp_path: Path) -> None:
 
         copies = [tmp_path / "a", tmp_path / "b"]
         (oid,) = {published(store, path, b"twice").oid for path in copies}
-        with pytest.raises(UsageError, match="lies in 2 places"):
+        with pytest.raises(UsageError, match="is stored at 2 paths"):
             remove(store, oid)
         remove(store, copies[0])
         assert store.holds(oid)
@@ -92,7 +92,7 @@ def test_work_and_copies_are_not_removed_unasked(tmp_path: Path) -> None:
         assert not copies[1].exists()
 
 
-def test_a_directory_above_what_was_published_is_not_it(tmp_path: Path) -> None:
+def test_the_parent_of_a_published_path_is_not_removed(tmp_path: Path) -> None:
     home = tmp_path / "home"
     model, single = make_model(home / "models" / "llama"), home / "single.bin"
     with make_store(tmp_path) as store:
@@ -102,12 +102,12 @@ def test_a_directory_above_what_was_published_is_not_it(tmp_path: Path) -> None:
             with pytest.raises(UsageError, match="itself was not published"):
                 remove(store, above, is_forced=True)
         assert single.exists()
-        assert remove(store, model / "parts").places, "a part of what was published is"
+        assert remove(store, model / "parts").places, "a subdirectory of a published tree can be removed"
         remove(store, model)
         assert not model.exists()
 
 
-def test_a_name_that_leads_into_a_cache_goes_alone(tmp_path: Path) -> None:
+def test_removing_a_symlink_into_a_cache_keeps_its_target(tmp_path: Path) -> None:
     blobs, snapshot = tmp_path / "blobs", tmp_path / "snapshot"
     blobs.mkdir()
     snapshot.mkdir()
@@ -118,7 +118,7 @@ def test_a_name_that_leads_into_a_cache_goes_alone(tmp_path: Path) -> None:
         remove(store, snapshot)
         assert not snapshot.exists()
         assert (blobs / "6d52aa").exists()
-        assert not store.holds(oid), "and is served no longer"
+        assert not store.holds(oid), "the target is no longer served"
 
 
 def begun(store: Store, target: Path, source: Path) -> Partial:
@@ -148,7 +148,7 @@ def test_a_pull_that_did_not_end_is_listed_and_removed(tmp_path: Path) -> None:
         assert list(target.parent.iterdir()) == []
 
 
-def test_what_killed_processes_leave_in_the_root_is_swept(tmp_path: Path) -> None:
+def test_gc_removes_temporary_files_of_killed_processes(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         published(store, tmp_path / "file", b"content")
         root = store.root
@@ -166,7 +166,7 @@ def test_what_killed_processes_leave_in_the_root_is_swept(tmp_path: Path) -> Non
         assert len(store.blobs()) == 1
 
 
-def test_every_name_that_is_refused_is_told_at_once(tmp_path: Path) -> None:
+def test_all_refused_names_are_reported_together(tmp_path: Path) -> None:
     model = make_model(tmp_path / "llama")
     for name in ("a\nb.bin", "back\\slash.bin", "a:b.bin", "Config.json", "parts/tab\t.bin"):
         (model / name).write_bytes(b"x")
@@ -178,7 +178,7 @@ def test_every_name_that_is_refused_is_told_at_once(tmp_path: Path) -> None:
         "a\\nb.bin",
         "slash.bin",
         "a:b.bin",
-        "are one name",
+        "collide on some file systems",
         "tab\\t",
         "'device' is a symlink to a device",
         "a FIFO",

@@ -301,7 +301,7 @@ def test_a_callback_that_raises_stops_the_threads(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["fifo", "directory", "device", "link to directory", "missing", "dangling"])
-def test_what_is_no_regular_file_is_refused_in_one_line(tmp_path: Path, kind: str) -> None:
+def test_anything_but_a_regular_file_is_refused_in_one_line(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "target"
     match kind:
         case "fifo":
@@ -370,7 +370,7 @@ def test_a_directory_becomes_a_tree(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bad", ["link", "fifo", "name", "case"])
-def test_a_directory_that_nobody_could_pull_is_refused(tmp_path: Path, bad: str) -> None:
+def test_a_directory_that_could_not_be_pulled_is_refused(tmp_path: Path, bad: str) -> None:
     directory = tmp_path / "model"
     directory.mkdir()
     if bad == "link":
@@ -388,7 +388,7 @@ def test_a_directory_that_nobody_could_pull_is_refused(tmp_path: Path, bad: str)
 
 
 def test_a_root_is_never_published(tmp_path: Path) -> None:
-    """In a home directory, `megalfs publish .` would give the node's key to everybody."""
+    """In a home directory, `megalfs publish .` would make the node's private key public."""
     (tmp_path / "mine.bin").write_bytes(b"mine")
     with make_store(tmp_path, ".megalfs") as store:
         store.root.load_or_create_key()
@@ -400,7 +400,7 @@ def test_a_root_is_never_published(tmp_path: Path) -> None:
                 publish_path(store, inside)
 
 
-def test_hidden_files_go_along_and_are_named(tmp_path: Path) -> None:
+def test_hidden_files_are_published_with_a_warning(tmp_path: Path) -> None:
     project = tmp_path / "project"
     for name in (".env", ".gitignore", ".ssh/id_rsa", "notes.txt", "src/.netrc", "src/a.b/.cache/.x/y"):
         (project / name).parent.mkdir(parents=True, exist_ok=True)

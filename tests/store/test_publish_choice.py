@@ -155,7 +155,7 @@ def poll(watched: Republisher, *times: float) -> list[PublishedPath]:
     return [entry for at in times if (entry := watched.poll(lambda at=at: at))]
 
 
-def test_watch_waits_for_stillness_and_publishes_all_or_nothing(store: Store, tmp_path: Path) -> None:
+def test_watch_waits_until_changes_stop_and_publishes_all_or_nothing(store: Store, tmp_path: Path) -> None:
     top = fill(tmp_path / "top", "a")
     watched, first = Republisher(store, top, ["*.log"]), publish_path(store, top)
     fill(top, "b")

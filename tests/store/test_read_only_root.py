@@ -27,7 +27,7 @@ def read_only(megalfs: Megalfs, tmp_path: Path) -> Megalfs:
     return megalfs
 
 
-def test_what_only_reads_works(read_only: Megalfs, tmp_path: Path) -> None:
+def test_reading_commands_work(read_only: Megalfs, tmp_path: Path) -> None:
     rows = read_only.ok("ls", "--json").records
     assert {Path(row["paths"][0]["path"]).name for row in rows} == {"good", "changed"}  # type: ignore[index]
     assert "good" in read_only.ok("ls").out
@@ -41,7 +41,7 @@ def test_what_only_reads_works(read_only: Megalfs, tmp_path: Path) -> None:
     assert "2 files" in read_only.ok("status").out
 
 
-def test_what_writes_says_why_not(read_only: Megalfs, tmp_path: Path) -> None:
+def test_writing_commands_report_the_read_only_root(read_only: Megalfs, tmp_path: Path) -> None:
     for argv in (("pin", "one"), ("publish", tmp_path / "changed"), ("node", "start")):
         done = read_only.run(*argv)
         assert (argv, done.code) == (argv, 7), done.err

@@ -89,7 +89,7 @@ def test_a_pull_needs_no_root(new_node: Callable[[str], Megalfs], nobody: Path, 
 
 
 def test_a_root_of_two_users(new_node: Callable[[str], Megalfs], nobody: Path) -> None:
-    """The root belongs to its first user. A second user can still pull, is told so, and changes nothing."""
+    """The root belongs to its first user. A second user can still pull, gets a warning, and changes nothing."""
     node = new_node("first")
     node.root = nobody / "root"
     node.root.mkdir()

@@ -101,7 +101,7 @@ def test_names_are_looked_up_and_never_ambiguous(repos: Repos) -> None:
         found = repos.copy_named(stranger, name)
         assert found is not None
         assert found.path == "/theirs"
-        assert repos.copy_named(OWNER.public, name) is None, "ours is no copy"
+        assert repos.copy_named(OWNER.public, name) is None, "our own repository is not a copy"
     for name in ("/ours", "", "%", "tiny'--"):
         with pytest.raises(NotFoundError):
             repos.served(name)
@@ -145,7 +145,7 @@ def test_a_blob_has_readers_of_its_own(repos: Repos) -> None:
     oid, reader = Oid(bytes(32)), SigningKey(bytes([1]) * 32).public
     assert repos.access.may_read(None, oid)
     repos.access.set_readers(oid, [OWNER.public, reader])
-    repos.access.restrict(ID, [oid])  # of a repository that everybody may read
+    repos.access.restrict(ID, [oid])  # of a repository that is public
     repos.access.set_readers(ID, [OWNER.public])
     assert [repos.access.may_read(key, oid) for key in (reader, SigningKey(bytes(32)).public, None)] == [
         True,
@@ -157,14 +157,14 @@ def test_a_blob_has_readers_of_its_own(repos: Repos) -> None:
     assert not repos.access.may_read(None, ID)
 
 
-def test_whose_repositories_are_followed(repos: Repos) -> None:
+def test_an_owner_counts_as_followed_only_after_follow(repos: Repos) -> None:
     repos.learn(state(1))
     assert not repos.follows(OWNER.public)
     repos.follow(ID)
     assert repos.follows(OWNER.public)
 
 
-def test_what_strangers_tell_fills_no_disk(repos: Repos, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_announced_repositories_use_bounded_space(repos: Repos, monkeypatch: pytest.MonkeyPatch) -> None:
     """Peers can invent repositories at no cost. These never evict one that a local user wants."""
     monkeypatch.setattr(repos_module, "LISTED_BYTES_MAX", 20_000)
     wanted = state(1)

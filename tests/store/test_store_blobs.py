@@ -78,7 +78,7 @@ TOUCHES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("touch", TOUCHES)
-def test_what_changes_no_byte_stops_nothing(tmp_path: Path, touch: str) -> None:
+def test_a_metadata_change_does_not_stop_serving(tmp_path: Path, touch: str) -> None:
     path = tmp_path / "file"
     with make_store(tmp_path) as store:
         manifest = published(store, path, CONTENT)
@@ -88,9 +88,7 @@ def test_what_changes_no_byte_stops_nothing(tmp_path: Path, touch: str) -> None:
         assert store.holds(manifest.oid, at=path)
         store.open(manifest.oid).close()
         assert not any(place.is_suspect for place in _blob(store, manifest.oid).places)
-        assert store.at(path) is None, (
-            "known to hold the blob without a hash: only while the stamp is the same"
-        )
+        assert store.at(path) is None, "without a new hash, `at` requires an unchanged stamp"
         assert store.may_replace(path)
         assert store.at(path) is not None
 
@@ -158,7 +156,7 @@ def test_a_changed_file_is_served_again_once_it_was_hashed(tmp_path: Path, chang
         assert hashed == [], "other bytes are hashed once"
         path.unlink(missing_ok=True)
         path.write_bytes(CONTENT)
-        assert store.recheck(oid), "and the right ones are taken up when they are back"
+        assert store.recheck(oid), "the file is served again when the right bytes are restored"
 
 
 @pytest.mark.parametrize("change", ["edit", "truncate", "forge"])
@@ -182,7 +180,7 @@ def test_a_file_that_changes_while_it_is_served_is_withdrawn(tmp_path: Path, cha
         assert not blob.is_held
 
 
-def test_who_reads_a_file_that_is_closed_meanwhile_never_reads_another_one(tmp_path: Path) -> None:
+def test_a_descriptor_stays_valid_if_its_blob_is_closed_during_a_read(tmp_path: Path) -> None:
     """The next file to be opened gets the number of the descriptor that was closed."""
     other = tmp_path / "other"
     other.write_bytes(b"private")
@@ -267,7 +265,7 @@ def test_a_device_number_with_other_bytes_is_noticed(tmp_path: Path) -> None:
             store.open(manifest.oid)
 
 
-def test_verify_finds_rot_that_no_identity_shows(tmp_path: Path) -> None:
+def test_verify_finds_bit_rot_under_an_unchanged_stamp(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with make_store(tmp_path) as store:
         manifest = published(store, path, CONTENT)
@@ -348,11 +346,11 @@ def test_chunks_are_found_by_either_digest(tmp_path: Path) -> None:
         assert chunks.find("sha256", _oid(b"nothing").raw) is None
         store.withdraw(first.oid)
         found = chunks.find("blake3", first.blake3[0].tobytes())
-        assert found is not None, "known, so that a node can say that it comes back"
+        assert found is not None, "still known, so that a node can report that it may return"
         assert not store.holds(found[0].oid)
 
 
-def test_a_sha256_that_only_a_manifest_claims_is_computed_before_it_is_believed(tmp_path: Path) -> None:
+def test_a_sha256_from_a_peers_manifest_is_recomputed_before_use(tmp_path: Path) -> None:
     with make_store(tmp_path, "theirs") as theirs:
         true = published(theirs, tmp_path / "a", CONTENT)
     lie = true.sha256.copy()
@@ -504,7 +502,7 @@ def test_a_repair_by_another_process_is_noticed(tmp_path: Path) -> None:
         assert len(list(store.root.local.glob("index-*.sqlite"))) <= 2
 
 
-def test_what_another_process_publishes_is_seen(tmp_path: Path) -> None:
+def test_blobs_published_by_another_process_are_visible(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         assert store.blobs() == []
         before = store.version()
@@ -529,7 +527,7 @@ def test_what_another_process_publishes_is_seen(tmp_path: Path) -> None:
         assert blob.is_held
 
 
-def test_a_place_record_that_somebody_damaged_is_left_out(tmp_path: Path) -> None:
+def test_a_damaged_place_record_is_skipped(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         published(store, tmp_path / "a", b"a")
         published(store, tmp_path / "b", b"b")
@@ -638,7 +636,7 @@ def test_gc_forgets_what_is_gone_and_keeps_the_rest(tmp_path: Path) -> None:
         assert (tmp_path / "kept").exists()
 
 
-def test_gc_removes_orphans_and_tells_the_truth_about_links(tmp_path: Path) -> None:
+def test_gc_removes_orphans_and_does_not_count_hard_links_as_freed(tmp_path: Path) -> None:
     with make_store(tmp_path, "theirs") as theirs:
         stray = published(theirs, tmp_path / "a", CONTENT)
         liar = published(theirs, tmp_path / "b", b"b")

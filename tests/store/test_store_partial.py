@@ -1,4 +1,4 @@
-"""Partials: what was verified survives `kill -9`, nothing claimed is believed, two pulls do no harm to each other."""
+"""Partials: verified chunks survive `kill -9`, sidecars are not trusted, and two pulls do not interfere."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_a_closed_partial_is_resumed_by_the_same_process(
     assert len(_leftovers(tmp_path)) == 2
 
 
-def test_claims_are_not_believed(tmp_path: Path, root: Root, manifest: Manifest) -> None:
+def test_chunks_listed_in_a_sidecar_are_hashed_again(tmp_path: Path, root: Root, manifest: Manifest) -> None:
     with Partial.create_or_resume(tmp_path / "target", manifest, root=root) as partial:
         _write(partial, Run(0, 10))
         partial.mark(12, 3)  # claimed and never written
@@ -159,7 +159,7 @@ def test_a_recheck_can_be_stopped(tmp_path: Path, root: Root, manifest: Manifest
 
 
 @pytest.mark.parametrize("damage", ["header", "empty", "bits cut", "bits flipped", "gone"])
-def test_a_damaged_sidecar_costs_hashing_not_truth(
+def test_a_damaged_sidecar_only_costs_a_rehash(
     tmp_path: Path, root: Root, manifest: Manifest, damage: str
 ) -> None:
     with Partial.create_or_resume(tmp_path / "target", manifest, root=root) as partial:
@@ -186,7 +186,7 @@ def test_a_damaged_sidecar_costs_hashing_not_truth(
         assert partial.have.count <= 10
 
 
-def test_a_damaged_sidecar_that_is_tended_is_left_alone(
+def test_a_damaged_sidecar_with_a_recent_heartbeat_is_left_alone(
     tmp_path: Path, root: Root, manifest: Manifest
 ) -> None:
     with Partial.create_or_resume(tmp_path / "target", manifest, root=root) as partial:
@@ -198,7 +198,7 @@ def test_a_damaged_sidecar_that_is_tended_is_left_alone(
 
 
 @pytest.mark.parametrize("silence_s", [0, 60])
-def test_another_machine_is_believed_dead_after_30_s_of_silence(
+def test_another_machine_counts_as_dead_after_30_s_of_silence(
     tmp_path: Path, root: Root, manifest: Manifest, silence_s: int
 ) -> None:
     with Partial.create_or_resume(tmp_path / "target", manifest, root=root) as partial:
@@ -213,7 +213,9 @@ def test_another_machine_is_believed_dead_after_30_s_of_silence(
         assert partial.candidates.count == (10 if silence_s else 0)
 
 
-def test_who_was_taken_over_notices(tmp_path: Path, root: Root, manifest: Manifest) -> None:
+def test_a_pull_detects_that_its_partial_was_taken_over(
+    tmp_path: Path, root: Root, manifest: Manifest
+) -> None:
     partial = Partial.create_or_resume(tmp_path / "target", manifest, root=root)
     _write(partial, Run(0, 10))
     partial.flush()
@@ -272,7 +274,7 @@ def test_kill_9_at_any_piece_loses_none_that_was_flushed(
     assert _leftovers(tmp_path) == []
 
 
-def test_of_two_processes_one_resumes_and_both_come_to_an_end(
+def test_only_one_of_three_processes_resumes_and_all_exit(
     tmp_path: Path, root: Root, manifest: Manifest
 ) -> None:
     (tmp_path / "manifest").write_bytes(manifest.encode())
@@ -337,7 +339,7 @@ def begin_chunks(partial: Partial, *, chunks: int = 6) -> list[Run]:
             offset, length = parts.extent(part, 1)
             partial.write(offset, CONTENT[offset : offset + length])
             partial.mark_parts(Stretch(part, 1, chunk, 0))
-            partial.mark_parts(Stretch(part, 1, chunk, 0))  # said twice, noted once
+            partial.mark_parts(Stretch(part, 1, chunk, 0))  # marked twice, recorded once
             begun.append(Run(part, 1))
     assert len(begun) == 2 * chunks
     return begun
@@ -493,7 +495,7 @@ def test_a_manifest_that_comes_late_keeps_what_was_appended(
 
 
 @pytest.mark.parametrize("kind", ["directory", "fifo", "symlink", "dangling symlink"])
-def test_what_is_no_file_is_never_replaced(tmp_path: Path, root: Root, manifest: Manifest, kind: str) -> None:
+def test_only_regular_files_are_replaced(tmp_path: Path, root: Root, manifest: Manifest, kind: str) -> None:
     target, victim = tmp_path / "target", tmp_path / "victim"
     victim.write_text("victim")
     match kind:

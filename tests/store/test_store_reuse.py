@@ -155,7 +155,7 @@ def test_copying_stops_when_asked(tmp_path: Path) -> None:
         assert 0 < copied < reuse.bytes_planned
 
 
-def test_chunking_a_file_is_what_publishing_it_says(tmp_path: Path) -> None:
+def test_chunk_file_and_publish_give_the_same_chunks(tmp_path: Path) -> None:
     with make_store(tmp_path) as store:
         for index, content in enumerate((OLD, b"", b"x", random_bytes(5 * MIB))):
             manifest = published(store, tmp_path / f"f{index}", content)
@@ -207,7 +207,7 @@ def test_a_link_never_replaces_unasked(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["dir", "source", "target"]
 
 
-def test_a_way_that_this_file_system_lacks_is_an_error(tmp_path: Path) -> None:
+def test_an_unsupported_link_mode_is_an_error(tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.write_bytes(b"content")
     try:

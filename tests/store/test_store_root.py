@@ -1,4 +1,4 @@
-"""A root belongs to one host; keys are made once and kept private; only a live node is believed."""
+"""A root belongs to one host; keys are made once and kept private; the record of a dead node is ignored."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_root_is_made_only_when_asked(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root acts in another user's home")
-def test_what_root_does_in_a_users_home_is_the_users(megalfs: Megalfs) -> None:
+def test_files_that_the_superuser_creates_in_a_home_belong_to_its_user(megalfs: Megalfs) -> None:
     """After sudo, or a container that mounts the home, the user's commands and node can still read the root."""
     os.chown(megalfs.directory, 4001, 4001)
     (megalfs.directory / "model").write_text("the model")
@@ -87,12 +87,12 @@ def test_a_machine_with_a_new_id_goes_on_with_its_root(tmp_path: Path) -> None:
         root = opened(name)
         assert (root.path, root.host, root.machine) == (first.path, first.host, first.machine)
         assert root.load_or_create_key().seed == key
-        assert owner.is_alive(root.owner()), "what is noted of processes stays comparable"
-        assert root.has_moved, "somebody else may have the key: nobody has looked"
+        assert owner.is_alive(root.owner()), "process records stay comparable"
+        assert root.has_moved, "another machine may have the key; that is not checked yet"
     root.keep_key()
     assert not opened("b").has_moved
     assert root.renew_key().seed != key
-    assert len(list(root.host.glob("key-*.pem"))) == 1, "the one before is not thrown away"
+    assert len(list(root.host.glob("key-*.pem"))) == 1, "the previous key is kept"
 
 
 @pytest.mark.parametrize("f_type", [0x00C36400, 0x7461636F, 0x5346414F, 0x6B414653, 0x6969, 0x65735546])
@@ -212,7 +212,7 @@ def test_processes_that_start_at_once_get_one_key(tmp_path: Path) -> None:
     assert len(said) == 1
 
 
-def test_only_a_live_node_is_believed(tmp_path: Path) -> None:
+def test_the_record_of_a_dead_node_is_ignored(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "r", create=True)
     assert root.read_node() is None
     process = start(

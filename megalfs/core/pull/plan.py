@@ -1,4 +1,4 @@
-"""The plan of one pull: it is told what is known, and returns the next step.
+"""The plan of one pull: it takes the current state, and returns the next step.
 
 `next_step` decides between attempts, and `watch` while an attempt runs. Neither keeps state or reads a clock.
 `node/pull/blob.py` builds the views and performs the steps. All waiting times of a pull are here.
@@ -239,7 +239,7 @@ def _patience_s(view: PullView, attempt: AttemptView) -> float:
 
 
 def _may_find_peer(view: PullView, usable: Set[HostPort]) -> bool:
-    """Whether waiting can bring a source: a new peer, or a known one that has not answered yet."""
+    """Whether a source may still appear: a new peer, or a known one that has not answered yet."""
     knows_nothing = not view.answers and not view.has_failed
     is_early = view.age_s < view.wait_answered_s or view.is_asking_trackers
     if (is_early and (knows_nothing or view.has_trackers)) or (view.uses_lan and view.age_s < LAN_S):

@@ -155,10 +155,10 @@ def parse_announcement(payload: bytes, signature: bytes) -> Announcement:
         PolicyError: its key did not sign it, or it announces a repository of another key.
     """
     if len(payload) > PAYLOAD_BYTES_MAX:
-        raise UsageError(f"an announcement of {len(payload)} bytes")
+        raise UsageError(f"an announcement is too long: {len(payload)} bytes")
     if payload.startswith(_STATE_MAGIC):
         if signature != bytes(SIGNATURE_BYTES):
-            raise UsageError("a second signature on a state")
+            raise UsageError("the announcement of a state must not have a second signature")
         return announce_state(SignedState.parse(payload))
     try:
         document = strict_json.parse_canonical(payload)
@@ -175,7 +175,7 @@ def parse_announcement(payload: bytes, signature: bytes) -> Announcement:
         raise UsageError("an announcement with a non-canonical key or time")
     body = _body(kind, fields)
     if isinstance(body, RepoBody) and body.repo != RepoId.of(body.root, key):
-        raise PolicyError(f"{key} announces {body.repo}, which is not its own")
+        raise PolicyError(f"{key} announces {body.repo}, which it does not own")
     verify(key, _KIND, payload, signature)
     return Announcement(cast(Kind, kind), key, time, body, payload, signature)
 
@@ -259,7 +259,7 @@ def _body(kind: str, fields: Mapping[str, JsonValue]) -> NodeBody | RepoBody | F
 
 def _addresses(texts: list[JsonValue]) -> tuple[HostPort, ...]:
     if len(texts) > ADDRESSES_MAX:
-        raise UsageError(f"{len(texts)} addresses in an announcement")
+        raise UsageError(f"too many addresses in an announcement: {len(texts)}")
     return tuple(HostPort.parse(text) for text in texts if isinstance(text, str))
 
 

@@ -126,7 +126,7 @@ def find_id(ids: Iterable[str], text: str) -> str:
         NotFoundError: no id matches.
     """
     if len(text) < DIGITS_MIN or text.strip("0123456789abcdef"):
-        raise UsageError(f"not an id: {text[:80]!r}", hint="the digits that the list shows")
+        raise UsageError(f"not an id: {text[:80]!r}", hint="use the digits that the list shows")
     found = [identity for identity in ids if identity.startswith(text)]
     if not found:
         raise NotFoundError(f"nothing with the id {text[:80]!r} is here")
@@ -149,12 +149,12 @@ def fold(notes: Iterable[Note], maintainers: Container[NodeKey]) -> Board:
             item's author can set its status.
     """
     notes = list(notes)
-    talk = _Threads(sorted(notes, key=_age), maintainers, originals(notes))
-    writers = {note.first("did"): talk.author(note) for note in talk.notes if note.node}
-    before = Counter((note.first("did"), note.first("prev")) for note in talk.notes if note.node)
-    here = {note.id for note in talk.notes}
+    threads = _Threads(sorted(notes, key=_age), maintainers, originals(notes))
+    writers = {note.first("did"): threads.author(note) for note in threads.notes if note.node}
+    before = Counter((note.first("did"), note.first("prev")) for note in threads.notes if note.node)
+    here = {note.id for note in threads.notes}
     return Board(
-        tuple(talk.items()),
+        tuple(threads.items()),
         tuple(sorted({prev for _, prev in before if prev and prev not in here})),
         tuple(writers[did] for did in sorted({did for (did, _), count in before.items() if count > 1})),
     )
@@ -235,11 +235,11 @@ class _Threads:
 
     def _item(self, root: Note, short: str, versions: tuple[PatchVersion, ...]) -> Item:
         revision = self._revisions.get(root.id)
-        said = self._about[root.id]
+        replies = self._about[root.id]
         if revision is not None:
-            said = sorted([*said, *self._about[revision.id]], key=_age)
-        status = self._status(root, said, revision)
-        comments = [note for note in said if self._is_comment(note, root) and not self._is_hidden(note.id)]
+            replies = sorted([*replies, *self._about[revision.id]], key=_age)
+        status = self._status(root, replies, revision)
+        comments = [note for note in replies if self._is_comment(note, root) and not self._is_hidden(note.id)]
         subject, text = subject_of(root)
         return Item(
             id=root.id,
@@ -262,14 +262,14 @@ class _Threads:
             merge_commit=status.first("merge-commit") if status else "",
         )
 
-    def _status(self, root: Note, said: Sequence[Note], revision: Note | None) -> Note | None:
+    def _status(self, root: Note, replies: Sequence[Note], revision: Note | None) -> Note | None:
         """The latest valid status note of an item.
 
         A client that continues a mailed patch closes the mails, so the pull request's status counts then.
         """
         words = [
             note
-            for note in said
+            for note in replies
             if note.kind in STATUSES and (self._is_by_author(note, root) or self._is_maintainer(note))
         ]
         if revision is not None and not any(note.kind == MERGED for note in words[-1:]):
@@ -295,13 +295,13 @@ class _Threads:
         """The commits of a patch that its author signed, the oldest version first."""
         if not _is_patch(root):
             return ()
-        said = [note for note in self._about[root.id] if self._is_by_author(note, root)]
+        replies = [note for note in self._about[root.id] if self._is_by_author(note, root)]
         if root.kind == MAIL:
-            series = [series_of(first, self._next_mails) for first in [root, *filter(is_revision, said)]]
+            series = [series_of(first, self._next_mails) for first in [root, *filter(is_revision, replies)]]
             mails = [version for version in series if version.mails]
             revision = self._revisions.get(root.id)
             return (*mails, *(self._versions(revision) if revision else ()))
-        notes = [root, *(note for note in said if note.kind == UPDATE)]
+        notes = [root, *(note for note in replies if note.kind == UPDATE)]
         return tuple(version for note in notes if (version := version_of(note)) is not None)
 
 

@@ -60,12 +60,12 @@ def last_update(events: Iterable[Note], owner: NodeKey) -> str:
     Raises:
         PolicyError: that event is forged.
     """
-    told = [
+    updates = [
         each
         for each in events
         if each.kind == BROADCAST and each.first("a") == "update" and each.node == owner
     ]
-    newest = max(told, key=lambda each: each.created_at, default=None)
+    newest = max(updates, key=lambda each: each.created_at, default=None)
     return Note.parse(newest.encode()).first("c") if newest else ""
 
 

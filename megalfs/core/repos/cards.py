@@ -33,7 +33,7 @@ _Page = dict[str, JsonValue]
 
 
 class Card(Struct, frozen=True):
-    """What a key says about itself. `repos` maps names to branches, and these to commits."""
+    """A key's description of itself. `repos` maps names to branches, and these to commits."""
 
     name: str = ""
     email: str = ""

@@ -120,7 +120,7 @@ class _Origin(Struct):
     """The announcements of one key. Conflicting states are kept side by side."""
 
     bucket: TokenBucket
-    teller: NodeKey  # the neighbour that first sent us this key
+    sender: NodeKey  # the neighbour that first sent us this key
     known: dict[tuple[Kind, str], list[Announcement]] = field(default_factory=dict)
     counts: Counter[Kind] = field(default_factory=Counter)
     size: int = 0  # payload bytes
@@ -232,7 +232,7 @@ class Gossip:
                 case Have(digests):
                     return self._ask(now, peer, state, digests)
                 case Want(keys):
-                    return self._give(now, peer, state, keys)
+                    return self._send_wanted(now, peer, state, keys)
                 case None:
                     return []
         except RemoteProtocolError as error:
@@ -274,12 +274,12 @@ class Gossip:
             effects += [SendFrame(each, _frame(announcement, ttl=message.ttl - 1)) for each in others]
         return effects
 
-    def _keep(self, now: float, new: Announcement, teller: NodeKey) -> str | None:
+    def _keep(self, now: float, new: Announcement, sender: NodeKey) -> str | None:
         """Stores an announcement in place of its predecessor. If it is refused, returns the counter's name."""
         age = now - new.time / 1000
         if new.kind != "state" and not -FUTURE_S_MAX <= age <= AGE_S_MAX:
             return "expired" if age > 0 else "future"
-        origin = self._origin_of(new.key, teller, len(new.payload), now)
+        origin = self._origin_of(new.key, sender, len(new.payload), now)
         place = (new.kind, new.subject)
         before = origin.known.get(place, [])
         beside: list[Announcement] = []
@@ -304,7 +304,7 @@ class Gossip:
             origin.digest = self._digest = None
         return None
 
-    def _origin_of(self, key: NodeKey, teller: NodeKey, more_bytes: int, now: float) -> _Origin:
+    def _origin_of(self, key: NodeKey, sender: NodeKey, more_bytes: int, now: float) -> _Origin:
         """Makes room for `more_bytes`, then finds or creates the entry of a key."""
         if self._size + more_bytes > KNOWN_BYTES_MAX:
             self._make_room(lambda origin: origin.size)
@@ -312,7 +312,7 @@ class Gossip:
             if len(self._origins) >= ORIGINS_MAX:
                 self._make_room(lambda _: 1)
             self._origins[key] = _Origin(
-                TokenBucket.full(ORIGIN_MESSAGES_S, ORIGIN_MESSAGES_BURST, now), teller
+                TokenBucket.full(ORIGIN_MESSAGES_S, ORIGIN_MESSAGES_BURST, now), sender
             )
         return self._origins[key]
 
@@ -323,11 +323,11 @@ class Gossip:
         but not connections.
         """
         others = {key: origin for key, origin in self._origins.items() if key != self._own}
-        told: Counter[NodeKey] = Counter()
+        weights: Counter[NodeKey] = Counter()
         for origin in others.values():
-            told[origin.teller] += weigh(origin)
-        for most, weight in told.most_common(1):
-            crowd = [key for key, origin in others.items() if origin.teller == most]
+            weights[origin.sender] += weigh(origin)
+        for most, weight in weights.most_common(1):
+            crowd = [key for key, origin in others.items() if origin.sender == most]
             surplus = weight // 10 + 1
             for key in sorted(crowd, key=lambda key: -weigh(others[key])):
                 if surplus <= 0:
@@ -381,7 +381,9 @@ class Gossip:
         state.asked |= dict.fromkeys(missing, now)
         return [SendFrame(peer, encode(Want(tuple(key for key, _ in part)))) for part in _pages(missing)]
 
-    def _give(self, now: float, peer: NodeKey, state: _GossipPeer, keys: Iterable[NodeKey]) -> list[Effect]:
+    def _send_wanted(
+        self, now: float, peer: NodeKey, state: _GossipPeer, keys: Iterable[NodeKey]
+    ) -> list[Effect]:
         """Sends the announcements of these keys with TTL 0. Other nodes request them on their own."""
         given = [
             each

@@ -80,11 +80,11 @@ def decode(frame: bytes) -> Frame | None:
     kind, body = frame[:1], frame[1:]
     if kind == bytes((_ANNOUNCE,)):
         if not _ANNOUNCE_HEAD < len(frame) <= _ANNOUNCE_HEAD + PAYLOAD_BYTES_MAX or frame[1] > TTL_MAX:
-            raise RemoteProtocolError(f"an announcement of {len(frame)} bytes")
+            raise RemoteProtocolError(f"a malformed announcement of {len(frame)} bytes")
         return Announce(frame[1], frame[2:_ANNOUNCE_HEAD], frame[_ANNOUNCE_HEAD:])
     if kind == bytes((_DIGEST,)):
         if len(body) != DIGEST_BYTES + 4:
-            raise RemoteProtocolError(f"a digest of {len(body)} bytes")
+            raise RemoteProtocolError(f"a digest has an invalid length: {len(body)} bytes")
         return DigestFrame(body[:DIGEST_BYTES], int.from_bytes(body[DIGEST_BYTES:], "big"))
     if kind == bytes((_HAVE,)):
         return Have(tuple((NodeKey(each[:KEY_BYTES]), each[KEY_BYTES:]) for each in _parts(body, 64)))
@@ -98,5 +98,5 @@ def decode(frame: bytes) -> Frame | None:
 def _parts(body: bytes, size: int) -> list[bytes]:
     count = len(body) // size
     if len(body) % size or not 1 <= count <= KEYS_MAX:
-        raise RemoteProtocolError(f"a list of {len(body)} bytes")
+        raise RemoteProtocolError(f"a list of keys has an invalid length: {len(body)} bytes")
     return [body[start : start + size] for start in range(0, len(body), size)]

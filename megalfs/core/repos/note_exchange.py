@@ -85,11 +85,11 @@ T = TypeVar("T")
 
 
 def answer(holder: Holder, request: bytes) -> tuple[bytes, int]:
-    """The answer to a request, and how many notes it brought.
+    """The answer to a request, and the number of new notes in the request.
 
     Raises:
         RemoteProtocolError: malformed.
-        PolicyError: it brings a note that is forged.
+        PolicyError: the request contains a forged note.
     """
     asked = _parsed(_read_request, request)
     if isinstance(asked, GroupDigests):

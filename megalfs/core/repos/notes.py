@@ -71,11 +71,11 @@ class Note(Struct, frozen=True):
         """
         note = cls.read(text)
         if note.kind not in KINDS:
-            raise UsageError(f"an event of kind {note.kind}, which says nothing about a repository")
+            raise UsageError(f"an event of kind {note.kind} is not a note about a repository")
         if _id(note.pubkey, note.created_at, note.kind, note.tags, note.content).hex() != note.id:
-            raise PolicyError(f"the note {note.id} has other content than its id says")
+            raise PolicyError(f"the content of the note {note.id} does not match its id")
         if not _is_signed(bytes.fromhex(note.pubkey), bytes.fromhex(note.id), bytes.fromhex(note.sig)):
-            raise PolicyError(f"the signature of the note {note.id} does not fit")
+            raise PolicyError(f"the signature of the note {note.id} is invalid")
         if did := note.tag("did"):
             _check_binding(did, note.pubkey)
         return note
@@ -174,7 +174,7 @@ class NoteAuthor(Struct, frozen=True):
         try:
             identity = _id(self.pubkey, now, kind, every, content)
         except UnicodeEncodeError as error:
-            raise UsageError("a text that is not Unicode") from error
+            raise UsageError("the text is not valid Unicode") from error
         note = Note(
             identity.hex(), self.pubkey, now, kind, every, content, _sign(self.secret, identity).hex()
         )
@@ -222,7 +222,7 @@ def _is_signed(public: bytes, message: bytes, signature: bytes) -> bool:
 def _check_binding(did: Tag, pubkey: str) -> None:
     """Raises PolicyError when the node's key did not sign the Nostr key, UsageError when the tag is malformed."""
     if len(did) != 3 or len(did[2]) > NAME_CHARS_MAX:
-        raise UsageError("a did tag has a key, a signature and a name")
+        raise UsageError("a did tag must have a key, a signature and a name")
     _verify_binding(did[0], did[1], pubkey)
 
 

@@ -152,11 +152,11 @@ class SignedState(Struct, frozen=True):
 class Verdict(enum.Enum):
     """How a new record relates to the known records of the same repository."""
 
-    FOLLOWS = "the next one, or the first we see"
-    SAME = "the one we have"
+    FOLLOWS = "the next record, or the first that we see"
+    SAME = "the record that we have"
     OLDER = "a rollback"
     GAP = "newer, but the records between are not known"
-    FORK = "says something else than a record we know: equivocation"
+    FORK = "contradicts a known record: equivocation"
 
 
 def judge(known: Sequence[SignedState], new: SignedState) -> Verdict:
@@ -183,7 +183,7 @@ def check_description(text: str) -> str:
         UsageError: it is refused.
     """
     if len(text) > DESCRIPTION_CHARS_MAX or not (text.isprintable() or not text) or text != text.strip():
-        raise UsageError(f"not a description of one line: {text[:80]!r}")
+        raise UsageError(f"not a one-line description: {text[:80]!r}")
     return text
 
 
@@ -205,7 +205,7 @@ class _Lines:
         self._next = 1
 
     def one(self, word: str) -> str:
-        """The value of the line that must come now."""
+        """The value of the next line, which must start with `word`."""
         line = self._lines[self._next] if self._next < len(self._lines) else ""
         if not line.startswith(f"{word} "):
             raise UsageError(f"a state without {word!r} at {line[:80]!r}")
@@ -223,7 +223,7 @@ class _Lines:
 
     def end(self) -> None:
         if self._lines[self._next :] != [""]:
-            raise UsageError("something after the signature of a state")
+            raise UsageError("unexpected text after the signature of a state")
 
 
 def _read(lines: _Lines) -> tuple[RepoState, bytes]:
@@ -248,9 +248,9 @@ def _read(lines: _Lines) -> tuple[RepoState, bytes]:
     signature = decode_signature(lines.one("signature"))
     lines.end()
     if any(len(oid) != len(state.root) for oid in state.refs.values()):
-        raise UsageError(f"a state of {repo} with object names of two kinds")
+        raise UsageError(f"a state of {repo} mixes SHA-1 and SHA-256 object names")
     if state.repo != repo:
-        raise PolicyError(f"a state of {repo} that its root and creator do not make")
+        raise PolicyError(f"the id {repo} does not match the state's root and creator")
     return state, signature
 
 

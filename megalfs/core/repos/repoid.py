@@ -31,7 +31,7 @@ _DIGEST_BYTES = 32
 # First parts of the paths of our HTTP routes and URLs.
 RESERVED_NAMES = frozenset({"file", "object", "pack", "peers", "names"})
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
-SCHEMES = ("p2p://", "mega://", "megalfs:")  # what URLs of ours begin with
+SCHEMES = ("p2p://", "mega://", "megalfs:")  # the prefixes of our URLs
 _TOKEN = re.compile(r"[0-9a-f]{64}\Z")
 _SCHEME = re.compile(r"(?:p2p|mega|megalfs)://|megalfs::|")
 _KEY_HASH = re.compile(r"(?:megalfs::)?(?:\w+://)?(?:[^/@]*@)?([0-9A-Fa-f]{40})/")
@@ -114,7 +114,7 @@ class RepoUrl(Struct, frozen=True, kw_only=True):
             UsageError: the URL is invalid. The message omits any part that may be a password.
         """
         if len(text) > URL_CHARS_MAX:
-            raise UsageError(f"a URL of {len(text)} characters")
+            raise UsageError(f"the URL is too long: {len(text)} characters")
         rest = unbroken(text)
         for _ in range(2):  # megalfs::p2p://... has two
             found = _SCHEME.match(rest)
@@ -126,7 +126,7 @@ class RepoUrl(Struct, frozen=True, kw_only=True):
         kind, repo = _path(path)
         return cls(
             peer=names.get(host) or _key(host, "the host of the URL"),
-            me=_key(me, "what stands before the @ (no password is needed or accepted)") if at else None,
+            me=_key(me, "the part before the @ (no password is needed or accepted)") if at else None,
             kind=kind,
             repo=repo,
             addresses=addresses,
@@ -170,7 +170,7 @@ def _path(path: str) -> tuple[Kind, str]:
     match parts:
         case ["object", name]:
             if name.endswith(".git"):
-                raise UsageError(f"{name[:80]!r} is no object", hint=f"the repository is at /{name[:80]}")
+                raise UsageError(f"{name[:80]!r} is not an object", hint=f"the repository is at /{name[:80]}")
             return "object", parse_commit(name)
         case ["pack", name] | [name]:
             return "pack", _repo(name.removesuffix(".git"))
@@ -198,9 +198,9 @@ def _query(query: str) -> tuple[tuple[HostPort, ...], Via | None, bytes]:
             case "invite", token if _TOKEN.match(token):
                 invite = bytes.fromhex(token)
             case "invite", _:
-                raise UsageError("the invitation in this URL is not whole: copy all of it")
+                raise UsageError("the invitation in this URL is incomplete: copy all of it")
             case _:
                 raise UsageError(
-                    f"unknown in a p2p URL: {pair[:80]!r}", hint="addr=HOST:PORT and via=tls|quic"
+                    f"unknown parameter in a p2p URL: {pair[:80]!r}", hint="addr=HOST:PORT and via=tls|quic"
                 )
     return tuple(addresses), via, invite

@@ -25,12 +25,12 @@ RETRY_S_MIN, RETRY_S_MAX, BAD_S_MAX = 2.0, 600.0, 86400.0
 class Reaction(enum.Enum):
     """The action for a received state."""
 
-    NONE = "it is here already"
-    REFUSE = "a rollback: who sent it is written down"
-    ASK = "newer, but what lies between is not known: it is asked for"
-    KEEP = "the newest one from now on"
-    PROVE = "kept beside the one that it contradicts; its creator is written down"
-    ADOPT = "ours, and forgotten: kept beside what we signed since, and the next one names both"
+    NONE = "the state is already stored"
+    REFUSE = "a rollback: record a fault of the sender"
+    ASK = "newer, but the states between are not known: request them"
+    KEEP = "store it as the newest state"
+    PROVE = "store it beside the state that it contradicts, and record a fault of the creator"
+    ADOPT = "our own lost state: store it beside those signed since; our next state names both"
 
 
 _REACTIONS = {
@@ -85,10 +85,10 @@ def who_is_behind(top: int, heads: Mapping[NodeKey, SignedState]) -> list[NodeKe
 class Step(enum.Enum):
     """The next action for a copy."""
 
-    ASK = "its owner announced a state that did not come: those who may have it are asked"
-    WAIT = "no state of it is known"
-    HOLD = "its creator contradicted himself: the copy stays as it is"
-    FETCH = "bundles, and refs as its state says"
+    ASK = "the owner announced a state that has not arrived: ask the peers that may have it"
+    WAIT = "no state of the repository is known"
+    HOLD = "the creator signed conflicting states: leave the copy unchanged"
+    FETCH = "fetch the bundles, and set the refs to those of the state"
     NONE = "nothing"
 
 

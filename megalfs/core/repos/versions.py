@@ -36,7 +36,7 @@ class PatchVersion(Struct, frozen=True):
 
 
 def version_of(note: Note) -> PatchVersion | None:
-    """The commits that a note brings; None when it names none that can be fetched."""
+    """The commits that a note refers to; None if it names no commits that can be fetched."""
     bundle = note.tag("bundle")
     try:
         tip = parse_commit(note.first("c"))

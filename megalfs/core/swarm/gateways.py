@@ -103,7 +103,7 @@ class Gateways:
         return self._seen[tier]
 
     def _weights(self, instance: bytes) -> Weights:
-        """One pseudo-random number a block: splitmix64 of a hash of manifest and member."""
+        """One pseudo-random number per block: splitmix64 of a hash of manifest and member."""
         digest = hashlib.blake2b(self._manifest.raw + instance, digest_size=8).digest()
         blocks = np.arange(1, -(-self._size // self._block) + 1, dtype=np.uint64)
         x: Weights = blocks * np.uint64(0x9E3779B97F4A7C15) + np.uint64(int.from_bytes(digest, "big"))

@@ -1,7 +1,7 @@
 """Announces verified pieces to peers, in batches.
 
 A piece that no other leecher holds is announced at once, so that it can spread. Other pieces wait a little, since peers
-have already requested them elsewhere. Seeders hear last, because they only keep statistics.
+have already requested them elsewhere. Seeders are notified last, because they only keep statistics.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class _Batch:
 
 
 class News:
-    """Runs verified since peers were last told."""
+    """Runs verified since the last announcement."""
 
     def __init__(self, state: SwarmState) -> None:
         self._state = state
         self._first = _Batch()  # runs that no other leecher holds
         self._further = _Batch()
-        self._statistics = _Batch()  # told to leechers, not yet to seeders
+        self._statistics = _Batch()  # announced to leechers, not yet to seeders
 
     @property
     def due(self) -> float | None:

@@ -243,7 +243,7 @@ class Serving:
     def _reject(self, peer: Peer, run: Run, reason: RejectReason, *, weight: int = 1) -> None:
         if peer.kind is NODE:
             self._state.send(peer, Reject(self._state.manifest, run.first, run.count, reason))
-            self._state.strike(peer, weight, "asks for what it cannot have")
+            self._state.strike(peer, weight, "sends too many rejected requests")
 
 
 def _turn(peer: Peer) -> tuple[int, int, PeerId]:

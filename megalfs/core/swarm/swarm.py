@@ -141,7 +141,7 @@ class Swarm:
             self._go_on(now)
 
     def received(self, peer_id: PeerId, message: SwarmMessage, *, now: float) -> None:
-        """A control message of this swarm came.
+        """Handles a control message of this swarm.
 
         Raises:
             RemoteProtocolError: it breaks the protocol; drop the peer.
@@ -382,7 +382,7 @@ class Swarm:
         if peer.shows is not was:
             self._serving.introduced(now, newcomer=peer if was is NOTHING else None)
         elif not is_news:
-            self._state.strike(peer, STALE_WEIGHT, "says nothing new")
+            self._state.strike(peer, STALE_WEIGHT, "repeats its announcements")
         elif self._serving.is_granting:
             self._serving.go_on(now)
         if is_wanted or peer.shows is not was:
@@ -393,7 +393,7 @@ class Swarm:
     def _heard_state(self, peer: Peer, shows: Shows, now: float) -> None:
         was = peer.shows
         if was is shows:
-            self._state.strike(peer, STALE_WEIGHT, "says nothing new")
+            self._state.strike(peer, STALE_WEIGHT, "repeats its announcements")
         self._news.flush(now=now, everything=True)
         peer.end_credit()
         self._state.show(peer, shows)

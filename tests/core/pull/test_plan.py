@@ -82,7 +82,7 @@ def test_a_trusted_manifest_is_tried_at_once():
     assert first_action(known) == (0, Try(signed))
 
 
-def test_a_peer_lies():
+def test_steps_after_a_false_manifest():
     offers = [Offer(each.manifest_id, each.peers[0], each.size, (), True, True) for each in (FALSE, TRUE)]
 
     def known(refuted=(), **facts):

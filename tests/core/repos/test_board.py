@@ -73,12 +73,12 @@ def test_an_issue_and_its_comments(talk: Talk) -> None:
 
 
 @pytest.mark.parametrize(("who", "status"), [("a", "closed"), ("b", "closed"), ("e", "open")])
-def test_who_may_close(talk: Talk, who: str, status: str) -> None:
+def test_permission_to_close_an_item(talk: Talk, who: str, status: str) -> None:
     talk.say(who, drafts.close(talk.item))
     assert talk.item.status == status
 
 
-def test_who_brought_another_nostr_key_is_still_the_author(talk: Talk) -> None:
+def test_an_author_with_an_imported_nostr_key_is_still_the_author(talk: Talk) -> None:
     for node, status in (("e", "open"), ("b", "closed")):
         author = NoteAuthor.of(KEYS[node], secret=node.encode() * 32)
         draft = drafts.close(talk.item)
@@ -103,7 +103,7 @@ def test_one_nostr_key_on_two_machines(talk: Talk) -> None:
     assert (talk.item.status, talk.board.forked) == ("closed", ())
 
 
-def test_the_last_word_of_a_second_counts(talk: Talk) -> None:
+def test_the_last_status_within_one_second_wins(talk: Talk) -> None:
     for _ in range(5):
         talk.say("b", drafts.close(talk.item), minutes=0)
         assert talk.item.status == "closed"
@@ -143,7 +143,7 @@ def test_only_its_author_updates_a_patch(talk: Talk) -> None:
 
 
 @pytest.mark.parametrize("size", ["", "-1", "0", "9" * 5000, "x"])
-def test_a_patch_that_makes_no_sense_is_none(talk: Talk, size: str) -> None:
+def test_a_malformed_patch_is_left_off_the_board(talk: Talk, size: str) -> None:
     """A signed but malformed note must not break the board."""
     good = drafts.patch("Check", FIRST, branch="fix", clone=CLONE)
     tags = tuple(("bundle", tag[1], size) if tag[0] == "bundle" else tag for tag in good.tags)
@@ -151,7 +151,7 @@ def test_a_patch_that_makes_no_sense_is_none(talk: Talk, size: str) -> None:
     assert [item.subject for item in talk.board.items] == ["It breaks"]
 
 
-def test_what_somebody_keeps_back_shows(talk: Talk) -> None:
+def test_a_withheld_note_is_reported_as_missing(talk: Talk) -> None:
     second = talk.say("b", drafts.comment(talk.item, "Two"))
     talk.say("b", drafts.comment(talk.item, "Three"))
     assert (talk.board.missing, talk.board.forked) == ((), ())
@@ -159,7 +159,7 @@ def test_what_somebody_keeps_back_shows(talk: Talk) -> None:
     assert talk.board.missing == (second.id,)
 
 
-def test_two_stories_of_one_author_show(talk: Talk) -> None:
+def test_conflicting_notes_of_one_author_are_reported_as_a_fork(talk: Talk) -> None:
     other = Talk()
     other.notes = talk.notes[:]
     talk.say("b", drafts.comment(talk.item, "Yes"))
@@ -169,7 +169,7 @@ def test_two_stories_of_one_author_show(talk: Talk) -> None:
 
 
 def test_ids(talk: Talk) -> None:
-    for number in range(400):  # some of them begin alike
+    for number in range(400):  # some ids share a prefix
         talk.say("b", drafts.issue(str(number), []))
     board = talk.board
     assert len({item.short for item in board.items}) == 401
@@ -197,7 +197,7 @@ def afar(talk: Talk, kind: int, content: str, *tags: Tag, key: bytes = b"f" * 32
     return note
 
 
-def test_what_was_written_before_the_repository_had_a_place_gets_one(talk: Talk) -> None:
+def test_earlier_notes_get_copies_with_the_nostr_address(talk: Talk) -> None:
     """Each author signs copies with the `a` tag, by which other programs find notes. The board shows one of each."""
     issue, place = talk.item, f"30617:{'0' * 64}:tiny"
     talk.say("e", drafts.comment(issue, "Me too"))
@@ -207,7 +207,7 @@ def test_what_was_written_before_the_repository_had_a_place_gets_one(talk: Talk)
     def copies(who: str) -> list[Note]:
         return list(missing_copies(NoteAuthor.of(KEYS[who], name=who), talk.notes, place))
 
-    assert not copies("e"), "a copy of the comment has to name that of the issue"
+    assert not copies("e"), "a copy of the comment must name the copy of the issue"
     for who in "be":
         talk.notes += copies(who)
         assert not copies(who)
@@ -223,13 +223,13 @@ def test_what_was_written_before_the_repository_had_a_place_gets_one(talk: Talk)
     assert talk.item.comments[-1].text == "No copy of mine"
 
 
-def test_an_issue_that_others_resolve_is_closed(talk: Talk) -> None:
+def test_an_issue_resolved_by_another_client_is_closed(talk: Talk) -> None:
     """NIP-34 has one kind for both: `1631` is merged for a patch and resolved for an issue."""
     talk.say("b", Draft(MERGED, "", (("e", talk.item.id, "", "root"),), talk.item.id))
     assert talk.item.status == "closed"
 
 
-def test_mails_that_go_on_as_a_pull_request_are_one_patch(talk: Talk) -> None:
+def test_mails_continued_as_a_pull_request_are_one_patch(talk: Talk) -> None:
     """As ngit does for a series that is too long for mails: the request names the first mail, and closes it."""
     mail = afar(talk, MAIL, "Subject: [PATCH] Check\n---\n", ("t", "root"))
     clone = ("clone", "https://example.invalid/tiny.git")

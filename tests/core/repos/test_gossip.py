@@ -90,7 +90,7 @@ def test_announcements_round_trip(body: object) -> None:
     assert parse_announcement(made.payload, made.signature) == made
 
 
-def test_an_announcement_is_of_its_key_only() -> None:
+def test_an_announcement_is_valid_only_for_its_key() -> None:
     made = ann(node_body())
     with pytest.raises(PolicyError):
         parse_announcement(made.payload.replace(b"far", b"fat"), made.signature)
@@ -101,7 +101,7 @@ def test_an_announcement_is_of_its_key_only() -> None:
 
 def test_a_repository_is_announced_by_its_creator_only() -> None:
     stolen = ann(repo_body(FAR), private=PEER)
-    with pytest.raises(PolicyError, match="not its own"):
+    with pytest.raises(PolicyError, match="which it does not own"):
         parse_announcement(stolen.payload, stolen.signature)
 
 
@@ -175,7 +175,7 @@ def test_too_old_and_too_new(gossip: Gossip) -> None:
         assert gossip.counters[counter] == 1
 
 
-def test_ours_coming_back_is_counted(gossip: Gossip) -> None:
+def test_an_echo_of_our_own_announcement_is_counted(gossip: Gossip) -> None:
     copy = ann(node_body(), private=US)
     assert gossip.receive(NOW, PEER.public, frame(copy)) == []
     assert gossip.counters["looped"] == 1
@@ -207,7 +207,9 @@ def test_rates_are_bounded(gossip: Gossip) -> None:
     assert gossip.counters["too_many"] == 10_000
 
 
-def test_who_floods_us_with_keys_pushes_out_his_own(gossip: Gossip, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_of_keys_evicts_only_the_senders_keys(
+    gossip: Gossip, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gossip_module, "ORIGINS_MAX", 50)
     honest = SigningKey(b"h" * 32)
     gossip.receive(NOW, PEER.public, frame(ann(node_body("honest"), private=honest)))
@@ -221,7 +223,9 @@ def test_who_floods_us_with_keys_pushes_out_his_own(gossip: Gossip, monkeypatch:
     assert len(known) <= 50
 
 
-def test_who_floods_us_with_bytes_pushes_out_his_own(gossip: Gossip, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flood_of_states_evicts_only_the_senders_states(
+    gossip: Gossip, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Repository states are kept for ever, and any peer can invent repositories."""
     monkeypatch.setattr(gossip_module, "KNOWN_BYTES_MAX", 200_000)
     honest = announce_state(state(1))
@@ -238,7 +242,9 @@ def test_who_floods_us_with_bytes_pushes_out_his_own(gossip: Gossip, monkeypatch
     assert gossip._size == sum(len(each.payload) for each in told)
 
 
-def test_a_short_question_has_no_endless_answers(gossip: Gossip, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_answers_to_repeated_requests_are_rate_limited(
+    gossip: Gossip, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gossip_module, "PEER_BYTES_BURST", 10_000.0)
     gossip.connected(NOW, PEER.public)
     gossip.receive(NOW, OTHER.public, frame(ann(repo_body(FAR))))
@@ -322,7 +328,7 @@ def test_200_nodes_learn_every_repository(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_loss_and_crashes_then_everybody_learns_all_the_same(seed: int) -> None:
+def test_gossip_converges_after_loss_and_crashes(seed: int) -> None:
     print(f"seed {seed}")
     world = GossipWorld(30, seed=seed)
     world.random_graph(4)
@@ -369,12 +375,12 @@ def test_sixteen_relays_end_the_flood_and_neighbours_fill_the_gap() -> None:
     world.own_repo(0, "far")
     world.run(4.0)
     counts = [len(node.gossip.known("repo")) for node in world.nodes]
-    assert counts == [1] * 18 + [0] * 3, "the 18th hears of it, by sixteen relays; the 19th does not"
+    assert counts == [1] * 18 + [0] * 3, "the 18th node gets it through sixteen relays; the 19th does not"
     world.run(6 * INTERVAL_S)
     assert all(len(node.gossip.known("repo")) == 1 for node in world.nodes)
 
 
-def test_a_newcomer_learns_what_an_absent_owner_said() -> None:
+def test_a_new_node_learns_the_repository_of_an_offline_owner() -> None:
     world = GossipWorld(4, seed=3)
     world.link(0, 1)
     world.own_repo(0, "left")
@@ -398,7 +404,7 @@ def test_an_hour_later_an_absent_owner_is_forgotten() -> None:
         assert len(node.gossip.known("node")) == 2
 
 
-def test_idle_neighbours_say_little_however_much_they_know() -> None:
+def test_idle_traffic_stays_low_with_many_repositories() -> None:
     """With 1,000 repositories, an interval costs only a digest and the liveness announcements."""
     world = GossipWorld(2, seed=5)
     for number in range(1000):

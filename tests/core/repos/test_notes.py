@@ -47,7 +47,7 @@ def test_an_event_of_another_program() -> None:
     assert Note.parse(loose).encode() == FOREIGN
 
 
-def test_what_we_write_others_read() -> None:
+def test_nostr_sdk_verifies_our_notes() -> None:
     nostr = pytest.importorskip("nostr_sdk")
     text = "".join(chr(code) for code in [*range(0x300), 0x2028, 0xD7FF, 0xFFFD, 0x1F600])
     note = NoteAuthor.of(BOB, name="Bob").write(
@@ -83,7 +83,7 @@ def test_an_event_as_the_first_system_of_this_kind_wrote_it() -> None:
         assert as_nostr(text) == text
 
 
-def test_only_an_owner_tells_of_new_commits() -> None:
+def test_only_the_owners_update_events_count() -> None:
     def update(of: SigningKey, commit: str, now: int) -> Note:
         tags = broadcast("update", pubkey="", url="", name="tiny", commit=commit)
         return NoteAuthor.of(of).write(kind=111, tags=tags, content="", now=now)
@@ -105,7 +105,7 @@ def test_every_flipped_bit_is_refused() -> None:
     Note.parse(bytes(text))
 
 
-def test_nobody_speaks_for_the_node_of_another() -> None:
+def test_a_note_with_another_nodes_did_tag_is_refused() -> None:
     """Eve signs with her own Nostr key and shows Bob's tag."""
     eve = msgspec.structs.replace(NoteAuthor.of(EVE), did=NoteAuthor.of(BOB).did)
     with pytest.raises(PolicyError, match="persona"):
@@ -146,7 +146,7 @@ def test_nodes_that_meet_in_any_order_keep_the_same_notes(
     assert kept(kept(left) | kept(right)) == kept(left | right) == kept(left | kept(right))
 
 
-def test_the_latest_of_too_many_goes() -> None:
+def test_the_latest_note_over_the_quota_is_dropped() -> None:
     notes = [(at, str(at), 10) for at in range(AUTHOR_NOTES_MAX + 1)]
     assert over_quota(notes[:-1]) == []
     assert over_quota(notes) == [str(AUTHOR_NOTES_MAX)]

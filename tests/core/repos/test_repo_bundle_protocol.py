@@ -1,4 +1,4 @@
-"""Request, Start, Chunk, Done: in this order, these bytes, or nothing."""
+"""A bundle transfer is Request, Start, Chunk, Done. Another order or wrong bytes are refused."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def receive(messages: list[Message], content: bytes, kept: bytes = b"") -> bytes
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
-def test_what_is_sent_arrives(size: int) -> None:
+def test_a_bundle_round_trips(size: int) -> None:
     content = bytes(index % 251 for index in range(size))
     assert receive(transfer(content), content) == content
 
 
 @pytest.mark.parametrize("size", [CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES, 3 * CHUNK_BYTES + 7])
-def test_what_was_cut_goes_on_from_any_full_chunk(size: int) -> None:
+def test_an_interrupted_transfer_resumes_from_any_full_chunk(size: int) -> None:
     content = bytes(index % 251 for index in range(size))
     start, *chunks, done = transfer(content)
     for first in range(size // CHUNK_BYTES + 1):
@@ -54,12 +54,12 @@ def test_what_was_cut_goes_on_from_any_full_chunk(size: int) -> None:
         assert kept + receive([start, *chunks[first:], done], content, kept) == content
 
 
-def test_what_was_kept_is_proven_with_the_rest() -> None:
+def test_resumed_chunks_are_verified_with_the_rest() -> None:
     content = bytes(range(256)) * 600
     start, *chunks, done = transfer(content)
     with pytest.raises(IntegrityError):
         receive([start, *chunks[1:], done], content, kept=bytes(CHUNK_BYTES))
-    with pytest.raises(RemoteProtocolError):  # from the beginning after all
+    with pytest.raises(RemoteProtocolError):  # the sender ignores the resume
         receive([start, *chunks, done], content, kept=content[:CHUNK_BYTES])
     with pytest.raises(RemoteProtocolError):
         receive([start, *chunks[2:], done], content, kept=content[:CHUNK_BYTES])

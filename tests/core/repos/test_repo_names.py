@@ -33,7 +33,7 @@ def test_the_sample_of_the_original_is_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "did:repo:", "did:repo:z", "did:key:z6Mk", "did:repo:z1111", "../x"])
-def test_what_is_no_repo_id(text: str) -> None:
+def test_invalid_repo_ids_are_refused(text: str) -> None:
     with pytest.raises(UsageError):
         RepoId.parse(text)
 

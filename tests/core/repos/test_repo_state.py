@@ -74,7 +74,7 @@ def test_a_stranger_cannot_sign_for_the_creator() -> None:
 
     record = FIRST.encode()
     forged = record + f"signature {encode_signature(STRANGER.sign('repo-state', record))}\n".encode()
-    with pytest.raises(PolicyError, match="does not fit"):
+    with pytest.raises(PolicyError, match=r"signature of .* is invalid"):
         SignedState.parse(forged)
 
 
@@ -85,7 +85,7 @@ def test_a_stranger_cannot_take_the_id() -> None:
     with pytest.raises(PolicyError, match="instead of"):
         SignedState.parse(theirs.encode(), repo=FIRST.repo)
     grafted = theirs.encode().replace(str(theirs.state.repo).encode(), str(FIRST.repo).encode())
-    with pytest.raises(PolicyError, match="do not make"):
+    with pytest.raises(PolicyError, match="does not match the state's root and creator"):
         SignedState.parse(grafted)
 
 
@@ -111,7 +111,7 @@ def test_malformed_records(old: str, new: str) -> None:
 
 
 def test_object_names_of_two_kinds_do_not_mix() -> None:
-    with pytest.raises(UsageError, match="two kinds"):
+    with pytest.raises(UsageError, match="mixes SHA-1 and SHA-256 object names"):
         SignedState.sign(OWNER, replace(FIRST, refs={**FIRST.refs, "refs/heads/other": "a" * 64}))
 
 
@@ -138,6 +138,6 @@ def test_equivocation_is_ended_only_by_a_record_that_names_both() -> None:
     assert judge(both, left) is Verdict.SAME
 
 
-def test_expiry_is_a_question_not_a_refusal() -> None:
+def test_a_state_reports_whether_it_has_expired() -> None:
     assert not FIRST.is_expired(FIRST.expires - 1)
     assert FIRST.is_expired(FIRST.expires)

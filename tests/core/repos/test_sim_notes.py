@@ -68,7 +68,7 @@ class World:
             notes.write(author, self.rng.choice(acts))
 
     def meet(self, one: int, other: int, *, messages_max: int = 1 << 20) -> int:
-        """Two nodes exchange notes until the connection breaks; returns what came to the first one."""
+        """Two nodes exchange notes until the connection breaks; returns how many notes the first node gained."""
         talk = exchange(self.notes[one])
         request = next(talk)
         for _ in range(messages_max):
@@ -108,7 +108,7 @@ def test_equal_sets_after_any_order_of_meetings(tmp_path: Path, seed: int, count
     assert world.meet(OWNER, FRIEND) == 0
 
 
-def test_what_does_not_belong_here_is_not_taken(tmp_path: Path) -> None:
+def test_unrelated_future_and_forged_notes_are_not_stored(tmp_path: Path) -> None:
     world = World(tmp_path, 0)
     owner, stranger = world.notes[OWNER], NoteAuthor.of(KEYS[STRANGER])
     now = int(world.now)
@@ -130,7 +130,7 @@ def test_what_does_not_belong_here_is_not_taken(tmp_path: Path) -> None:
     assert {each.content for each in owner.all()} == {"Yes", "Two"}
 
 
-def test_a_comment_of_another_program_belongs_where_its_issue_is(tmp_path: Path) -> None:
+def test_a_comment_of_another_client_belongs_to_its_issues_repository(tmp_path: Path) -> None:
     owner = World(tmp_path, 0).notes[OWNER]
     writer = NoteAuthor(b"n" * 32, ("client", "ngit"))
     owner.take(

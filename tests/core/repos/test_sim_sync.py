@@ -19,7 +19,7 @@ FLOOD_S = 2.0  # an announcement over a few slow links
 
 @pytest.fixture(params=SEEDS, ids=lambda seed: f"seed{seed}")
 def world(request: pytest.FixtureRequest) -> SyncWorld:
-    """owner - second - third - late; the second one follows the owner, the others nobody."""
+    """owner - second - third - late; only the second node follows the owner."""
     seed: int = request.param
     print(f"seed {seed}")
     world = SyncWorld(4, seed=seed, follows={SECOND: [OWNER]})
@@ -43,8 +43,8 @@ def test_the_whole_scenario(world: SyncWorld) -> None:
     repo = world.commit(OWNER)
     until(world, SYNC_S + FLOOD_S + BUNDLE_S, number=SECOND, repo=repo, seq=1)
     assert len(second.requests) == 1
-    assert repo in world.syncs[THIRD].repos, "who follows nobody lists it"
-    assert world.seq(THIRD, repo) == 0, "and has no copy"
+    assert repo in world.syncs[THIRD].repos, "a node that follows no owner lists the repository"
+    assert world.seq(THIRD, repo) == 0, "that node has no copy"
     # The node checks every minute, and requests nothing that it has.
     looked = len(second.looks)
     world.run(10 * SYNC_S)
@@ -61,7 +61,7 @@ def test_the_whole_scenario(world: SyncWorld) -> None:
     world.clone(LATE, repo)
     until(world, 8 * BUNDLE_S + 60, number=LATE, repo=repo, seq=4)
     assert world.syncs[LATE].repos[repo].refs == second.repos[repo].refs
-    # With the copy gone as well the late one serves the third.
+    # When the second node is gone too, the late node serves the third.
     world.link(THIRD, LATE)
     world.run(2 * INTERVAL_S)
     world.crash(SECOND)
@@ -69,7 +69,7 @@ def test_the_whole_scenario(world: SyncWorld) -> None:
     until(world, 8 * BUNDLE_S + 60, number=THIRD, repo=repo, seq=4)
 
 
-def test_what_fails_is_tried_ever_less_often_and_at_once_when_the_owner_is_back(world: SyncWorld) -> None:
+def test_a_failed_fetch_backs_off_and_is_retried_when_the_owner_returns(world: SyncWorld) -> None:
     second = world.syncs[SECOND]
     repo = world.commit(OWNER)
     until(world, SYNC_S + FLOOD_S + BUNDLE_S, number=SECOND, repo=repo, seq=1)
@@ -86,14 +86,14 @@ def test_what_fails_is_tried_ever_less_often_and_at_once_when_the_owner_is_back(
     assert pauses[0] < 10
     assert all(after > 1.5 * before or after > RETRY_S_MAX - 60 for before, after in pairwise(pauses))
     assert max(pauses) <= RETRY_S_MAX + SYNC_S
-    assert world.seq(SECOND, repo) == 1, "what it has stays as it was"
+    assert world.seq(SECOND, repo) == 1, "the copy is unchanged"
     world.restart(OWNER)
     world.link(OWNER, SECOND)
     until(world, 2 * INTERVAL_S + SYNC_S, number=SECOND, repo=repo, seq=2)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_faults_first_then_everybody_is_at_the_newest_state(seed: int) -> None:
+def test_all_nodes_reach_the_newest_state_after_faults(seed: int) -> None:
     """Eight nodes follow three owners through loss, crashes and commits. They converge once these stop."""
     print(f"seed {seed}")
     count, owners = 8, (0, 1, 2)
@@ -132,4 +132,6 @@ def test_faults_first_then_everybody_is_at_the_newest_state(seed: int) -> None:
     for owner, repo in repos.items():
         newest = world.syncs[owner].repos[repo].states[0].state.seq
         assert [world.seq(number, repo) for number in range(count)] == [newest] * count
-        assert all(len(sync.repos[repo].states) == 1 for sync in world.syncs), "nobody contradicted himself"
+        assert all(len(sync.repos[repo].states) == 1 for sync in world.syncs), (
+            "no owner signed conflicting states"
+        )

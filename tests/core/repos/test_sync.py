@@ -1,4 +1,4 @@
-"""What repository sync decides, one decision at a time; tests/core/repos/test_sim_sync.py has them all at work."""
+"""The decisions of repository sync, one at a time. tests/core/repos/test_sim_sync.py tests them together."""
 
 from __future__ import annotations
 
@@ -53,11 +53,13 @@ BOTH = state(TWO, OTHER_TWO)
         ([TWO, OTHER_TWO], BOTH, Reaction.KEEP),
     ],
 )
-def test_what_is_done_with_a_state(known: list[SignedState], new: SignedState, reaction: Reaction) -> None:
+def test_the_reaction_to_each_received_state(
+    known: list[SignedState], new: SignedState, reaction: Reaction
+) -> None:
     assert react(known, new, US) is reaction
 
 
-def test_what_we_signed_and_forgot_is_ours_again() -> None:
+def test_our_own_lost_state_is_adopted() -> None:
     assert react([], TWO, OWNER.public) is Reaction.KEEP
     assert react([ONE], THREE, OWNER.public) is Reaction.ADOPT
     assert react([TWO], ONE, OWNER.public) is Reaction.REFUSE
@@ -71,7 +73,7 @@ def test_a_chain_joins_without_a_break() -> None:
     assert not is_joined(OTHER_TWO, [TWO], THREE)
 
 
-def test_what_a_copy_lacks() -> None:
+def test_the_next_step_for_a_copy() -> None:
     refs = TWO.state.refs
     assert next_step([], 0, None) is Step.WAIT
     assert next_step([], 1, None) is Step.ASK
@@ -82,16 +84,16 @@ def test_what_a_copy_lacks() -> None:
     assert next_step([TWO], 2, refs) is Step.NONE
 
 
-def test_who_served_less_than_another_is_behind() -> None:
+def test_a_peer_that_served_an_older_state_is_behind() -> None:
     peer, other = PEER.public, OTHER.public
     assert who_is_behind(1, {peer: ONE, other: TWO}) == [peer]
-    # we asked for what follows ours, and it has nothing
+    # we asked for the states after ours, and the peer has none
     assert who_is_behind(2, {peer: ONE, other: TWO}) == []
     assert who_is_behind(1, {peer: TWO, other: TWO}) == []
     assert who_is_behind(0, {}) == []
 
 
-def test_rounds_spare_what_is_settled_and_put_off_what_failed() -> None:
+def test_the_schedule_skips_settled_repositories_and_backs_off_after_failures() -> None:
     rounds, repo, now = SyncSchedule(60.0), ONE.state.repo, 1000.0
     assert rounds.is_due(now, repo)
     rounds.settled(repo)

@@ -20,7 +20,7 @@ GATEWAY_S = 0.1
 
 
 def member(number: int, *, mates: int, **params: float) -> Solo:
-    """One of `mates` members of a rack, all connected, and a far peer 99 that holds everything it may tell."""
+    """One of `mates` members of a rack, all connected, and a far peer 99 that holds all but the last piece."""
     solo = Solo(" " * PIECES, instance=number, **{**ONE, "gateway_s": GATEWAY_S, **params})
     for other in range(mates):
         if other != number:
@@ -41,11 +41,11 @@ def test_each_far_piece_has_one_gateway(mates: int) -> None:
     assert sorted(piece for pieces in first for piece in pieces) == list(range(PIECES - 1))
 
 
-def test_without_mates_nobody_waits() -> None:
+def test_the_only_member_of_a_rack_does_not_wait() -> None:
     assert asked(member(0, mates=1)) == set(range(PIECES - 1))
 
 
-def test_what_the_gateway_does_not_ask_for_others_ask_in_turn() -> None:
+def test_other_members_request_the_pieces_of_a_dead_gateway() -> None:
     solos = [member(number, mates=4) for number in range(4)]
     dead, alive = solos[0], solos[1:]
     lost = asked(dead)
@@ -56,7 +56,7 @@ def test_what_the_gateway_does_not_ask_for_others_ask_in_turn() -> None:
     assert sorted(piece for pieces in second for piece in pieces) == sorted(lost)
 
 
-def test_the_word_of_the_gateway_is_waited_for() -> None:
+def test_members_wait_for_the_gateways_promised_pieces() -> None:
     solo = member(0, mates=2)
     others = set(range(PIECES - 1)) - asked(solo)
     mate = PeerId(1)
@@ -72,7 +72,7 @@ def test_the_word_of_the_gateway_is_waited_for() -> None:
     assert {fetch.peer for fetch in fetches} == {mate}
 
 
-def test_a_broken_promise_is_asked_for_after_all() -> None:
+def test_the_pieces_of_a_broken_promise_are_requested() -> None:
     solo = member(0, mates=2, promise_s=2.0)
     others = set(range(PIECES - 1)) - asked(solo)
     for piece in others:
@@ -91,7 +91,7 @@ def test_a_gateway_that_leaves_makes_room_for_the_next() -> None:
     assert asked(solo) == others
 
 
-def test_the_word_of_a_peer_that_breaks_it_is_believed_no_longer() -> None:
+def test_promises_are_ignored_from_a_peer_that_broke_many() -> None:
     solo = member(0, mates=2, promise_s=0.5)
     for piece in range(PIECES - 1):
         solo.hear(PeerId(1), Expecting(MANIFEST, (Run(piece, 1),)))

@@ -77,7 +77,7 @@ def test_one_run_per_peer_while_others_fetch_too() -> None:
     assert [peer for peer, _, _ in fetched(solo)] == [1, 2]
 
 
-def test_nothing_here_or_asked_is_asked_again() -> None:
+def test_held_and_requested_pieces_are_not_requested_again() -> None:
     solo = Solo("x x ")
     solo.join(1, "all")
     solo.join(2, "all")
@@ -93,7 +93,7 @@ def test_reserved_pieces_are_left_to_the_local_source() -> None:
     assert {first for _, first, _ in fetched(solo)} == {0, 1}
 
 
-def test_a_dearer_tier_is_asked_only_for_what_no_cheaper_one_holds() -> None:
+def test_a_far_tier_is_asked_only_for_pieces_that_nearer_tiers_lack() -> None:
     solo = Solo("    ", **ONE)
     solo.join(1, "xx  ", tier=Tier.RACK)
     solo.join(2, "xxx ", tier=Tier.ZONE)
@@ -127,7 +127,7 @@ def test_leechers_read_the_origin_at_different_places() -> None:
     assert len(firsts) >= 8
 
 
-def test_a_stretch_of_the_origin_is_read_on() -> None:
+def test_origin_requests_continue_after_the_last_run() -> None:
     solo = Solo(" " * 1000, **ONE)
     solo.join(1, " " * 1000)
     origin = solo.join(2, origin=True)
@@ -158,7 +158,7 @@ def test_hedge_only_in_the_endgame_at_most_twice_and_cancelled_on_receipt() -> N
     assert solo.swarm.is_complete
 
 
-def test_what_waits_in_a_long_queue_moves_to_an_idle_holder() -> None:
+def test_a_run_in_a_long_queue_moves_to_an_idle_holder() -> None:
     solo = Solo("xxx ", **ONE)
     solo.join(1, "   x")
     solo.join(2, "    ")

@@ -8,11 +8,11 @@ import pytest
 from sim.faults import check_ends_well
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "240"))  # `make sim` sets it
-BATCH = 8  # seeds a test, so that pytest's own time does not count
+BATCH = 8  # seeds per test, so that pytest's own time does not count
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_swarms_end_well(first: int) -> None:
+def test_random_swarms_complete_after_faults(first: int) -> None:
     for seed in range(first, first + BATCH):
         try:
             check_ends_well(seed)

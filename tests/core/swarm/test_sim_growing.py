@@ -32,7 +32,7 @@ def test_one_copy_leaves_the_origin(nodes: int, seed: int, origin: float) -> Non
 
 @seeds
 @nodes
-def test_who_reads_the_origin_is_replaced_when_it_dies(nodes: int, seed: int) -> None:
+def test_a_dead_importer_is_replaced(nodes: int, seed: int) -> None:
     growing = Growing(nodes, PIECES, seed=seed)
     growing.world.run_until(0.4 * growing.bound_s)
     growing.kill_importer()
@@ -43,7 +43,7 @@ def test_who_reads_the_origin_is_replaced_when_it_dies(nodes: int, seed: int) ->
 
 @seeds
 @nodes
-def test_who_gets_nothing_from_the_origin_any_more_is_replaced(nodes: int, seed: int) -> None:
+def test_an_importer_with_a_stalled_origin_is_replaced(nodes: int, seed: int) -> None:
     growing = Growing(nodes, PIECES, seed=seed)
     growing.world.run_until(0.4 * growing.bound_s)
     growing.hang_origin()
@@ -54,7 +54,7 @@ def test_who_gets_nothing_from_the_origin_any_more_is_replaced(nodes: int, seed:
 
 @seeds
 @nodes
-def test_who_gets_little_from_the_origin_lets_another_one_read(nodes: int, seed: int) -> None:
+def test_an_importer_with_a_slow_route_is_replaced(nodes: int, seed: int) -> None:
     growing = Growing(nodes, PIECES, seed=seed)
     growing.world.run_until(BEGIN_S)
     growing.thin_way(100)
@@ -71,7 +71,7 @@ def test_an_origin_that_is_slow_for_all_is_read_once(nodes: int) -> None:
     assert growing.slowest_s() <= 1.05 * growing.bound_s
 
 
-def test_who_is_only_thought_to_be_silent_leaves_off() -> None:
+def test_a_takeover_from_a_live_importer_costs_no_second_copy() -> None:
     growing = Growing(NODES[0], PIECES, origin_rate=0.3 * RATE)
     growing.world.run_until(0.3 * growing.bound_s)
     growing.wake_late()
@@ -79,14 +79,14 @@ def test_who_is_only_thought_to_be_silent_leaves_off() -> None:
     assert growing.copies <= 1.04
 
 
-def test_an_origin_that_is_slow_to_each_is_read_by_several() -> None:
+def test_an_origin_that_limits_each_client_is_read_by_several_nodes() -> None:
     growing = Growing(NODES[0], PIECES, client_rate=0.01 * RATE)
     growing.run()
     assert growing.copies <= 1.05
     assert growing.slowest_s() <= 0.5 * growing.bound_s
 
 
-def test_a_cluster_waits_for_no_stranger() -> None:
+def test_a_cluster_does_not_wait_for_an_untrusted_importer() -> None:
     growing = Growing(NODES[0], PIECES, over_s=0.5)
     growing.add_silent_stranger()
     growing.run()
@@ -103,7 +103,7 @@ def test_a_seeder_that_comes_later_relieves_the_origin() -> None:
     assert growing.slowest_s() <= 0.5 * growing.bound_s
 
 
-def test_late_ones_get_the_beginning_from_the_others() -> None:
+def test_late_nodes_get_the_beginning_from_peers() -> None:
     growing = Growing(NODES[0], PIECES, over_s=0.01 * PIECES)
     growing.run()
     assert growing.copies <= 1.05
@@ -111,7 +111,7 @@ def test_late_ones_get_the_beginning_from_the_others() -> None:
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_growing_swarms_end_well(first: int) -> None:
+def test_random_growing_swarms_complete_after_faults(first: int) -> None:
     """No swarm stalls under crashes, cuts, loss and hanging origins."""
     for seed in range(first, first + BATCH):
         try:

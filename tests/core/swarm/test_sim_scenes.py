@@ -75,7 +75,7 @@ def test_a_faster_seeder_is_used() -> None:
 
 
 @pytest.mark.parametrize(("faster", "latency_s"), [(1, 0.001), (5, 0.001), (5, 0.02)])
-def test_thin_uplinks_leave_it_to_the_seeder(faster: int, latency_s: float) -> None:
+def test_the_seeder_makes_up_for_slow_leecher_uplinks(faster: int, latency_s: float) -> None:
     world, seeder, nodes = broadcast(8, RATE, chunks=600)
     world.network.latency = latency_s
     seeder.host.up *= faster
@@ -116,7 +116,7 @@ def test_two_seeders_share_the_first_copy() -> None:
     assert (seeder.host.sent + other.host.sent) / world.size <= 2.0
 
 
-def test_a_slow_peer_slows_nobody_else() -> None:
+def test_a_slow_peer_does_not_slow_other_peers() -> None:
     plain = finish(*broadcast(8, RATE, chunks=400))
     world, seeder, nodes = broadcast(8, RATE, chunks=400)
     nodes[3].host.up = nodes[3].host.down = RATE / 5
@@ -205,7 +205,7 @@ def test_newcomers_at_a_node_that_pulled_the_file_itself(*, is_read: bool) -> No
     assert holder.host.sent - sent <= 1.15 * world.size
 
 
-def test_late_clients_read_a_file_while_it_comes() -> None:
+def test_late_clients_read_a_file_while_it_arrives() -> None:
     """The file comes in order, however late its reader, and hardly later than without one."""
     pieces, count, over_s, worst = (800, 16, 15.0, 1.15) if IS_LONG else (200, 8, 2.0, 1.4)
     world, rate, rng = large_pieces(pieces, seed=1), 10 * RATE, Random(1)

@@ -26,13 +26,13 @@ ONE = {"run_bytes_initial": 1}
 # -- haves
 
 
-def test_first_words_tell_what_is_held() -> None:
+def test_the_first_message_lists_the_held_pieces() -> None:
     solo = Solo("xx x")
     peer = solo.join(1)
     assert solo.said(HaveRuns) == [(peer, HaveRuns(MANIFEST, (Run(0, 2), Run(3, 1))))]
 
 
-def test_who_holds_nothing_says_so() -> None:
+def test_a_node_without_pieces_sends_an_empty_list() -> None:
     solo = Solo("    ")
     solo.join(1)
     assert solo.said(HaveRuns)[0][1].runs == ()
@@ -51,7 +51,7 @@ def test_haves_go_out_together_and_soon() -> None:
     assert solo.said(HaveRuns) == [(seeder, HaveRuns(MANIFEST, (Run(0, 2),)))]
 
 
-def test_who_holds_a_piece_is_not_told_of_it() -> None:
+def test_a_peer_that_holds_a_piece_gets_no_have_for_it() -> None:
     solo = Solo("    ")
     seeder, leecher = solo.join(1, "all"), solo.join(2, "x   ")
     solo.deliver(seeder, Run(0, 1))
@@ -61,11 +61,11 @@ def test_who_holds_a_piece_is_not_told_of_it() -> None:
     assert leecher not in {send.peer for send in solo.effects(Send)}
 
 
-def test_a_piece_that_another_leecher_holds_is_told_a_little_later() -> None:
+def test_a_piece_that_another_leecher_holds_is_announced_later() -> None:
     solo = Solo("    ")
     holder, other = solo.join(1, "x   "), solo.join(2, "    ")
     solo.effects(Send)
-    solo.wait(0.4)  # what the fetch takes
+    solo.wait(0.4)  # the duration of the fetch
     solo.deliver(holder, Run(0, 1))
     solo.wait(0.15)
     assert solo.said(HaveRuns) == []
@@ -73,7 +73,7 @@ def test_a_piece_that_another_leecher_holds_is_told_a_little_later() -> None:
     assert solo.said(HaveRuns) == [(other, HaveRuns(MANIFEST, (Run(0, 1),)))]
 
 
-def test_news_that_can_wait_goes_with_news_that_cannot() -> None:
+def test_delayed_haves_are_sent_with_urgent_haves() -> None:
     solo = Solo("    ")
     holder, seeder, other = solo.join(1, "x   "), solo.join(2, "all"), solo.join(3, "    ")
     fetches = solo.effects(Fetch)
@@ -92,7 +92,7 @@ def test_news_that_can_wait_goes_with_news_that_cannot() -> None:
     assert solo.said(HaveRuns) == []
 
 
-def test_where_some_leechers_are_dearer_than_others_all_news_is_urgent() -> None:
+def test_all_haves_are_urgent_with_leechers_in_several_tiers() -> None:
     solo = Solo("    ")
     holder, near = solo.join(1, "x   ", tier=Tier.FAR), solo.join(2, "    ", tier=Tier.RACK)
     solo.wait(0.4)
@@ -102,7 +102,7 @@ def test_where_some_leechers_are_dearer_than_others_all_news_is_urgent() -> None
     assert solo.said(HaveRuns) == [(near, HaveRuns(MANIFEST, (Run(0, 1),)))]
 
 
-def test_complete_is_said_once_and_to_all() -> None:
+def test_completion_is_announced_to_all_peers() -> None:
     solo = Solo("xxx ")
     seeder, leecher = solo.join(1, "all"), solo.join(2, "    ")
     solo.effects(Send)
@@ -113,14 +113,14 @@ def test_complete_is_said_once_and_to_all() -> None:
     assert solo.swarm.missing_bytes == 0
 
 
-def test_found_on_this_disk_completes_too() -> None:
+def test_a_piece_from_the_local_disk_completes_the_blob() -> None:
     solo = Solo("xx  ")
     solo.swarm.verified(None, 2, 2, now=0.0)
     assert solo.effects(Completed) == [Completed()]
 
 
-def test_what_several_peers_brought_is_reported_together() -> None:
-    """Each is asked again once, after all is known, and haves go out as for one report."""
+def test_runs_from_several_peers_are_handled_as_one_batch() -> None:
+    """Each peer gets new requests once, after the whole batch. Haves are sent as for one report."""
     solo = Solo(" " * 400, run_bytes_initial=100_000)
     one, two, leecher = solo.join(1, "all"), solo.join(2, "all"), solo.join(3, " " * 400)
     parts = [(fetch.peer, fetch.first, fetch.count) for fetch in solo.effects(Fetch)]
@@ -169,7 +169,7 @@ def test_a_peer_that_lost_pieces_is_not_asked_for_them() -> None:
 # -- requests
 
 
-def test_what_is_asked_is_served() -> None:
+def test_a_requested_run_is_served() -> None:
     solo = Solo("xxxx")
     leecher = solo.join(1, "    ")
     solo.hear(leecher, Request(MANIFEST, 1, 2))
@@ -178,7 +178,7 @@ def test_what_is_asked_is_served() -> None:
     assert solo.swarm.peers(0.1)[0].bytes_out == 200_000
 
 
-def test_what_is_not_held_is_rejected() -> None:
+def test_a_request_for_missing_pieces_is_rejected() -> None:
     solo = Solo("x   ")
     leecher = solo.join(1, "    ")
     solo.hear(leecher, Request(MANIFEST, 0, 2))
@@ -224,7 +224,7 @@ def test_pieces_that_do_not_exist_break_the_protocol(message: Request) -> None:
         solo.hear(leecher, message)
 
 
-def test_an_origin_says_nothing() -> None:
+def test_a_message_from_an_origin_is_a_protocol_error() -> None:
     solo = Solo("    ")
     origin = solo.join(1, origin=True)
     with pytest.raises(RemoteProtocolError):
@@ -348,10 +348,10 @@ def test_a_grant_that_does_not_arrive_goes_out_again() -> None:
     assert len(pieces) > 40
 
 
-def test_what_does_not_spread_is_granted_once_and_then_asked_for() -> None:
+def test_runs_that_do_not_spread_are_granted_once_without_waiting() -> None:
     solo, peers = granting(pieces=200, leechers=3)
     assert sorted(take_all(solo, *peers)) == list(range(200))
-    assert solo.now < 200 / 3 * 0.05 * 1.5  # nobody was waited for
+    assert solo.now < 200 / 3 * 0.05 * 1.5  # the seeder never waited
 
 
 def test_a_leecher_gives_credit_and_takes_what_it_is_granted() -> None:
@@ -366,7 +366,7 @@ def test_a_leecher_gives_credit_and_takes_what_it_is_granted() -> None:
 
 
 @pytest.mark.parametrize("between", [[], [HaveRuns(MANIFEST, (Run(0, 1),))]])
-def test_grants_end_with_have_all_but_late_ones_are_welcome(between: list[HaveRuns]) -> None:
+def test_have_all_ends_granting_but_late_grants_are_accepted(between: list[HaveRuns]) -> None:
     solo = Solo(" " * 50, **ONE)
     seeder = solo.join(1)
     solo.hear(seeder, Granting(MANIFEST))
@@ -382,7 +382,7 @@ def test_grants_end_with_have_all_but_late_ones_are_welcome(between: list[HaveRu
 # -- lies, silence, failure
 
 
-def test_data_that_nobody_asked_for_is_refused_and_then_banned() -> None:
+def test_unrequested_data_is_refused_and_its_sender_banned() -> None:
     solo = Solo("    ")
     peer = solo.join(1, "xx  ")
     solo.effects(Fetch)
@@ -483,7 +483,7 @@ def waiting() -> tuple[Solo, PeerId, PeerId]:
     return solo, busy, idle
 
 
-def test_a_run_that_waits_is_taken_back_and_asked_of_an_idle_peer() -> None:
+def test_a_queued_run_is_recalled_and_requested_from_an_idle_peer() -> None:
     solo, busy, idle = waiting()
     assert [effect for effect in solo.swarm.effects() if not isinstance(effect, Send)] == [Cancel(busy, 0, 1)]
     solo.hear(busy, Reject(MANIFEST, 0, 1, RejectReason.RECALLED))
@@ -497,14 +497,14 @@ def test_a_run_that_has_begun_meanwhile_is_not_fetched_twice() -> None:
     assert solo.effects(Fetch) == []
 
 
-def test_a_run_taken_back_for_a_peer_that_left_is_asked_again() -> None:
+def test_a_run_recalled_for_a_peer_that_left_is_requested_again() -> None:
     solo, busy, idle = waiting()
     solo.swarm.disconnected(idle, now=solo.now)
     solo.hear(busy, Reject(MANIFEST, 0, 1, RejectReason.RECALLED))
     assert solo.effects(Fetch) == [Fetch(busy, 0, 1)]
 
 
-def test_who_cancels_hears_what_had_not_begun() -> None:
+def test_a_cancel_is_confirmed_for_runs_that_had_not_started() -> None:
     solo = Solo("xxx", upload_slots=1)
     leecher = solo.join(1, "   ")
     for index in range(3):
@@ -516,7 +516,7 @@ def test_who_cancels_hears_what_had_not_begun() -> None:
     assert solo.said(Reject) == [(leecher, reject) for reject in told]
 
 
-def test_strangers_are_ignored() -> None:
+def test_events_for_unknown_peers_are_ignored() -> None:
     solo = Solo("    ")
     gone = PeerId(9)
     solo.hear(gone, HaveAll(MANIFEST))

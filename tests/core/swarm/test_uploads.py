@@ -49,7 +49,7 @@ def test_slots_are_few_and_slow_ones_stop_counting() -> None:
     assert uploads.next_slow_at(slow_at) is None
 
 
-def test_the_mean_moves_what_slow_means() -> None:
+def test_the_slow_threshold_follows_the_mean_send_time() -> None:
     uploads = make(upload_slots=1)
     uploads.start(A, Run(0, 1), now=0.0)
     assert uploads.end(A, Run(0, 1), now=1.0, ok=True)
@@ -64,7 +64,7 @@ def test_a_queue_is_bounded_per_peer() -> None:
     assert uploads.request(B, Run(0, 1))
 
 
-def test_cancel_takes_what_has_not_begun_even_parts() -> None:
+def test_cancel_removes_queued_runs_and_parts_of_runs() -> None:
     uploads = make()
     uploads.request(A, Run(0, 10))
     assert uploads.cancel(A, Run(4, 2)) == [Run(4, 2)]
