@@ -1,4 +1,4 @@
-"""People with a home, a root, git and git-lfs of their own; real processes, loopback only."""
+"""Test users, each with a home, a root, git and git-lfs. They run real processes, on loopback only."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _installed: dict[str, bytes] = {}
 
 
 class Person(Megalfs):
-    """One user of one machine: `install` is all the set-up that git gets, once."""
+    """One user of one machine. A single `install` is the only setup that git gets."""
 
     def __init__(self, directory: Path, environ: Mapping[str, str] | None = None) -> None:
         super().__init__(directory)
@@ -145,7 +145,7 @@ class Person(Megalfs):
     def new_repository(self, name: str = "work", **options: object) -> Path:
         """An empty work tree that tracks `*.bin`, with a bare remote, set up by `init-repo`.
 
-        The remote has no room for large files: they come from the swarm, as with one that is on another machine.
+        The remote cannot store large files. They come from the swarm, as if the remote were on another machine.
         """
         remote, work = self.directory / f"{name}.git", self.directory / name
         self.git("init", "-q", "--bare", remote)
@@ -168,13 +168,13 @@ class Person(Megalfs):
         self.git("commit", "-qm", f"{len(files)} files", cwd=work)
 
     def close(self) -> None:
-        """Ends everything, the node too."""
+        """Stops the user's processes, including the node."""
         super().close()
         self.kill_node()
 
 
 def received(person: Person) -> int:
-    """Bytes of pieces that the node of a root has got from anywhere, since it started."""
+    """Bytes of pieces that the node of a root has received from all sources since it started."""
     return int(str(person.ok("status", "--json").records[0]["bytes_in"]))
 
 

@@ -76,7 +76,7 @@ class TlsPeer(TlsCarrier):
 
 
 class QuicPeer(QuicCarrier):
-    """The same over UDP."""
+    """A peer without a node, over UDP."""
 
     def __init__(self, private: SigningKey, *, is_allowed: IsAllowed = lambda *_: True) -> None:
         super().__init__(private)
@@ -101,7 +101,7 @@ AUTHOR = {
 
 
 class P2pNode:
-    """A root, its node when it runs, and git as its user types it."""
+    """A root, its optional running node, and its user's git."""
 
     def __init__(self, directory: Path, **environ: str) -> None:
         self.megalfs = Megalfs(directory, environ=FAST | environ)
@@ -164,7 +164,7 @@ class P2pNode:
         return path
 
     def commit(self, path: Path, name: str, content: str) -> str:
-        """Another commit; returns its id."""
+        """Commits a file, and returns the commit's id."""
         (path / name).write_text(content)
         self.git("add", ".", cwd=path)
         self.git("commit", "-q", "-m", f"change {name}", cwd=path)

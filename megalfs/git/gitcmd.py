@@ -42,8 +42,8 @@ _SAFE: tuple[Setting, ...] = (
     ("transfer.fsckObjects", "true"),
     ("gc.auto", "0"),
     ("maintenance.auto", "false"),
-    ("protocol.allow", "never"),  # nothing that we run fetches from anywhere ...
-    ("protocol.file.allow", "always"),  # ... but bundles and repositories of this root
+    ("protocol.allow", "never"),  # our git commands fetch nothing ...
+    ("protocol.file.allow", "always"),  # ... except this root's bundles and repositories
     ("core.fsmonitor", "false"),
     ("core.hooksPath", "/dev/null"),
     ("init.defaultBranch", "main"),
@@ -75,13 +75,13 @@ def git_environment(
 
 
 def check_git() -> None:
-    """Raises NotFoundError where git is older than GIT_MIN, or missing. git-lfs goes on working with an older one."""
+    """Raises NotFoundError if git is missing or older than GIT_MIN. git-lfs still works with an older git."""
     program = shutil.which("git")
     if program is None:
         raise NotFoundError("git is not installed", hint="apt install git")
     if (found := _version_of(program, Path(program).stat().st_mtime_ns)) < GIT_MIN:
         raise NotFoundError(
-            f"this is git {_dotted(found)}; repositories between nodes need {_dotted(GIT_MIN)} or newer",
+            f"git {_dotted(found)} is too old; sharing repositories needs {_dotted(GIT_MIN)} or newer",
             hint="install a newer git",
         )
 
@@ -149,7 +149,7 @@ def run_git(
     if done.returncode:
         reason = _reason(done.stderr, done.returncode)
         if is_strangers and _TOO_MUCH.search(reason):
-            reason = f"it unpacks to far more than it has ({reason})"
+            reason = f"the input expands far beyond its size ({reason})"
         raise error(f"git {argv[0]}: {reason}")
     return done.stdout
 
@@ -208,7 +208,7 @@ def _network_environment(words: Sequence[str], settings: Sequence[Setting] = ())
     environ, pairs = dict(os.environ), list(settings)  # noqa: TID251 - the user's git gets the user's environment
     if proxy := socks.url():
         pairs += socks.git_settings(proxy).items()
-        # The user's proxy for one URL would beat http.proxy.
+        # The user's proxy for one URL would override http.proxy.
         pairs += [(f"http.{word}.proxy", proxy) for word in words if word.startswith(("http://", "https://"))]
         environ = {name: value for name, value in environ.items() if name.lower() != "no_proxy"}
         if allowed := environ.get("GIT_ALLOW_PROTOCOL"):

@@ -278,7 +278,7 @@ def node_address(wire: Wire, root: str) -> tuple[str, int]:
         now = time.monotonic()
         log = read_text(root + "/node.log")[-LOG_TAIL_BYTES:].strip() or log  # each start empties it
         if now > deadline or ended == NODE_STARTS_MAX:
-            why = "; ".join(log.splitlines()[-2:]) or "it did not come up"  # an error, and its hint
+            why = "; ".join(log.splitlines()[-2:]) or "it did not become ready"  # an error, and its hint
             raise FailedError(
                 f"the megalfs node of {root} could not be started: {why}; try: megalfs node start"
             )
@@ -352,10 +352,10 @@ class Line:
             while not self._wire.wait(sock, 1.0):
                 pass
         elif not select.select([sock], [], [], timeout_s)[0]:
-            raise OSError("it took too long")
+            raise OSError("it timed out")
         block = sock.recv(65536)
         if not block:
-            raise OSError("it ended in the middle of its answer")
+            raise OSError("it stopped in the middle of its answer")
         self._received += block
         if not self._is_answered:
             header, separator, rest = self._received.partition(b"\r\n\r\n")
@@ -535,7 +535,9 @@ class Agent:
 
     def _init(self, message: dict[str, object]) -> None:
         if message.get("operation") not in ("download", "upload"):
-            self._wire.send({"error": {"code": 2, "message": f"megalfs cannot do that: {message!r}"}})
+            self._wire.send(
+                {"error": {"code": 2, "message": f"megalfs does not support this request: {message!r}"}}
+            )
             return
         self._remote = str(message.get("remote") or "")
         argv = read_text(f"/proc/{git_lfs_pid()}/cmdline").split("\0")[1:]
@@ -553,7 +555,7 @@ class Agent:
 
     def _verify(self, argv: list[str]) -> None:
         """Accepts `init` only if the objects to prune exist elsewhere. git-lfs checks only that the agent starts."""
-        error = "not asked"
+        error = "the objects were not verified"
         if LISTS not in os.environ:
             self._pruning = argv
             try:

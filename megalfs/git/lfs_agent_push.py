@@ -98,12 +98,12 @@ class Push:
             return ""
         # With --json, git-lfs would hide that the server did not answer.
         command = ("lfs", "locks", "--verify", f"--remote={self._remote}")
-        told = self._git(*command)
-        if told is None:
-            told = self._git(*command)  # the first call configured the clone; see setup.py
-        if told is None:
+        listing = self._git(*command)
+        if listing is None:
+            listing = self._git(*command)  # the first call configured the clone; see setup.py
+        if listing is None:
             return "the server did not list its locks; try: git lfs locks, or after a rename: megalfs lfs init-repo"
-        theirs = [line[2:].split("\t") for line in told.splitlines() if line[:2] == "  "]
+        theirs = [line[2:].split("\t") for line in listing.splitlines() if line[:2] == "  "]
         owners = {path.rstrip(): owner.rstrip() for path, owner, *_ in theirs}
         locked = sorted(self.paths() & owners.keys()) if owners else []
         return ", ".join(f"{path} is locked by {owners[path]}" for path in locked)

@@ -52,7 +52,7 @@ def decoded(content: bytes) -> str:
 
 
 def parse_listed(listed: str) -> dict[str, list[str]]:
-    """Reads what `git config --null` lists; git-lfs passes over keys without a value."""
+    """Reads what `git config --null` lists; git-lfs ignores keys without a value."""
     found: dict[str, list[str]] = {}
     for entry in listed.split("\0")[:-1]:
         key, newline, value = entry.partition("\n")
@@ -176,19 +176,19 @@ class LfsSettings:
 
     def is_verifying_locks(self, url: str) -> bool:
         """Whether a push to this LFS server must respect the locks of others."""
-        told = self.get_for(url, "lfs", "locksverify")
-        return is_true(told) if told is not None else _split(url).hostname in LOCKING_HOSTS
+        configured = self.get_for(url, "lfs", "locksverify")
+        return is_true(configured) if configured is not None else _split(url).hostname in LOCKING_HOSTS
 
     @property
     def protects_lockable(self) -> bool:
         """Whether lockable files are read-only until they are locked."""
-        told = (self.environ.get("GIT_LFS_SET_LOCKABLE_READONLY"), self.get("lfs.setlockablereadonly"))
-        return all(is_true(each or "true") for each in told)
+        configured = (self.environ.get("GIT_LFS_SET_LOCKABLE_READONLY"), self.get("lfs.setlockablereadonly"))
+        return all(is_true(each or "true") for each in configured)
 
     # --- how a host is reached ----------------------------------------------------------------------------------
 
     def headers(self, url: str) -> dict[str, str]:
-        """What `http.extraHeader` adds to a request; an empty value forgets the ones before it, as in git."""
+        """What `http.extraHeader` adds to a request; an empty value clears the earlier ones, as in git."""
         found: dict[str, str] = {}
         for line in self.all_for(url, "http", "extraheader"):
             name, colon, value = line.partition(":")
@@ -201,15 +201,15 @@ class LfsSettings:
 
     def activity_timeout_s(self, url: str, default_s: float) -> float:
         """How long a connection may be silent. git-lfs reads 0 as no limit, which is a day here."""
-        told = self.get_for(url, "lfs", "activitytimeout") or ""
-        return (int(told) or 86400) if told.isdecimal() else default_s
+        configured = self.get_for(url, "lfs", "activitytimeout") or ""
+        return (int(configured) or 86400) if configured.isdecimal() else default_s
 
     def proxy(self, url: str) -> str:
         """The proxy for a URL, without regard to `no_proxy`; empty if there is none."""
-        told = self.get_for(url, "http", "proxy")
+        configured = self.get_for(url, "http", "proxy")
         names = ["HTTPS_PROXY", "https_proxy"] if url.lower().startswith("https:") else []
         variables = (self.environ.get(name) for name in (*names, "HTTP_PROXY", "http_proxy"))
-        return told or next(filter(None, variables), "")
+        return configured or next(filter(None, variables), "")
 
     @property
     def no_proxy(self) -> str:
@@ -218,8 +218,8 @@ class LfsSettings:
 
     def is_verified(self, url: str) -> bool:
         """Whether the certificate of a host is verified."""
-        told = self.get_for(_host_url(url), "http", "sslverify")
-        is_off = (told or "").lower() == "false" or not is_true(self.get("http.sslverify") or "true")
+        configured = self.get_for(_host_url(url), "http", "sslverify")
+        is_off = (configured or "").lower() == "false" or not is_true(self.get("http.sslverify") or "true")
         return not (is_off or is_true(self.environ.get("GIT_SSL_NO_VERIFY", "")))
 
     def authorities(self, url: str) -> tuple[str, str]:

@@ -66,7 +66,7 @@ class Persona(Struct, frozen=True):
 
         Args:
             tips: ids of what is about to be published.
-            public: ids of what is published already. So is what came from a p2p:// remote.
+            public: ids of what is published already. Commits fetched from a p2p:// remote count as published too.
         """
         name, email = (_config("--file", str(self.gitconfig), f"user.{each}") for each in ("name", "email"))
         own = re.compile(rf"{re.escape(f'{name} <{email}>')} \d+ \+0000".encode())

@@ -1,4 +1,4 @@
-"""The same settings for git-lfs and for megalfs, in every place where git has some: both must do the same with them."""
+"""git-lfs and megalfs must treat the same settings alike, in every place where git reads settings."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def asked_by_megalfs(repository: Repository) -> dict[str, str]:
     async def ask(place: str, operation: str) -> bytes:
         return json.dumps(log_in(place, operation, "origin")).encode()
 
-    async def talk() -> None:
+    async def use_client() -> None:
         client = LfsClient(ask)
         try:
             with pytest.raises(NotFoundError):
@@ -180,7 +180,7 @@ def asked_by_megalfs(repository: Repository) -> dict[str, str]:
             await client.close()
 
     reach.name([server])
-    asyncio.run(talk())
+    asyncio.run(use_client())
     return LoggingServer.asked[-1]
 
 
@@ -189,7 +189,7 @@ PLACES = ["local", "global", "environment", "includeIf", "command line"]
 
 @pytest.mark.parametrize("place", PLACES)
 def test_headers_and_a_login(repository: Repository, place: str) -> None:
-    """A gateway in front of the server wants headers; the login is one of another header, or of ~/.netrc."""
+    """A gateway in front of the server needs extra headers and a cookie. The login comes from ~/.netrc."""
     repository.commit({"a.bin": POINTER})
     with serving() as url:
         repository.git("remote", "add", "origin", f"{url}/team/model.git")
@@ -205,7 +205,7 @@ def test_headers_and_a_login(repository: Repository, place: str) -> None:
 
 @pytest.mark.parametrize("place", [*PLACES, ".lfsconfig"])
 def test_the_server(repository: Repository, place: str) -> None:
-    """`lfs.url`, which `.lfsconfig` may say too; what else it says there is ignored."""
+    """`.lfsconfig` may set `lfs.url` too, but its `extraHeader` is ignored."""
     LoggingServer.wants_login = False
     with serving() as url:
         LoggingServer.wants_login = False
@@ -268,7 +268,7 @@ def test_logins(repository: Repository, prepare: Callable[[Repository, str], Non
 
 @pytest.mark.parametrize("way", ["sslCAInfo", "sslVerify", "GIT_SSL_CAINFO", "GIT_SSL_NO_VERIFY", "sslCert"])
 def test_certificates(repository: Repository, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
-    """A company's own authority, and a server that wants to see a certificate."""
+    """A company's own CA, and a server that requires a client certificate."""
     LoggingServer.wants_login = False
     certificate = write_certificate(repository.home)
     repository.commit({"a.bin": POINTER})
@@ -307,7 +307,9 @@ def test_certificates(repository: Repository, monkeypatch: pytest.MonkeyPatch, w
         {"lfs.storage": "/tmp/objects"},
     ],
 )
-def test_what_git_lfs_env_says(repository: Repository, place: str, settings: dict[str, str]) -> None:
+def test_storage_and_server_match_git_lfs_env(
+    repository: Repository, place: str, settings: dict[str, str]
+) -> None:
     repository.git("remote", "add", "origin", "https://git.example.org/team/model")
     repository.set(place, settings)
     told = dict(line.partition("=")[::2] for line in repository.git("lfs", "env").splitlines())

@@ -51,7 +51,7 @@ class MovedServers:
             return False
         if not newer or newer == server:
             return False
-        log.info("%s is at %s now", server, newer)
+        log.info("%s has moved to %s", server, newer)
         self._newer.pop(newer, None)  # the repository may have its former name again
         self._newer |= {old: newer for old, at in self._newer.items() if at == server} | {server: newer}
         return True

@@ -36,12 +36,12 @@ class ClientRoute(Struct, frozen=True):
     def of(cls, request: web.Request, advertise: HostPort | None) -> Self:
         """Reads the route from a request. `advertise` is the address that the node's owner configured."""
         host = request.headers.get("X-Forwarded-Host", request.host).split(",")[0].strip()
-        told = _told_scheme(request)
-        if told is None and advertise is not None and advertise.port == HTTPS_PORT:
-            told = "https" if host.partition(":")[0].lower() == advertise.host.lower() else None
-        scheme = told or request.scheme
+        forwarded = _forwarded_scheme(request)
+        if forwarded is None and advertise is not None and advertise.port == HTTPS_PORT:
+            forwarded = "https" if host.partition(":")[0].lower() == advertise.host.lower() else None
+        scheme = forwarded or request.scheme
         # If a proxy does not report the scheme, the client may have used https while the link is http.
-        is_same = scheme == "https" or told is not None or not is_proxied(request)
+        is_same = scheme == "https" or forwarded is not None or not is_proxied(request)
         login = request.headers.get("Authorization")
         try:
             address = str(HostPort.parse(host, default_port=80))
@@ -59,7 +59,7 @@ class ClientRoute(Struct, frozen=True):
         return quote(repo, safe="/~+")
 
 
-def _told_scheme(request: web.Request) -> str | None:
+def _forwarded_scheme(request: web.Request) -> str | None:
     """The scheme that the client used, as the first proxy reports it."""
     text = request.headers.get("X-Forwarded-Proto", "").split(",")[0].strip().lower()
     if text in {"http", "https"}:

@@ -46,9 +46,9 @@ INLINE_BYTES_MAX = 64 << 10  # reading this much is faster than waking a thread
 RETRY_SILENT_S = (0.5, 1.0, 2.0)  # for requests that cannot fall back to another server
 OBJECTS_PER_REQUEST = 100
 GATHER_S = 0.005  # the wait for more queries to the same server
-SILENT_S = 30.0  # a server that did not answer does not hold up the next objects
+SILENT_S = 30.0  # a server that did not answer does not delay the next objects
 EMPTY = Oid(hashlib.sha256().digest())
-LINKS_MAX = 2  # for one upload: the first may expire while others are sent
+LINKS_MAX = 2  # per upload: the first link may expire while other objects are sent
 
 
 class UploadTarget(Struct, frozen=True):
@@ -64,7 +64,7 @@ class UploadTarget(Struct, frozen=True):
     endpoint: str = ""
 
 
-class _Questions(Struct):
+class _BatchGroup(Struct):
     """Objects that one request asks for."""
 
     wanted: dict[Oid, int] = field(default_factory=dict)
@@ -83,7 +83,7 @@ class LfsClient:
         self._logins = Logins(self._requests, log_in)
         self.moved = MovedServers(self._requests, self._logins)
         self._silent_until: dict[str, float] = {}
-        self._questions: dict[tuple[str, str, str], _Questions] = {}
+        self._open_groups: dict[tuple[str, str, str], _BatchGroup] = {}
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -208,7 +208,7 @@ class LfsClient:
             else:
                 await self._logins.use(_server_at(action.href), "upload", send)
         except NotFoundError as error:
-            raise OriginRefusedError(f"the server does not have what it was sent: {error}") from error
+            raise OriginRefusedError(f"the server cannot verify the upload: {error}") from error
 
     async def _send(
         self,
@@ -264,18 +264,18 @@ class LfsClient:
         key = (endpoint, operation, git_user().ref)
         if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
             raise TemporaryError(f"{endpoint} did not answer a moment ago")
-        group = self._questions.get(key)
+        group = self._open_groups.get(key)
         if group is None or len(group.wanted) >= OBJECTS_PER_REQUEST:
-            group = self._questions[key] = _Questions()
+            group = self._open_groups[key] = _BatchGroup()
             group.task = asyncio.create_task(self._send_group(key, group))
         group.wanted[oid] = size
         assert group.task is not None
         return await asyncio.shield(group.task)
 
-    async def _send_group(self, key: tuple[str, str, str], group: _Questions) -> BatchAnswer:
+    async def _send_group(self, key: tuple[str, str, str], group: _BatchGroup) -> BatchAnswer:
         await asyncio.sleep(GATHER_S)
-        if self._questions.get(key) is group:
-            del self._questions[key]
+        if self._open_groups.get(key) is group:
+            del self._open_groups[key]
         endpoint, operation, _ = key
         newest = self.moved.newest(endpoint)
         try:
@@ -288,7 +288,7 @@ class LfsClient:
                 raise
         return await self._batch(self.moved.newest(endpoint), operation, group)
 
-    async def _batch(self, endpoint: str, operation: str, group: _Questions) -> BatchAnswer:
+    async def _batch(self, endpoint: str, operation: str, group: _BatchGroup) -> BatchAnswer:
         body: dict[str, object] = {
             "operation": operation,
             "transfers": ["megalfs", "basic"] if operation == "upload" else ["basic"],

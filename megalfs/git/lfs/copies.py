@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class LocalObjects(Struct, frozen=True):
-    """The large files of one copy that are here."""
+    """The locally stored large files of one copy."""
 
     count: int
     size: int
@@ -79,18 +79,16 @@ class CopyLfs:
         if row is None or not row.path:
             raise NotFoundError(f"no copy of {repo} is here")
         if not row.is_external:
-            raise PolicyError(
-                f"{row.name!r} is shared from here: its large files are where git-lfs keeps them"
-            )
+            raise PolicyError(f"{row.name!r} is shared from here: git-lfs stores its large files")
         refs = await asyncio.to_thread(self._repos.refs, repo)
         wanted = await asyncio.to_thread(tip_pointers, Path(row.path), refs)
         missing = [each for each in wanted if not self._node.store.holds(each.oid)]
         self._check_room(row, wanted, missing, is_asked=is_asked)
         await self._fetch_all(row, missing)
-        await asyncio.to_thread(self._let_go, repo, wanted)
+        await asyncio.to_thread(self._release_unused, repo, wanted)
         size = sum(each.size for each in wanted)
         if missing:
-            log.info("%s: %d large files are here, %d bytes", row.name, len(wanted), size)
+            log.info("%s: %d large files are stored, %d bytes", row.name, len(wanted), size)
         return LocalObjects(len(wanted), size)
 
     def _check_room(
@@ -111,7 +109,7 @@ class CopyLfs:
         disk = os.statvfs(self._objects.directory)
         if not leaves_room(more, free=disk.f_bavail * disk.f_frsize, total=disk.f_blocks * disk.f_frsize):
             raise SpaceError(
-                f"the disk would run low with {more} bytes of large files of {row.name!r}: {hint}"
+                f"the large files of {row.name!r} ({more} more bytes) would nearly fill the disk: {hint}"
             )
 
     async def _fetch_all(self, row: Repo, pointers: list[Pointer]) -> None:
@@ -131,7 +129,7 @@ class CopyLfs:
         if failure is not None:
             raise failure
 
-    def _let_go(self, repo: RepoId, wanted: list[Pointer]) -> None:
+    def _release_unused(self, repo: RepoId, wanted: list[Pointer]) -> None:
         """Releases objects that were fetched for this copy and that no branch references any more. Blocks."""
         for oid in self._repos.large_files(repo) - {each.oid for each in wanted}:
             if self._repos.forget_large_file(repo, oid):

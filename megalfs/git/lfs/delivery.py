@@ -99,4 +99,4 @@ class Delivery:
                     return
                 self._bytes = max(self._bytes, int(str(reply.get("bytes", 0))))
                 self._reached(self._bytes)
-        raise TemporaryError("the node ended in the middle of its answer")
+        raise TemporaryError("the node stopped in the middle of its answer")

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.transfer import Transfer
     from megalfs.node.node import PeerNode
 
-_SWARM_HINT = "to do without that server: megalfs lfs init-repo --tracker URL --force"
+_SWARM_HINT = "to stop using that server: megalfs lfs init-repo --tracker URL --force"
 
 
 class Parcel(Struct, frozen=True):
@@ -42,7 +42,7 @@ class Parcel(Struct, frozen=True):
 
     Attributes:
         stored: done when the node has hashed the file. Only a plain PUT can start earlier.
-        reached: is told how many bytes a destination has.
+        reached: called with the number of bytes that a destination has.
     """
 
     transfer: Transfer

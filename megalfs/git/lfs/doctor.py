@@ -62,9 +62,9 @@ def examine(directory: Path, root: Path, settings: Settings) -> Iterator[Finding
 
 def _agent() -> Finding:
     if not installed():
-        return Finding("lfs-agent", "note", "git-lfs does not know megalfs", "megalfs lfs install")
+        return Finding("lfs-agent", "note", "git-lfs is not configured to use megalfs", "megalfs lfs install")
     if not is_current():
-        seen = "git's configuration leads git-lfs to another megalfs than this one, or to none"
+        seen = "git-lfs is configured to use a different or missing installation of megalfs"
         return Finding("lfs-agent", "bad", seen, "megalfs lfs install")
     return Finding("lfs-agent", "ok", str(stub_path()))
 
@@ -89,15 +89,17 @@ def _repository(tree: WorkTree, root: Path, settings: Settings) -> Iterator[Find
         else:
             if remotes.is_empty:
                 fix = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
-                yield Finding("lfs-sources", "bad", "no peer and no tracker of this repository is known", fix)
+                yield Finding("lfs-sources", "bad", "this repository has no known peer or tracker", fix)
             else:
                 yield Finding("lfs-sources", "ok", remotes.description)
                 yield from _reach(remotes)
     with suppress(OSError):
         storage = next(path for path in (tree.storage, *tree.storage.parents) if path.exists())
         if root.exists() and storage.stat().st_dev != root.stat().st_dev:
-            seen = f"{str(tree.storage)!r} is on another file system than {str(root)!r}: objects are copied"
-            yield Finding("lfs-storage", "note", seen, "put MEGALFS_ROOT on the same one")
+            seen = (
+                f"{str(tree.storage)!r} and {str(root)!r} are on different file systems: objects are copied"
+            )
+            yield Finding("lfs-storage", "note", seen, "put MEGALFS_ROOT on the same file system")
 
 
 def _hook(tree: WorkTree) -> Iterator[Finding]:
@@ -107,8 +109,8 @@ def _hook(tree: WorkTree) -> Iterator[Finding]:
     if any(re.search(r"git[ -]lfs\b", _text(each)) for each in called):
         return
     if hook.exists():
-        seen = f"{str(hook)!r} is another program's: git push sends no large files, only their pointers"
-        yield Finding("lfs-hook", "bad", seen, "add to it what this shows: git lfs update --manual")
+        seen = f"{str(hook)!r} belongs to another program: git push sends no large files, only their pointers"
+        yield Finding("lfs-hook", "bad", seen, "add the lines from `git lfs update --manual` to that hook")
     else:
         seen = "git push sends no large files, only their pointers: there is no pre-push hook"
         yield Finding("lfs-hook", "bad", seen, "git lfs update")

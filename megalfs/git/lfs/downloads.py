@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 PROGRESS_S = 0.15
 # One git-lfs process requests this many objects at once. Further agents wait.
 PULLS_AT_ONCE = 8
-WAIT_PEERS_S = 5.0  # for peers of a tracker that have just come up
+WAIT_PEERS_S = 5.0  # for peers of a tracker that have just started
 WAIT_ANSWERED_S = 0.5  # no source has it, but a node that just pushed may still be announcing it
 WAIT_NO_SOURCE_S = 0.5  # no source is configured, so no peer will appear
 WAIT_AGAIN_S = 2.0  # the run has already waited once; this allows for a distant tracker and its peers
@@ -126,15 +126,15 @@ class Downloads:
                     if isinstance(error, NotFoundError | TemporaryError):
                         self._in_vain.add(transfer.session)
                     raise
-        raise StoreError(f"{transfer.oid} does not stay in the store")
+        raise StoreError(f"{transfer.oid} keeps disappearing from the store")
 
     async def _fetch_short(self, transfer: Transfer, remotes: LfsServers) -> Path | None:
-        """Tries the ways that need no swarm. Returns a file for git-lfs."""
+        """Tries to get the object without a swarm. Returns a file for git-lfs."""
         oid, storage = transfer.oid, transfer.storage
-        told = await self._remotes.holders(transfer.remote_url(is_push=False), oid)
+        reported = await self._remotes.holders(transfer.remote_url(is_push=False), oid)
         if transfer.size <= BULK_BYTES_MAX:
-            return await self.small.fetch(transfer, remotes, told)
-        has_others = told or transfer.action or self._node.settings.origins or oid in self._running
+            return await self.small.fetch(transfer, remotes, reported)
+        has_others = reported or transfer.action or self._node.settings.origins or oid in self._running
         if has_others or not remotes.servers or await is_at_peer(self._node, remotes.sources, oid):
             return None
         await self._remotes.expect(transfer, [oid])
@@ -204,7 +204,7 @@ class Downloads:
         yield {"done": True}
 
     async def ended(self, session: str) -> None:
-        """A run of git-lfs is over."""
+        """Handles the end of a git-lfs run."""
         self._in_vain.discard(session)
         await self.small.ended(session)
         await self._whole.record()
@@ -251,8 +251,8 @@ class Downloads:
                 running.task.cancel()
 
     async def _begin(self, transfer: Transfer) -> _Running:
-        told = await self._remotes.holders(transfer.remote_url(is_push=False), transfer.oid)
-        remotes = await asyncio.to_thread(transfer.remotes, self._node.settings, told)
+        reported = await self._remotes.holders(transfer.remote_url(is_push=False), transfer.oid)
+        remotes = await asyncio.to_thread(transfer.remotes, self._node.settings, reported)
         located, troubles = await ask_servers(
             self._client, remotes.servers, transfer.oid, transfer.size, action=transfer.action
         )
@@ -271,11 +271,11 @@ class Downloads:
             uses_lan=uses_lan,
             wait_answered_s=WAIT_ANSWERED_S,
             syncs=transfer.size < LATE_BYTES_MIN,
-            wait_peers_s=self._patience_s(transfer, is_alone=remotes.is_empty and not uses_lan),
+            wait_peers_s=self._wait_peers_s(transfer, is_alone=remotes.is_empty and not uses_lan),
         )
         return self._start(request, remotes, troubles, repo)
 
-    def _patience_s(self, transfer: Transfer, *, is_alone: bool) -> float:
+    def _wait_peers_s(self, transfer: Transfer, *, is_alone: bool) -> float:
         """How long to wait for peers: git-lfs asks for a few objects at a time, and one wait is enough for all."""
         if is_alone:
             return WAIT_NO_SOURCE_S
@@ -348,8 +348,8 @@ class Downloads:
 
 def _explained(error: MegalfsError, remotes: LfsServers, troubles: Sequence[str]) -> MegalfsError:
     """Extends an error with the sources that were asked, where each was configured, and a hint."""
-    asked = remotes.description or "at most this LAN, as no peer and no tracker is known"
+    asked = remotes.description or "at most this LAN, because no peer or tracker is known"
     hint = "megalfs lfs init-repo --tracker URL, or: git config megalfs.peer HOST:PORT"
     if not remotes.is_empty:
-        hint = "push it from a clone that has it, whose node runs: git lfs push --all REMOTE"
+        hint = "push it from a clone that has it and a running node: git lfs push --all REMOTE"
     return type(error)("; ".join([str(error), *troubles, f"asked: {asked}"]), hint=hint)

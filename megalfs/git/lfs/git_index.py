@@ -50,7 +50,7 @@ def refresh(index: Path, files: Mapping[bytes, Path], *, oid_bytes: int) -> int:
         except FileExistsError as error:
             raise BusyError(
                 f"git is using the index: {str(lock)!r} exists",
-                hint="the files are complete; when git has ended: git add FILES",
+                hint="the files are complete; when git has finished, run: git add FILES",
             ) from error
         try:
             with os.fdopen(fd, "wb") as file:
@@ -77,7 +77,7 @@ def with_stats(content: bytes, stats: Mapping[bytes, os.stat_result], *, oid_byt
     try:
         magic, version, entries = _HEADER.unpack_from(index)
         if magic != b"DIRC" or version not in {2, 3, 4}:
-            raise StoreError(f"not an index that megalfs can refresh: version {version}")
+            raise StoreError(f"git's index has an unsupported format: version {version}")
         position, name, count = _HEADER.size, b"", 0
         for _ in range(entries):
             name, end = _entry(index, position, name, version=version, oid_bytes=oid_bytes)
@@ -86,9 +86,9 @@ def with_stats(content: bytes, stats: Mapping[bytes, os.stat_result], *, oid_byt
                 count += 1
             position = end
     except (struct.error, ValueError, IndexError) as error:
-        raise StoreError(f"a damaged index: {error}", hint="git status") from error
+        raise StoreError(f"git's index is damaged: {error}", hint="git status") from error
     if index[position : position + 4] == b"link":
-        raise StoreError("a split index is not refreshed")
+        raise StoreError("cannot refresh a split index")
     trailer = index[-oid_bytes:]
     if any(trailer):  # zeros: index.skipHash
         digest = hashlib.sha1 if oid_bytes == 20 else hashlib.sha256

@@ -20,7 +20,7 @@ PEERS_ASKED_MAX = 8
 
 
 async def is_at_peer(node: PeerNode, named: Sources, oid: Oid) -> bool:
-    """Whether a peer says within `ASK_S_MAX` that it has the whole object."""
+    """Whether a peer reports within `ASK_S_MAX` that it has the whole object."""
 
     async def has_all(peer: HostPort) -> bool:
         with suppress(MegalfsError):

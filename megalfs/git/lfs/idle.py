@@ -54,7 +54,7 @@ class _Idle:
             if (now := self._activity()) != seen or self._is_at_work():
                 seen, since = now, loop.time()
             if not Path(__file__).exists():
-                log.warning("megalfs was removed from this machine; its node ends")
+                log.warning("megalfs was removed from this machine; its node stops")
             elif loop.time() - since < self._idle_s:
                 continue
             self._stop.set()

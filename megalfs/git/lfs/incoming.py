@@ -43,15 +43,15 @@ async def receive(content: Body, oid: Oid, intake: Intake, *, size: int | None) 
         SpaceError: there is no room for it.
     """
     path = intake.directory / f".{oid}.{secrets.token_hex(4)}.incoming"
-    with map_os_errors("cannot take an upload"):
+    with map_os_errors("cannot store an upload"):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:
         found, size = await _write(content, fd, size)
         if found != oid:
-            raise IntegrityError(f"these are the bytes of {found}, not of {oid}")
+            raise IntegrityError(f"the upload has the SHA-256 {found}, not {oid}")
         await intake.take_in(path, oid, size=size)
     except (TimeoutError, ConnectionError) as error:
-        raise IntegrityError(f"the upload of {oid} broke off") from error
+        raise IntegrityError(f"the upload of {oid} was interrupted") from error
     finally:
         os.close(fd)
         path.unlink(missing_ok=True)
@@ -72,7 +72,7 @@ async def read_offer(request: web.Request) -> tuple[Manifest, tuple[ManifestSign
     async for block in request.content.iter_chunked(BLOCK_BYTES):
         body += block
         if len(body) > MANIFEST_BYTES_MAX:
-            raise UsageError(f"a manifest of more than {MANIFEST_BYTES_MAX} bytes")
+            raise UsageError(f"the manifest exceeds {MANIFEST_BYTES_MAX} bytes")
     manifest = Manifest.decode(bytes(body), oid=oid)
     return manifest, parse_signatures(request.headers.get(SIGNATURES_HEADER, "")), caller
 
@@ -83,7 +83,7 @@ async def _write(content: Body, fd: int, size: int | None) -> tuple[Oid, int]:
     hasher, offset = hashlib.sha256(), 0
 
     def write(block: bytes) -> None:
-        with map_os_errors("cannot take an upload"):
+        with map_os_errors("cannot store an upload"):
             write_all(fd, block, offset)
         hasher.update(block)
 
@@ -97,7 +97,7 @@ async def _write(content: Body, fd: int, size: int | None) -> tuple[Oid, int]:
         await asyncio.to_thread(write, block)
         offset += len(block)
     if size is not None and offset != size:
-        raise IntegrityError(f"an upload of {offset} bytes instead of {size}")
+        raise IntegrityError(f"the upload has {offset} bytes instead of {size}")
     return Oid(hasher.digest()), offset
 
 

@@ -129,7 +129,7 @@ class _Survey:
                 )
                 return server
         self.moved[server] = newest
-        self.notes.append(f"the LFS server has moved to {newest}; tell other clones with: git push")
+        self.notes.append(f"the LFS server has moved to {newest}; to update other clones, run: git push")
         return newest
 
     async def _of_remote(self) -> str:

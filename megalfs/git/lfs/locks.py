@@ -48,7 +48,7 @@ class LockedError(Exception):
     """The path is already locked."""
 
     def __init__(self, lock: Lock) -> None:
-        super().__init__(f"{lock.owner} locked it")
+        super().__init__(f"locked by {lock.owner}")
         self.lock = lock
 
 

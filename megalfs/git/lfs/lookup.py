@@ -42,7 +42,7 @@ ENTRIES_MAX = 64  # peers, and trackers, that one repository may name
 
 
 class RepositoryFile(Struct, frozen=True):
-    """What `.megalfs.toml` says."""
+    """The content of `.megalfs.toml`."""
 
     peers: tuple[HostPort, ...] = ()
     trackers: tuple[str, ...] = ()
@@ -75,7 +75,7 @@ class RepositoryFile(Struct, frozen=True):
 
 def _texts(value: object) -> list[str]:
     if not isinstance(value, list) or len(value) > ENTRIES_MAX or not all(isinstance(v, str) for v in value):
-        raise UsageError(f"a list of at most {ENTRIES_MAX} texts is expected, not {str(value)[:80]!r}")
+        raise UsageError(f"expected a list of at most {ENTRIES_MAX} strings, not {str(value)[:80]!r}")
     return value
 
 
@@ -162,7 +162,7 @@ def find_sources(
     remote: str = "",
     configured: str = "",
     hints: Sequence[HostPort] = (),
-    told: Sequence[HostPort] = (),
+    reported: Sequence[HostPort] = (),
 ) -> LfsServers:
     """Collects the servers, peers and trackers of a repository.
 
@@ -172,7 +172,7 @@ def find_sources(
         remote: URL of the git remote.
         configured: the LFS server in the settings of git-lfs.
         hints: peers that the user's own LFS server named.
-        told: holders of the repository, as reported by the peer whose key is in the user's p2p:// remote.
+        reported: holders of the repository, as reported by the peer whose key is in the user's p2p:// remote.
 
     Raises:
         UsageError: a value is not a valid peer or URL.
@@ -203,7 +203,7 @@ def find_sources(
         _listed("peers", theirs.peers, where),
         _listed("trackers", theirs.trackers, where),
         _listed("peers", hints, "the LFS server"),
-        _listed("peers", told, "the p2p remote"),
+        _listed("peers", reported, "the p2p remote"),
         _listed("server", own_servers, "your configuration"),
         _listed("server", their_servers, where),
         _listed("key", sorted(map(str, keys)), "your configuration"),
@@ -214,7 +214,7 @@ def find_sources(
     chosen_servers = filter(None, (chosen.users("lfs.url"), chosen.users("lfs.pushurl")))
     # git and git-lfs contact these hosts too
     reach.name((*own_peers, *own_trackers, *own_servers, *filter(None, (remote, *remotes)), *chosen_servers))
-    own = Sources(peers=(*own_peers, *told), trackers=tuple(own_trackers), keys=keys)
+    own = Sources(peers=(*own_peers, *reported), trackers=tuple(own_trackers), keys=keys)
     return LfsServers(
         sources=own | Sources.of_strangers(peers=(*theirs.peers, *hints), trackers=theirs.trackers),
         homes=homes,

@@ -150,7 +150,7 @@ class Objects:
                 self._store.drop_place(published.oid, own)
                 own.unlink(missing_ok=True)
                 errors[oid] = IntegrityError(
-                    f"{str(files[oid])!r} holds {published.oid}", hint="git lfs fsck"
+                    f"{str(files[oid])!r} has the wrong SHA-256 {published.oid}", hint="git lfs fsck"
                 )
         return errors
 

@@ -75,7 +75,7 @@ class PruneRequest(Struct, frozen=True):
         try:
             found = msgspec.convert(body, _PruneBody)
         except msgspec.ValidationError as error:
-            raise UsageError(f"not a prune: {error}") from error
+            raise UsageError(f"invalid prune request: {error}") from error
         sources = Sources(
             peers=tuple(map(HostPort.parse, found.peers)),
             trackers=found.trackers,
@@ -96,7 +96,7 @@ class Prune:
         self._slots = asyncio.Semaphore(OBJECTS_AT_ONCE)
 
     async def run(self) -> list[dict[str, object]]:
-        """For every object: its size, how many copies were shown, and whether it was (or would be) removed."""
+        """For every object: its size, how many copies were proven, and whether it was (or would be) removed."""
         return list(await asyncio.gather(*(self._one(oid) for oid in self._request.oids)))
 
     async def _one(self, oid: Oid) -> dict[str, object]:
@@ -188,8 +188,8 @@ class Elsewhere:
         """
         transfer = self._transfer
         remotes = await asyncio.to_thread(transfer.remotes, self._node.settings)
-        told = await self._remotes.holders(transfer.remote_url(is_push=False), oids[0]) if oids else ()
-        sources = remotes.sources | Sources(peers=told)
+        reported = await self._remotes.holders(transfer.remote_url(is_push=False), oids[0]) if oids else ()
+        sources = remotes.sources | Sources(peers=reported)
         nodes = Prune(self._node, self._objects, PruneRequest((), transfer.storage, sources, 1, is_dry=True))
         servers = [*remotes.servers, *transfer.push_servers()]
         servers = [each for each in dict.fromkeys(servers) if remotes.is_server(each)]
@@ -212,7 +212,7 @@ class Elsewhere:
         lost = (await asyncio.gather(*map(is_found, oids))).count(False)
         if lost:
             asked = "; ".join(
-                [*sorted(troubles), f"asked: {remotes.description or 'nobody, as none is known'}"]
+                [*sorted(troubles), f"asked: {remotes.description or 'no source, because none is known'}"]
             )
             raise NotFoundError(f"nothing is pruned: {lost} of {len(oids)} objects are only here; {asked}")
 

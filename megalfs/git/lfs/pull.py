@@ -76,9 +76,10 @@ async def pull_targets(
         on_done(summary)
 
     named = options.sources
-    told = Sources(peers=await _told(store, plan))  # also restricts private files before they arrive
+    # This also restricts private files before they arrive.
+    reported = Sources(peers=await _reported_peers(store, plan))
     await asyncio.to_thread(plan.prepare, store, settings)
-    options = replace(options, sources=named | told | plan.remotes.sources)
+    options = replace(options, sources=named | reported | plan.remotes.sources)
     async with AsyncExitStack() as stack:
         if servers := plan.servers(named):
             from megalfs.git.lfs.origins import locate
@@ -103,7 +104,7 @@ def _node_at(origin: str) -> HostPort | None:
     return HostPort.parse(parts.netloc, default_port=80) if is_bare else None
 
 
-async def _told(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
+async def _reported_peers(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
     """The peers that have the objects, according to a p2p:// remote. An unreachable remote is not fatal."""
     remote = plan.tree.remote()
     if not plan.files or not remote:
@@ -126,5 +127,5 @@ async def _told(store: Store, plan: WorkTreePull) -> tuple[HostPort, ...]:
     try:
         return await ask_holders(store, remote, oids)
     except MegalfsError as error:
-        log.warning("%s; asking others", error)
+        log.warning("%s; trying other sources", error)
         return ()

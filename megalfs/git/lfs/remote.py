@@ -60,9 +60,9 @@ def decode(frame: bytes) -> dict[str, object]:
     try:
         document = strict_json.parse(frame)
     except JsonFault as error:
-        raise RemoteProtocolError(f"a frame that is not JSON: {error}") from error
+        raise RemoteProtocolError(f"the frame is not JSON: {error}") from error
     if not isinstance(document, dict):
-        raise RemoteProtocolError("a frame that is not a JSON object")
+        raise RemoteProtocolError("the frame is not a JSON object")
     return {**document}
 
 
@@ -124,7 +124,7 @@ def parse_remote(repos: Repos, text: str) -> RepoUrl | None:
         return None
 
 
-class _Asking(Struct):
+class _Connection(Struct):
     """The stream to one remote, and the lock that serialises its requests."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -141,17 +141,17 @@ class Remotes:
         self._repos = repos
         self._links = links
         self._shared = shared
-        self._asking: dict[RepoUrl, _Asking] = {}
+        self._connections: dict[RepoUrl, _Connection] = {}
         self._tasks = Tasks()
         self._private: dict[RepoUrl, RepoId | None] = {}  # as each remote reports; None means public
 
     async def close(self) -> None:
         """Ends every stream."""
-        for asking in list(self._asking.values()):
-            if asking.closing is not None:
-                asking.closing.cancel()
-            if asking.remote is not None:
-                await asking.remote.close()
+        for connection in list(self._connections.values()):
+            if connection.closing is not None:
+                connection.closing.cancel()
+            if connection.remote is not None:
+                await connection.remote.close()
         await self._tasks.close()
 
     async def holders(self, text: str, oid: Oid) -> tuple[HostPort, ...]:
@@ -164,11 +164,11 @@ class Remotes:
             return ()
         heard = self._links.holders_of(url.peer, url.repo)
         try:
-            told = await self._ask(url, oid)
+            reported = await self._ask(url, oid)
         except MegalfsError as error:
             log.info("%s did not list the holders of %s: %s", url.peer.peer_id, oid, error)
-            told = ()
-        return tuple(dict.fromkeys((*told, *heard)))
+            reported = ()
+        return tuple(dict.fromkeys((*reported, *heard)))
 
     async def expect(self, transfer: Transfer, oids: Sequence[Oid]) -> RepoId | None:
         """Restricts objects of a private repository to its readers, before a clone pulls or pushes them.
@@ -185,13 +185,13 @@ class Remotes:
                     await self._ask(url, oids[0])
                     is_known = True
                 if transfer.path is not None:
-                    await asyncio.to_thread(self._doubt, url, oids, is_known=is_known)
+                    await asyncio.to_thread(self._restrict_to_owner, url, oids, is_known=is_known)
             repo = self._private.get(url)
         if repo is None or not await asyncio.to_thread(self._shared.expect, repo, oids):
             return None
         return repo
 
-    def _doubt(self, url: RepoUrl, oids: Sequence[Oid], *, is_known: bool) -> None:
+    def _restrict_to_owner(self, url: RepoUrl, oids: Sequence[Oid], *, is_known: bool) -> None:
         """Restricts pushed objects to us and the owner, until the owner reports the repository's readers. Blocks."""
         subject = RepoUrl(peer=url.peer, repo=url.repo)
         if is_known:
@@ -251,27 +251,27 @@ class Remotes:
         return True
 
     async def _ask(self, url: RepoUrl, oid: Oid) -> tuple[HostPort, ...]:
-        asking = self._asking.setdefault(url, _Asking())
-        async with asking.lock:
-            if asking.closing is not None:
-                asking.closing.cancel()
+        connection = self._connections.setdefault(url, _Connection())
+        async with connection.lock:
+            if connection.closing is not None:
+                connection.closing.cancel()
             try:
-                if asking.remote is not None:
+                if connection.remote is not None:
                     with suppress(TemporaryError):  # the idle stream may have been closed meanwhile
-                        return await self._question(asking, url, oid)
-                await self._connect(asking, url)
-                return await self._question(asking, url, oid)
+                        return await self._request(connection, url, oid)
+                await self._connect(connection, url)
+                return await self._request(connection, url, oid)
             finally:
                 loop = asyncio.get_running_loop()
-                asking.closing = loop.call_later(IDLE_S_MAX, self._close_soon, url, asking)
+                connection.closing = loop.call_later(IDLE_S_MAX, self._close_soon, url, connection)
 
-    async def _question(self, asking: _Asking, url: RepoUrl, oid: Oid) -> tuple[HostPort, ...]:
+    async def _request(self, connection: _Connection, url: RepoUrl, oid: Oid) -> tuple[HostPort, ...]:
         """Makes one request.
 
         An interruption closes the stream. Otherwise the next request would read this request's reply.
         """
         try:
-            found, is_private = await _holders(asking.remote, oid)
+            found, is_private = await _holders(connection.remote, oid)
             if not is_private:
                 self._private[url] = None
             elif self._private.get(url) is None:
@@ -281,31 +281,31 @@ class Remotes:
                 self._private[url] = await _readers_of(self._repos, self._node.key.public, remote)
             return found
         except BaseException:
-            await self._let_go(asking)
+            await self._disconnect(connection)
             raise
 
-    async def _connect(self, asking: _Asking, url: RepoUrl) -> None:
+    async def _connect(self, connection: _Connection, url: RepoUrl) -> None:
         now = asyncio.get_running_loop().time()
-        if now < asking.not_before:
+        if now < connection.not_before:
             raise TemporaryError("it could not be reached a moment ago")
         try:
-            asking.remote = await self._links.open(
+            connection.remote = await self._links.open(
                 url.peer, GET, url.repo, addresses=url.addresses, via=url.via
             )
         except MegalfsError:
-            asking.not_before = now + RETRY_S
+            connection.not_before = now + RETRY_S
             raise
 
-    def _close_soon(self, url: RepoUrl, asking: _Asking) -> None:
+    def _close_soon(self, url: RepoUrl, connection: _Connection) -> None:
         async def close() -> None:
-            async with asking.lock:
-                await self._let_go(asking)
-            self._asking.pop(url, None)
+            async with connection.lock:
+                await self._disconnect(connection)
+            self._connections.pop(url, None)
 
         self._tasks.start(close())
 
-    async def _let_go(self, asking: _Asking) -> None:
-        remote, asking.remote = asking.remote, None
+    async def _disconnect(self, connection: _Connection) -> None:
+        remote, connection.remote = connection.remote, None
         if remote is not None:
             await remote.close()
 
@@ -326,8 +326,8 @@ async def ask_holders(store: Store, text: str, oids: Iterable[Oid]) -> tuple[Hos
         remote, repo = await open_one(GET, url.repo), None
         try:
             for oid in oids:
-                told, is_private = await _holders(remote, oid)
-                found += told
+                reported, is_private = await _holders(remote, oid)
+                found += reported
                 if is_private and not store.holds(oid):
                     if repo is None:
                         repo = await _readers_of(
@@ -366,7 +366,7 @@ async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
         async with asyncio.timeout(SILENCE_S_MAX):
             state = (await read_states(remote.stream, None))[-1].state
     except TimeoutError as error:
-        raise TemporaryError(f"{remote.link.peer.peer_id} took too long") from error
+        raise TemporaryError(f"{remote.link.peer.peer_id} timed out") from error
     finally:
         await remote.close()
 
@@ -386,11 +386,11 @@ async def _holders(remote: PeerStream | None, oid: Oid) -> tuple[tuple[HostPort,
     answer = await _answer(remote)
     found = answer.get("http")
     if not isinstance(found, list) or len(found) > ADDRESSES_MAX:
-        raise RemoteProtocolError("an answer without addresses")
-    told = tuple(HostPort.parse(str(each)) for each in found)
+        raise RemoteProtocolError("the answer has no addresses")
+    reported = tuple(HostPort.parse(str(each)) for each in found)
     # The user named this key, and it authenticated from this host. So the host's other ports count as named too.
-    reach.name(each for each in told if each.host == remote.stream.host)
-    return told, answer.get("private") is True
+    reach.name(each for each in reported if each.host == remote.stream.host)
+    return reported, answer.get("private") is True
 
 
 async def _answer(remote: PeerStream) -> dict[str, object]:
@@ -405,9 +405,9 @@ async def _answer(remote: PeerStream) -> dict[str, object]:
             async with asyncio.timeout(SILENCE_S_MAX):
                 frame = await remote.stream.receive()
         except TimeoutError as error:
-            raise TemporaryError(f"{remote.link.peer.peer_id} took too long") from error
+            raise TemporaryError(f"{remote.link.peer.peer_id} timed out") from error
         if not frame:
-            raise TemporaryError(f"{remote.link.peer.peer_id} hung up")
+            raise TemporaryError(f"{remote.link.peer.peer_id} closed the connection")
         answer = decode(frame)
         if "error" in answer:
             raise TemporaryError(f"{remote.link.peer.peer_id}: {shown(str(answer['error']))}")

@@ -10,7 +10,7 @@
               client  the bytes, if the server asked for them; then the end of the stream
               server  {"send": false}, once the bytes are verified
 
-While it hashes or pulls, the server says {"busy": true} every few seconds; {"error": "..."} says why it gave up.
+While it hashes or pulls, the server sends {"busy": true} every few seconds. {"error": "..."} reports a failure.
 The addresses are swarm addresses, so a clone's objects never travel on p2p links. A push sends its objects on the link
 if the server cannot reach the client's port.
 """
@@ -115,7 +115,7 @@ class LfsLinks:
         except (IntegrityError, SpaceError) as error:
             await stream.send(encode({"error": str(error)}))
         else:
-            log.info("%s took %s (%d bytes) from %s", repo.name, oid, size, stream.peer)
+            log.info("%s received %s (%d bytes) from %s", repo.name, oid, size, stream.peer)
             await stream.send(encode({"send": False}))
         await stream.finish()
 
@@ -124,7 +124,7 @@ class LfsLinks:
         try:
             await self._downloads.hold(Transfer.from_peers(oid, size, self._intake.directory, peers))
         except MegalfsError as error:
-            log.info("%s does not come from %s: %s", oid, ", ".join(map(str, peers)) or "nowhere", error)
+            log.info("%s cannot be pulled from %s: %s", oid, ", ".join(map(str, peers)) or "nowhere", error)
             return False
         return True
 
@@ -159,4 +159,4 @@ def parse_offer(frame: bytes) -> tuple[Oid, int, list[HostPort]]:
             0 <= size <= SIZE_MAX and len(peers) <= ADDRESSES_MAX
         ):
             return Oid.parse(oid), size, [HostPort.parse(str(each)) for each in peers]
-    raise RemoteProtocolError("not an offer of an object")
+    raise RemoteProtocolError("invalid offer of an object")

@@ -89,7 +89,7 @@ class Requests:
             await self._session.close()
 
     async def json(self, method: str, url: str, body: object, headers: Mapping[str, str]) -> bytes:
-        """Sends JSON as the API wants it, and returns the answer; raises as `request`."""
+        """Sends JSON with the API's headers, and returns the answer; raises as `request`."""
         content = json.dumps(body).encode()
         sent = merged({"Accept": MEDIA_TYPE, "Content-Type": MEDIA_TYPE}, headers)
         return await self.request(method, url, lambda: content, sent, ANSWER_S_MAX)
@@ -124,16 +124,14 @@ class Requests:
                     raise
                 if (error.after_s or 0.0) > LATER_S_MAX:
                     raise TemporaryError(
-                        f"{error}; it wants to be asked again in {error.after_s:.0f} s"
+                        f"{error}; the server asks for a retry in {error.after_s:.0f} s"
                     ) from error
                 if error.after_s is not None:
                     until = loop.time() + error.after_s
                     self._not_before[host] = max(until, self._not_before.get(host, 0.0))
                 else:
                     await asyncio.sleep(pause_s)
-                log.info(
-                    "%s; asked again in %.1f s", error, pause_s if error.after_s is None else error.after_s
-                )
+                log.info("%s; retrying in %.1f s", error, pause_s if error.after_s is None else error.after_s)
         raise AssertionError
 
     async def _follow(
@@ -158,7 +156,7 @@ class Requests:
     async def answer(
         self, method: str, url: str, body: Body, headers: Mapping[str, str], patience_s: float | None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """One answer with its body unread; raises as `request`."""
+        """Sends one request, and leaves the response body unread; raises as `request`."""
         if self._session is None:
             # Proxies and logins come from GitUser, not from the environment of this process.
             connector = socks.connector() or aiohttp.TCPConnector(resolver=_Resolver())
@@ -237,7 +235,7 @@ async def _whole(response: aiohttp.ClientResponse) -> bytes:
         size += len(block)
         if size > ANSWER_BYTES_MAX:
             raise RemoteProtocolError(
-                f"{shown_url(str(response.url))} answers more than {ANSWER_BYTES_MAX} bytes"
+                f"{shown_url(str(response.url))} sent more than {ANSWER_BYTES_MAX} bytes"
             )
     return b"".join(blocks)
 
@@ -257,7 +255,7 @@ class _Resolver(aiohttp.ThreadedResolver):
 def _refusal(url: str, response: aiohttp.ClientResponse, body: bytes) -> MegalfsError:
     url, status, said = shown_url(url), response.status, _message(body)
     if 300 <= status < 400 and "Location" in response.headers:
-        moved = MovedError(f"{url} is elsewhere")
+        moved = MovedError(f"{url} has moved")
         moved.location = response.headers["Location"]
         return moved
     text = f"{url} answered {status}: {said or 'no reason given'}"

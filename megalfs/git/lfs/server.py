@@ -74,7 +74,7 @@ class _Object(Struct):
     size: int
 
 
-class _Looked(Struct):
+class _ObjectStatus(Struct):
     """A requested object. `others` are the peers that announced it here; `fault` says why it is invalid."""
 
     wanted: _Object
@@ -96,7 +96,9 @@ class _BatchBody(Struct):
         for each in ("megalfs", "basic"):
             if each in offered:
                 return each
-        raise UsageError(f"this server speaks basic and megalfs, not {', '.join(offered)[:200]}")
+        raise UsageError(
+            f"this server supports the transfers basic and megalfs, not {', '.join(offered)[:200]}"
+        )
 
 
 class _LockBody(Struct):
@@ -165,7 +167,7 @@ class LfsServer:
         self._shared = shared
         self._users = Users(node.store.root)
         self._locks = Locks(objects.directory / "locks.sqlite")
-        node.guard.logins.append(self._is_let_in)
+        node.guard.logins.append(self._skips_allow_list)
 
     def routes(self) -> Sequence[web.AbstractRouteDef]:
         """As `node.node.Service`."""
@@ -186,7 +188,7 @@ class LfsServer:
 
     # --- access ------------------------------------------------------------------------------------------------
 
-    def _is_let_in(self, request: web.Request) -> bool:
+    def _skips_allow_list(self, request: web.Request) -> bool:
         """Whether a request skips the allow-list: LFS routes, which check tokens, and downloads with a token."""
         if _OURS.fullmatch(request.path):
             return True
@@ -221,7 +223,7 @@ class LfsServer:
         if len(batch.objects) > OBJECTS_MAX:
             return _json({"message": f"at most {OBJECTS_MAX} objects in a request"}, 413)
         if batch.hash_algo not in {None, "sha256"}:
-            return _json({"message": "only sha256"}, 409)
+            return _json({"message": "only sha256 is supported"}, 409)
         self._check_reader(request)
         if batch.operation == "upload":
             self._writer(request)
@@ -242,23 +244,32 @@ class LfsServer:
         is_local, key = self._node.guard.is_local(request), self._node.guard.key_of(request)
         return lambda oid: is_local or self._node.may_read(key, oid)
 
-    def _look(self, repo: str, wanted: _Object, operation: str, may_read: Callable[[Oid], bool]) -> _Looked:
+    def _look(
+        self, repo: str, wanted: _Object, operation: str, may_read: Callable[[Oid], bool]
+    ) -> _ObjectStatus:
         """What is known here of one object. Blocks."""
         try:
             oid = Oid.parse(wanted.oid)
             if wanted.size < 0:
-                raise UsageError(f"no object has {wanted.size} bytes")
+                raise UsageError(f"invalid size: {wanted.size} bytes")
             is_here = self._is_here(repo, oid, operation)
             if may_read(oid):
                 self._check_size(oid, wanted.size)
             else:  # the client must upload the object, since it may know only the SHA-256
                 is_here = False
         except UsageError as error:
-            return _Looked(wanted, fault=str(error))
-        return _Looked(wanted, is_here, self._others(oid) if operation == "download" else [])
+            return _ObjectStatus(wanted, fault=str(error))
+        return _ObjectStatus(wanted, is_here, self._others(oid) if operation == "download" else [])
 
     async def _object(
-        self, way: ClientRoute, repo: str, found: _Looked, operation: str, silent: set[str], *, is_ours: bool
+        self,
+        way: ClientRoute,
+        repo: str,
+        found: _ObjectStatus,
+        operation: str,
+        silent: set[str],
+        *,
+        is_ours: bool,
     ) -> dict[str, object]:
         """The batch entry for one object: its actions, or its error."""
         answer: dict[str, object] = {"oid": found.wanted.oid, "size": max(0, found.wanted.size)}
@@ -297,7 +308,7 @@ class LfsServer:
     def _check_size(self, oid: Oid, size: int) -> None:
         blob = self._node.store.find(oid)
         if blob is not None and blob.size != size:
-            raise UsageError(f"it has {blob.size} bytes")
+            raise UsageError(f"wrong size: the object has {blob.size} bytes")
 
     def _others(self, oid: Oid) -> list[str]:
         """The peers that announced the object here."""
@@ -418,7 +429,7 @@ async def read_body(request: web.Request, shape: type[Body]) -> Body:
     try:
         return msgspec.convert(await read_json(request), shape)
     except msgspec.MsgspecError as error:
-        raise UsageError(f"not what this route takes: {error}") from error
+        raise UsageError(f"invalid request body: {error}") from error
 
 
 def _limit(value: object) -> int:
@@ -441,7 +452,7 @@ async def respond(
     except MegalfsError as error:
         await response.write(line_of({"error": error.line}).encode())
     except ConnectionError:
-        log.info("the other side of %s left", request.path)
+        log.info("the client of %s disconnected", request.path)
         return response
     finally:
         await replies.aclose()
@@ -450,5 +461,5 @@ async def respond(
 
 
 def line_of(document: object) -> str:
-    """One object as one line."""
+    """Encodes an object as one JSON line."""
     return json.dumps(document) + "\n"

@@ -156,14 +156,14 @@ class LfsService:
                     asked.set_result(question.get("login"))
                 yield {"done": True}
                 return
-            told = question.pop("context", None)
-            context = await self._context_of(session, told)
+            sent_context = question.pop("context", None)
+            context = await self._context_of(session, sent_context)
             if context is None:
                 yield {"wants": "context"}
                 return
             if question.get("event") == "verify":
                 # Only the first agent of a run verifies. The others start after it has its reply.
-                if context is told:
+                if context is sent_context:
                     await self._verify(context)
                 yield {"done": True}
                 return
@@ -172,7 +172,7 @@ class LfsService:
             transfer = self._first[session].for_object(question)
             GIT_USER.set(transfer.user)
             server = self._client.moved.newest(transfer.server)
-            if context is told:  # once per run, since a new clone may reuse an old clone's path
+            if context is sent_context:  # once per run, since a new clone may reuse an old clone's path
                 await self._settle(transfer)
             work = self._uploads if question.get("event") == "upload" else self.downloads
             async with aclosing(work.run(transfer)) as replies:
@@ -185,12 +185,12 @@ class LfsService:
         except OSError as error:
             yield {"error": str(error)}
 
-    async def _context_of(self, session: str, told: object) -> dict[str, object] | None:
+    async def _context_of(self, session: str, sent_context: object) -> dict[str, object] | None:
         """The context that all agents of a run share; None for the first agent, which must send it."""
         is_first = session not in self._contexts
         known = self._contexts.setdefault(session, asyncio.get_running_loop().create_future())
-        if isinstance(told, dict) and not known.done():
-            known.set_result(told)
+        if isinstance(sent_context, dict) and not known.done():
+            known.set_result(sent_context)
         if is_first and not known.done():
             return None
         if known.done():
@@ -237,7 +237,7 @@ class LfsService:
             log.info("%s: %s", config, error)
 
     async def _verify(self, context: dict[str, object]) -> None:
-        """Raises MegalfsError unless all that `git lfs prune` is about to delete is elsewhere."""
+        """Raises MegalfsError unless every object that `git lfs prune` will delete exists elsewhere."""
         pruned = context.get("pruned")
         if isinstance(pruned, list) and pruned:
             transfer = Transfer.parse({**context, "oid": pruned[0], "size": 0, "session": ""})
@@ -283,7 +283,7 @@ class LfsService:
 
 
 async def _lines(content: StreamReader) -> AsyncIterator[bytes]:
-    """Lines of any length up to `LINE_BYTES_MAX`, as they come."""
+    """Yields lines of up to `LINE_BYTES_MAX` as they arrive."""
     received = b""
     async for block in content.iter_any():
         *lines, received = (received + block).split(b"\n")

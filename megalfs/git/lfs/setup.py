@@ -53,7 +53,7 @@ HOOK_BYTES_READ = 1024  # lfs/hook.go of git-lfs
 _HOOK = f"""
 code=$?
 test $code = 0 || exit $code
-# Added by megalfs: are there locks on what is pushed? `megalfs lfs uninstall` ends it.
+# Added by megalfs: checks the locks of the pushed files. `megalfs lfs uninstall` turns this off.
 command=$(git config lfs.customtransfer.{AGENT}.prepush) || exit 0
 exec sh -c "$command" pre-push "$@"
 """

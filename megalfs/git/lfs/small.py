@@ -66,13 +66,13 @@ class _Run(Struct):
     wanted: dict[Oid, int] = field(default_factory=dict)  # asked for, and not being fetched yet
     coming: dict[Oid, asyncio.Event] = field(default_factory=dict)
     seen: set[Oid] = field(default_factory=set)
-    laid: dict[str, int] = field(default_factory=dict)  # ready and not taken yet, by name
+    untaken: dict[str, int] = field(default_factory=dict)  # ready and not taken yet, by name
     taken: tuple[int, int] = (0, 0)  # objects that were ready, and their bytes
     ahead: dict[Oid, int] | None = None  # the small objects of the commit; None until they are listed
     peers: list[HostPort] = field(default_factory=list)
     peers_until: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # protects `ahead`
-    guard: threading.Lock = field(default_factory=threading.Lock)  # protects `laid`
+    guard: threading.Lock = field(default_factory=threading.Lock)  # protects `untaken`
     next: asyncio.Task[None] | None = None  # the task that has not read `wanted` yet
     tasks: Tasks = field(default_factory=Tasks)
 
@@ -158,21 +158,23 @@ class SmallObjects:
         return path if path.is_file() else None
 
     def taken(self, transfer: Transfer, remotes: LfsServers) -> None:
-        """git-lfs got an object that was here."""
+        """Records that git-lfs got an object that was already here."""
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
-        self._go_on(run, self._fetch_ahead(run, transfer, remotes))
+        self._schedule(run, self._fetch_ahead(run, transfer, remotes))
 
-    async def fetch(self, transfer: Transfer, remotes: LfsServers, told: Iterable[HostPort]) -> Path | None:
+    async def fetch(
+        self, transfer: Transfer, remotes: LfsServers, reported: Iterable[HostPort]
+    ) -> Path | None:
         """Fetches an object and returns its path. On None, the caller checks the store and then other sources."""
         run = self._asked(transfer)
-        if (path := run.ready / str(transfer.oid)).is_file():  # it came since the caller looked
+        if (path := run.ready / str(transfer.oid)).is_file():  # it arrived after the caller checked
             return path
-        run.peers += [peer for peer in told if peer not in run.peers]
+        run.peers += [peer for peer in reported if peer not in run.peers]
         if transfer.oid not in run.coming:
             run.coming[transfer.oid] = asyncio.Event()
             run.wanted[transfer.oid] = transfer.size
-        self._go_on(run, self._fetch_ahead(run, transfer, remotes))
+        self._schedule(run, self._fetch_ahead(run, transfer, remotes))
         return await self.find(transfer)
 
     def pushed(self, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]) -> None:
@@ -183,7 +185,7 @@ class SmallObjects:
         """
         run = self._asked(transfer)
         run.seen.add(transfer.oid)
-        self._go_on(run, self._take_ahead(run, transfer, remotes, bring))
+        self._schedule(run, self._take_ahead(run, transfer, remotes, bring))
 
     def unasked(self, session: str) -> tuple[int, int]:
         """How many objects the agents found ready, and their bytes."""
@@ -203,7 +205,7 @@ class SmallObjects:
         return run
 
     @staticmethod
-    def _go_on(run: _Run, work: Coroutine[None, None, None]) -> None:
+    def _schedule(run: _Run, work: Coroutine[None, None, None]) -> None:
         """Starts the work, unless a pending task will pick up the new request anyway."""
         if run.next is not None:
             work.close()
@@ -227,7 +229,7 @@ class SmallObjects:
                 if not isinstance(result, MegalfsError):
                     left.pop(oid, None)
                     if is_near:
-                        self._lay_ready(run, oid, ahead.get(oid))
+                        self._link_ready(run, oid, ahead.get(oid))
                         loop.call_soon_threadsafe(claims.release, oid)
 
             def take_local() -> None:
@@ -304,7 +306,7 @@ class SmallObjects:
                 self._trackers.holds(transfer, remotes, group)
                 for oid in group:
                     if oid not in errors:
-                        self._lay_ready(run, oid, ahead[oid])
+                        self._link_ready(run, oid, ahead[oid])
                     claims.release(oid)
 
     def _next(self, run: _Run, transfer: Transfer) -> dict[Oid, int]:
@@ -315,7 +317,7 @@ class SmallObjects:
         if run.ahead is None:
             run.ahead = _small_objects(transfer.git_dir, run.seen)
         found: dict[Oid, int] = {}
-        room = max(AHEAD_BYTES, 2 * run.bytes) - sum(run.laid.values())
+        room = max(AHEAD_BYTES, 2 * run.bytes) - sum(run.untaken.values())
         for oid, size in run.ahead.items():
             if oid not in run.seen:
                 room -= size
@@ -329,19 +331,19 @@ class SmallObjects:
     def _count_taken(run: _Run) -> None:
         """Counts the ready objects that the agents have taken. Blocks."""
         with run.guard:
-            left = {path.name for path in run.ready.iterdir()} if run.laid else set()
-            taken = [size for name, size in run.laid.items() if name not in left]
+            left = {path.name for path in run.ready.iterdir()} if run.untaken else set()
+            taken = [size for name, size in run.untaken.items() if name not in left]
             run.bytes += sum(taken)
             run.taken = run.taken[0] + len(taken), run.taken[1] + sum(taken)
-            run.laid = {name: size for name, size in run.laid.items() if name in left}
+            run.untaken = {name: size for name, size in run.untaken.items() if name in left}
 
-    def _lay_ready(self, run: _Run, oid: Oid, unasked_bytes: int | None) -> None:
+    def _link_ready(self, run: _Run, oid: Oid, unasked_bytes: int | None) -> None:
         """Links an object where the agents look. `unasked_bytes` is its size, unless an agent has asked for it."""
         name = str(oid)
         with run.guard, suppress(OSError):  # it is not here after all
             os.link(f"{self._objects.directory}/{name}", f"{run.ready}/{name}")
             if unasked_bytes is not None:
-                run.laid[name] = unasked_bytes
+                run.untaken[name] = unasked_bytes
 
 
 def _small_objects(git_dir: Path, asked: Iterable[Oid]) -> dict[Oid, int]:

@@ -73,18 +73,18 @@ class RepositoryTrackers:
 
     def save(self) -> None:
         """Writes what `restore` reads."""
-        told = {url: sorted(map(str, oids)) for url, oids in list(self._node.announcer.scoped.items())}
+        announced = {url: sorted(map(str, oids)) for url, oids in list(self._node.announcer.scoped.items())}
         with suppress(OSError):
             write_atomic(
-                self._path, json.dumps({"objects": told, "repositories": self._repositories}).encode()
+                self._path, json.dumps({"objects": announced, "repositories": self._repositories}).encode()
             )
 
     def _tell(self, oids: Iterable[Oid], trackers: list[str]) -> None:
         is_news = False
         for tracker in trackers:
-            told = self._node.announcer.scoped.setdefault(tracker, set())
-            news = [oid for oid in oids if oid not in told][: max(0, OBJECTS_MAX - len(told))]
-            told.update(news)
+            announced = self._node.announcer.scoped.setdefault(tracker, set())
+            news = [oid for oid in oids if oid not in announced][: max(0, OBJECTS_MAX - len(announced))]
+            announced.update(news)
             is_news |= bool(news)
         if is_news:
             self._node.announcer.wake()

@@ -36,7 +36,7 @@ class Action(Struct, frozen=True):
 
     @classmethod
     def parse(cls, document: object) -> Action | None:
-        """Reads what the Batch API said; None when there is nothing."""
+        """Parses an action of the Batch API; None if there is none."""
         if not isinstance(document, dict) or not isinstance(document.get("href"), str):
             return None
         headers = document.get("header")
@@ -138,7 +138,7 @@ class Transfer(Struct, frozen=True):
         try:
             found = msgspec.convert(body, _TransferBody)
         except msgspec.ValidationError as error:
-            raise UsageError(f"not a transfer: {error}") from error
+            raise UsageError(f"invalid transfer request: {error}") from error
         transfer = cls(
             oid=Oid.parse(found.oid),
             size=found.size,
@@ -168,7 +168,7 @@ class Transfer(Struct, frozen=True):
         try:
             found = msgspec.convert(body, _ObjectBody)
         except msgspec.ValidationError as error:
-            raise UsageError(f"not a transfer: {error}") from error
+            raise UsageError(f"invalid transfer request: {error}") from error
         path = Path(found.path) if found.path and found.path.startswith("/") else None
         return replace(
             self, oid=Oid.parse(found.oid), size=found.size, path=path, action=Action.parse(found.action)
@@ -199,8 +199,8 @@ class Transfer(Struct, frozen=True):
         url = server_of(self.remote_url(is_push=is_push), self.top)
         return Path(unquote(urlsplit(url).path)) if url.startswith("file:") else None
 
-    def remotes(self, settings: Settings, told: Sequence[HostPort] = ()) -> LfsServers:
-        """The sources of the object. `told` are peers that a p2p:// remote reported. Blocks; raises UsageError."""
+    def remotes(self, settings: Settings, reported: Sequence[HostPort] = ()) -> LfsServers:
+        """The sources of the object. `reported` are peers from a p2p:// remote. Blocks; raises UsageError."""
         hints = self.action.hints if self.action is not None else []
         remote = self.remote_url(is_push=False)
         found = self.user.settings
@@ -215,5 +215,5 @@ class Transfer(Struct, frozen=True):
             remote=remote,
             configured=configured,
             hints=hints,
-            told=told,
+            reported=reported,
         )

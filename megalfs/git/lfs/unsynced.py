@@ -79,7 +79,7 @@ class Unsynced:
         """Hashes the objects that `withdraw` returned. Intact ones are offered again, and the rest are forgotten."""
         for oid in oids:
             if not self._store.recheck(oid):
-                log.warning("%s was damaged when this machine went down, and is forgotten", oid)
+                log.warning("%s was damaged when this machine went down, and is no longer served", oid)
         with self._lock:
             self._write()
 

@@ -101,7 +101,7 @@ class LfsUploads:
             MegalfsError: the object could not be read, or its home did not accept it.
         """
         if transfer.path is None:
-            raise UsageError("git-lfs names no file to upload")
+            raise UsageError("git-lfs gave no file to upload")
         if (why := transfer.locked.get("") or transfer.locked.get(str(transfer.oid))) is not None:
             raise PolicyError(why)
         if (path := await self._small.find(transfer)) is not None:

@@ -54,7 +54,7 @@ class Users:
         return token
 
     def remove(self, name: str) -> None:
-        """Takes the token of a name away; raises NotFoundError."""
+        """Revokes the token of a name; raises NotFoundError."""
         users = self._read()
         if name not in users:
             raise NotFoundError(f"there is no token for {name[:80]!r}")

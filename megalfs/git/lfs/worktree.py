@@ -182,7 +182,7 @@ class WorkTree(Struct, frozen=True):
         return False
 
     def prunable(self) -> list[str]:
-        """The objects that nothing here needs, by git-lfs's own rules."""
+        """The objects that this clone no longer needs, by git-lfs's own rules."""
         listed = git("lfs", "prune", "--dry-run", "--verbose", cwd=self.top)
         return sorted(set(re.findall(r"\* ([0-9a-f]{64}) ", listed)))
 

@@ -98,7 +98,7 @@ class MangoPush:
             else:
                 remember_packs(self._local, [entry.git_name for entry in added if entry.is_pack])
                 return rejected
-        raise BusyError(f"other pushes came first {TRIES} times", hint="push again")
+        raise BusyError(f"this push lost the race against other pushes {TRIES} times", hint="push again")
 
     def _writer_key(self) -> bytes:
         secret, contract = self._account.secret(), self._history.contract

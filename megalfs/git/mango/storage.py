@@ -128,7 +128,7 @@ class MangoStorage:
         from megalfs.store.blobs import Store
 
         if not all(each.size for each in names):
-            raise IntegrityError("a blob is named without its size")
+            raise IntegrityError("the reference to a blob lacks its size")
         with Store(self._account.root()) as store:
             missing = [
                 each for each in names if not store.holds(Oid.parse(each.name), at=self._blobs / each.name)

@@ -47,7 +47,7 @@ class Bridge:
         self._log_path = self._login_path.with_suffix(".log")
 
     def add(self, token: str, now: int) -> None:
-        """Checks the token and starts the bridge. A bridge that exists goes on where it stopped."""
+        """Checks the token and starts the bridge. An existing bridge resumes where it stopped."""
         target = self._url.client(token, self._proxies).find_target()
         before = read_record(self._login_path, BridgeLogin) if self._relay in self._repos.bridges() else None
         if before is None:

@@ -51,8 +51,8 @@ class BundleSources:
     def holders(self, repo: RepoId) -> list[NodeKey]:
         """The peers that claim to have a repository: its owner first, then those with the newest bundles."""
         row = self._repos.find(repo)
-        told = holders(self._p2p.gossip.gossip, repo, row.creator if row else None, self._p2p.key)
-        return list(dict.fromkeys([*told, *self._found.get(repo, ())]))
+        gossiped = holders(self._p2p.gossip.gossip, repo, row.creator if row else None, self._p2p.key)
+        return list(dict.fromkeys([*gossiped, *self._found.get(repo, ())]))
 
     def swarm_of(self, repo: RepoId) -> tuple[HostPort, ...]:
         """The swarm addresses of a repository's holders."""
@@ -63,7 +63,7 @@ class BundleSources:
         http = {node.key: node.http for node in self._p2p.nodes()}
         keys = list(keys)
         for key in set(keys) & {key for found in self._found.values() for key in found}:
-            http[key] = http.get(key) or self._p2p.addresses_of(key)  # both ports of a node answer the swarm
+            http[key] = http.get(key) or self._p2p.addresses_of(key)  # both ports serve the swarm
         return tuple(dict.fromkeys(address for key in keys for address in http.get(key, ())))
 
     def is_held(self, bundle: BundleRef) -> bool:
@@ -71,7 +71,7 @@ class BundleSources:
         return self._node.store.holds(bundle.oid)
 
     def place_of(self, bundle: BundleRef) -> Path:
-        """The file; raises TemporaryError when it is not here."""
+        """The bundle's file; raises TemporaryError if it is not here."""
         blob = self._node.store.find(bundle.oid)
         if blob is None or not blob.places:
             raise TemporaryError(f"the bundle {bundle.oid} is not here")
@@ -83,9 +83,9 @@ class BundleSources:
         Raises:
             MegalfsError: the error from the last source that was tried.
         """
-        log.info("asks for the bundle %s of %s", bundle.oid, repo)
+        log.info("requesting the bundle %s of %s", bundle.oid, repo)
         await self._fetch(repo, bundle)
-        log.info("has the bundle %s of %s: %d bytes", bundle.oid, repo, bundle.size)
+        log.info("received the bundle %s of %s: %d bytes", bundle.oid, repo, bundle.size)
 
     async def _fetch(self, repo: RepoId, bundle: BundleRef) -> None:
         path = self._repos.bundle_path(str(bundle.oid))

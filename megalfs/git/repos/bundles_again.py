@@ -32,7 +32,7 @@ def read_header(path: Path) -> bytes:
         header, end, _ = file.read(HEADER_BYTES_MAX).partition(b"\n\n")
     refs = sum(line[:1] not in b"#@-" for line in header.splitlines())
     if not end or refs > REFS_MAX:
-        raise IntegrityError(f"a bundle with more than {REFS_MAX} refs")
+        raise IntegrityError(f"the bundle has more than {REFS_MAX} refs")
     return header + end
 
 
@@ -43,7 +43,7 @@ def has_header(mirror: Path, bundle: BundleRef) -> bool:
 
 def keep_header(mirror: Path, bundle: BundleRef, header: bytes) -> None:
     """Saves the header of an applied bundle for `remake_bundle`."""
-    with map_os_errors("cannot keep a bundle"):
+    with map_os_errors("cannot store a bundle"):
         (mirror / _HEADERS).mkdir(exist_ok=True)
         write_atomic(mirror / _HEADERS / str(bundle.oid), header)
 
@@ -58,10 +58,10 @@ def remake_bundle(mirror: Path, bundle: BundleRef, root: str, path: Path) -> Non
         NotFoundError: the bundle was not applied to the copy, or the copy was repacked since.
         StoreError, SpaceError: the disk failed.
     """
-    missing = f"the bundle {bundle.oid} is not here, and cannot be made again"
+    missing = f"the bundle {bundle.oid} is not here, and cannot be rebuilt"
     if not has_header(mirror, bundle):
         raise NotFoundError(missing)
-    with map_os_errors("cannot make a bundle again"), only_writer(mirror):
+    with map_os_errors("cannot rebuild a bundle"), only_writer(mirror):
         header = (mirror / _HEADERS / str(bundle.oid)).read_bytes()
         beside = mirror / "objects" / "tmp_bundle"  # removed by the next writer if we are killed
         for index in (mirror / "objects" / "pack").glob("*.idx"):

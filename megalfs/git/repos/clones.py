@@ -14,11 +14,11 @@ def clone_repository(repos: Repos, repo: RepoId, output: Path) -> int:
     """Clones our copy to `output`, with the peer's URL as `origin`; returns the number of the state.
 
     Raises:
-        NotFoundError: nothing of the repository is here.
+        NotFoundError: there is no copy of the repository here.
     """
     row, states = repos.find(repo), repos.states.newest(repo)
     if row is None or not row.path or not states:
-        raise NotFoundError(f"nothing of {repo} is here yet", hint="megalfs repo sync")
+        raise NotFoundError(f"there is no copy of {repo} here yet", hint="megalfs repo sync")
     output.parent.mkdir(parents=True, exist_ok=True)
     run_git(None, "clone", "--quiet", "--no-hardlinks", "--", row.path, output, error=UsageError)
     url = f"p2p://{row.creator.peer_id}/{row.name}.git"
@@ -40,14 +40,14 @@ def pull_clone(repos: Repos, clone: Clone) -> str:
     if not (path / ".git").exists():
         raise NotFoundError(f"the clone {clone.path!r} is gone")
     if row is None or not row.path or not states:
-        raise NotFoundError(f"nothing of {clone.repo} is here yet")
+        raise NotFoundError(f"there is no copy of {clone.repo} here yet")
     run_git(
         path, "fetch", "--quiet", "--prune", "--no-write-fetch-head", row.path,
         "+refs/heads/*:refs/remotes/origin/*", "+refs/tags/*:refs/tags/*",
     )  # fmt: skip
     branch = run_git(path, "rev-parse", "--abbrev-ref", "HEAD").decode().strip()
     upstream = f"refs/remotes/origin/{branch}"
-    summary = "fetched; no branch of the owner's is checked out"
+    summary = "fetched; none of the owner's branches is checked out"
     if f"refs/heads/{branch}" in states[0].state.refs:
         summary = _advance(path, branch, upstream)
     repos.put_clone(Clone(clone.path, clone.repo, states[0].state.seq))
@@ -61,7 +61,7 @@ def _advance(path: Path, branch: str, upstream: str) -> str:
         return f"{branch} is up to date"
     if ahead:
         raise PolicyError(
-            f"{branch} and the owner's have diverged: {ahead} commits here, {behind} there; nothing was changed",
+            f"{branch} and the owner's branch have diverged: {ahead} commits here, {behind} there; nothing was changed",
             hint=f"git rebase origin/{branch}, or git merge",
         )
     run_git(path, "merge", "--quiet", "--ff-only", upstream, error=BusyError)

@@ -80,7 +80,7 @@ class DhtPublisher:
         self._changed.set()
 
     def _moved(self) -> None:
-        """This node has other addresses, so all announcements are due."""
+        """This node's addresses have changed, so all announcements are due."""
         self._announcements, self._relays, self._problems = Renewals(ANNOUNCE_S), Renewals(ANNOUNCE_S), {}
         self.wake()
 
@@ -237,9 +237,9 @@ class DhtPublisher:
 
     async def _announce_for(self, asker: Asker, wanted: AnnounceFor) -> AnnounceFor:
         if not self.is_on:
-            raise PolicyError("it uses no DHT")
+            raise PolicyError("it does not use a DHT")
         if not self._node.relay.is_waiting(asker.key):
-            raise PolicyError("it announces only for nodes that wait there")
+            raise PolicyError("it announces only for nodes that use it as their relay")
         if self._guests.get(asker.key) != wanted.targets:
             self._guests[asker.key] = wanted.targets
             self.wake()

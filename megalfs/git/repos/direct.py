@@ -56,7 +56,7 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
         if has_dht:
             return False
         raise NotFoundError(
-            f"no key with the SHA-1 {key_hash} is known here", hint="the setting dht finds it"
+            f"no key with the SHA-1 {key_hash} is known here", hint="the setting dht lets megalfs look it up"
         ) from None
     if url.invite:  # the access list needs a lasting key
         root = Root.open(home, create=True)
@@ -64,12 +64,13 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
     private = root.load_key() if root else None
     if private is None and service == "git-receive-pack":
         raise NotFoundError(
-            "a push needs a key, which the owner of the repository can list", hint="megalfs auth init"
+            "a push needs a key that the repository's owner can put on the access list",
+            hint="megalfs auth init",
         )
     private = private or SigningKey(secrets.token_bytes(32))
     if url.me is not None and url.me != private.public:
         raise NotFoundError(
-            f"the key {url.me.peer_id} is not the one of {str(home)!r}", hint="megalfs auth show"
+            f"the key {url.me.peer_id} does not belong to the root {str(home)!r}", hint="megalfs auth show"
         )
     reach.name(url.addresses)
     addresses = [
@@ -81,7 +82,7 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
         return False
     if not addresses:
         raise NotFoundError(
-            f"no node runs on {str(home)!r} that could know where {url.peer.peer_id} is",
+            f"no address of {url.peer.peer_id} is known, and no node runs on {str(home)!r}",
             hint="megalfs node start, or ?addr=HOST:PORT in the URL",
         )
     return asyncio.run(_dial_and_splice(private, url, service, addresses, has_dht=has_dht))

@@ -210,7 +210,7 @@ class Finder:
         *,
         also: Awaitable[Sequence[HostPort]] | None = None,
     ) -> None:
-        """Asks the nodes announced at each question's target, 8 at a time, until `judge` is content or none is left.
+        """Asks the nodes announced at each question's target, 8 at a time, until `judge` is satisfied or none is left.
 
         Args:
             also: more addresses for the first question.
@@ -227,7 +227,7 @@ class Finder:
                     visit = await self._ask(address, service, question)
                     wait_s = await judge(visit)
             except (MegalfsError, TimeoutError) as error:
-                log.debug("%s, which the DHT names: %s", address, error)
+                log.debug("%s, found in the DHT: %s", address, error)
                 return
             if wait_s is not None and not deadline.expired():
                 deadline.reschedule(min(self._node.now() + wait_s, deadline.when() or float("inf")))

@@ -42,7 +42,9 @@ def ask(
     connection.settimeout(None)
     if not answer.get("ok"):
         kind = _ERRORS.get(answer.get("code", 0), TemporaryError)
-        raise kind(str(answer.get("error", "the node of this root hung up")), hint=answer.get("hint"))
+        raise kind(
+            str(answer.get("error", "the node of this root closed the connection")), hint=answer.get("hint")
+        )
     return answer
 
 

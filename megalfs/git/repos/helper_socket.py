@@ -137,7 +137,7 @@ class LocalApi:
         except MegalfsError as error:
             _answer(writer, {"error": str(error), "hint": error.hint, "code": error.exit_code})
         except (OSError, ValueError, KeyError, TypeError, AttributeError, TimeoutError) as error:
-            log.debug("a helper was cut off: %s", error)
+            log.debug("a remote helper was disconnected: %s", error)
         finally:
             with contextlib.suppress(OSError, RuntimeError):
                 await writer.drain()
@@ -155,7 +155,7 @@ class LocalApi:
         helper = StreamPipe(reader, writer)
         if url.me is not None and url.me != self._p2p.key:
             raise NotFoundError(
-                f"the key {url.me.peer_id} is not the one of this root",
+                f"the key {url.me.peer_id} does not belong to this root",
                 hint="megalfs auth show",
             )
         if url.peer == self._p2p.key:
@@ -184,15 +184,15 @@ class LocalApi:
             await self._serve_copy(url, service, helper, writer, failure or unknown)
             return
         try:
-            notes = ["history comes from the swarm, what is newer from its owner"] if bundles else []
+            notes = ["history comes from the swarm, and newer commits from the owner"] if bundles else []
             notes = [*self._card_notes(url), *notes] if is_new else notes
             _answer(writer, {"ok": True, "notes": notes, "bundles": [str(path) for path in bundles]})
             await splice(helper, LinkPipe(remote.stream))
             await remote.stream.finish()
             if is_new and self._keeps_copies:
                 self._tasks.start(self._follow(url))
-        except TemporaryError as error:  # the helper cannot be told, since its stream now carries git's data
-            log.warning("%s of %s from %s broke off: %s", service, url.repo, url.peer, error)
+        except TemporaryError as error:  # not sent to the helper, whose stream now carries git's data
+            log.warning("%s of %s from %s was interrupted: %s", service, url.repo, url.peer, error)
         finally:
             await remote.close()
 
@@ -222,7 +222,7 @@ class LocalApi:
         except TemporaryError as error:
             return error
         return NotFoundError(
-            f"the DHT leads to no running node of {url.peer.peer_id}",
+            f"the DHT lists no running node of {url.peer.peer_id}",
             hint="its owner publishes a repository with: megalfs repo relay add dht",
         )
 
@@ -231,10 +231,10 @@ class LocalApi:
         card = self._finder.card_of(url.peer)
         if card is None or not (branches := card.repos.get(url.repo)):
             return []
-        who = " ".join(filter(None, [card.name, card.email and f"<{card.email}>"]))
+        identity = " ".join(filter(None, [card.name, card.email and f"<{card.email}>"]))
         tip = branches.get("main") or branches.get("master")
         at = tip[:7] if tip else ", ".join(f"{oid[:7]} ({branch[:40]})" for branch, oid in branches.items())
-        return [f"{who and f'{who}, '}{url.peer}: {url.repo} is at {at}"]
+        return [f"{identity and f'{identity}, '}{url.peer}: {url.repo} is at {at}"]
 
     async def _find(
         self, request: dict[str, Any], _: asyncio.StreamReader, writer: asyncio.StreamWriter

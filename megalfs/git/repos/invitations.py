@@ -52,14 +52,14 @@ class Invitations:
     async def _answer(self, stream: Stream) -> None:
         name, _, proof = stream.subject.partition("#")
         try:
-            repo = await for_asker(self._let_in, stream.peer, name, proof)
+            repo = await for_asker(self._admit, stream.peer, name, proof)
         except MegalfsError as error:
             await stream.refuse(error)
             return
         if repo is not None:
             tell(
                 "joined",
-                f"{stream.peer} reads {repo.name} by invitation",
+                f"{stream.peer} became a reader of {repo.name} by invitation",
                 key=str(stream.peer),
                 repo=str(repo.id),
             )
@@ -67,7 +67,7 @@ class Invitations:
         await stream.accept()
         await stream.finish()
 
-    def _let_in(self, guest: NodeKey, name: str, proof: str) -> Repo | None:
+    def _admit(self, guest: NodeKey, name: str, proof: str) -> Repo | None:
         """Adds the guest as a reader and returns the repository; None if the guest was admitted before."""
         repo = self._repos.served(name)
         if repo.is_external:

@@ -1,6 +1,6 @@
 """Mirrors: bare copies of public repositories on git servers, kept for the next `git clone gittorrent://`.
 
-Mirrors are directories, not rows of the table of repositories, so gossip never hears of them. Each has a file with
+Mirrors are directories, not rows of the table of repositories, so they are never gossiped. Each has a file with
 its URL, whose modification time is that of the last fetch.
 """
 
@@ -126,7 +126,7 @@ class Mirrors:
 
 
 def _delete(path: Path) -> None:
-    (path / _URL_FILE).unlink(missing_ok=True)  # first, so that no half of a mirror is served
+    (path / _URL_FILE).unlink(missing_ok=True)  # first, so that a half-deleted mirror is never served
     shutil.rmtree(path, ignore_errors=True)
 
 

@@ -140,7 +140,7 @@ class SharedObjects:
             is_here = repo.path and (path / "HEAD").is_file() and has_objects(path, [name])
             if is_here and name in self._list_of(repo):  # a list may take a minute
                 return _read(path, name)
-        raise NotFoundError(f"no object {name} in what is shared here")
+        raise NotFoundError(f"no shared repository here has the object {name}")
 
     async def handle(self, stream: Stream) -> None:
         """The service `object` of a link; the subject is the object's name."""
@@ -201,10 +201,10 @@ async def fetch_object(root: Root, repos: Repos, text: str) -> bytes:
         while frame := await remote.stream.receive():
             content += frame
             if len(content) > OBJECT_BYTES_MAX + 64:
-                raise RemoteProtocolError("an object that is too long")
+                raise RemoteProtocolError("the object is too large")
         await remote.stream.finish()
     finally:
         await remote.close()
     if object_name(content, object_format(url.repo)) != url.repo:
-        raise IntegrityError(f"{url.peer.peer_id} sent another object than {url.repo}")
+        raise IntegrityError(f"{url.peer.peer_id} sent an object other than {url.repo}")
     return content

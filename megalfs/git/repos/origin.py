@@ -38,7 +38,7 @@ class CurrentRepo(Struct, frozen=True):
         except StoreError as error:
             if "dubious ownership" in str(error):
                 raise UsageError(
-                    "this repository belongs to another user", hint="git status says how to trust it"
+                    "this repository belongs to another user", hint="git status shows how to trust it"
                 ) from error
             return None
         settings: dict[str, str] = {}

@@ -25,7 +25,7 @@ class Pipe(Protocol):
         """Sends a block, once there is room."""
 
     async def finish(self) -> None:
-        """Nothing more follows."""
+        """Ends the output."""
 
 
 class LinkPipe:

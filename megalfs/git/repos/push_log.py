@@ -61,7 +61,7 @@ def read_pushes(root: Root) -> dict[RepoId, list[PushRecord]]:
         file.seek(start)
         lines = file.read().decode(errors="replace").splitlines()[1 if start else 0 :]
     for line in lines:
-        with suppress(UsageError):  # a line that a full disk cut
+        with suppress(UsageError):  # a line truncated by a full disk
             repo, push = _parse(line)
             found[repo].append(push)
     return found
@@ -74,5 +74,5 @@ def _parse(line: str) -> tuple[RepoId, PushRecord]:
         case [time, repo, ref, old, new, key, "signed", "by", text]:
             signer = NodeKey.parse(text)
         case _:
-            raise UsageError(f"not a push: {line[:80]!r}")
+            raise UsageError(f"not a push record: {line[:80]!r}")
     return RepoId.parse(repo), PushRecord(time, check_ref(ref), old, new, NodeKey.parse(key), signer)

@@ -96,17 +96,17 @@ class RelaySync:
             for relay in relays:
                 if relay not in self._news:
                     self._news[relay] = asyncio.Event()
-                    self._tasks.start(self._stay(relay))
+                    self._tasks.start(self._stay_connected(relay))
             for news in self._news.values():
                 news.set()
             await self._wake.wait()
 
-    async def _stay(self, relay: RepoRelay) -> None:
+    async def _stay_connected(self, relay: RepoRelay) -> None:
         """Stays connected to a relay until it is removed."""
         while relay in await asyncio.to_thread(self._repos.relays):
             try:
-                async with talk_with(relay.url) as talk:
-                    await self._exchange(talk, relay)
+                async with talk_with(relay.url) as connection:
+                    await self._exchange(connection, relay)
             except MegalfsError as error:
                 log.warning("the relay %s: %s", relay.url, error)
                 self.problems[relay] = str(error)
@@ -117,7 +117,7 @@ class RelaySync:
         del self._news[relay]
         self.problems.pop(relay, None)
 
-    async def _exchange(self, talk: RelayTalk, relay: RepoRelay) -> None:
+    async def _exchange(self, connection: RelayTalk, relay: RepoRelay) -> None:
         there: set[str] = set()  # ids of the relay's events, and of notes that have a broadcast there
         since, end_s, refusal = 0, self._node.now() + STAY_S_MAX, ""
         while self._node.now() < end_s and relay in await asyncio.to_thread(self._repos.relays):
@@ -127,17 +127,17 @@ class RelaySync:
             self._news[relay].clear()
             began = _now()
             notes = await asyncio.to_thread(self._repos.notes, repo)
-            came = await self._read(talk, repo, await asyncio.to_thread(notes.all), since)
+            came = await self._read(connection, repo, await asyncio.to_thread(notes.all), since)
             await self._take(relay, repo, notes, came)
             there |= {note.id for note in came} | {
                 _beside(note.root) for note in came if note.kind == BROADCAST
             }
-            refusal = await self._publish(talk, relay, repo, there) or refusal
+            refusal = await self._publish(connection, relay, repo, there) or refusal
             self.problems[relay] = refusal
             since = began - EARLY_S_MAX
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._node.settings.sync_interval_s):
-                    await talk.wait(self._news[relay], since=since)
+                    await connection.wait(self._news[relay], since=since)
 
     async def _take(self, relay: RepoRelay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
         """Stores the relay's notes. Starts a fetch if the owner has announced a new commit."""
@@ -158,7 +158,7 @@ class RelaySync:
         except MegalfsError as error:
             log.info("the new commits of %s: %s", repo.name, error)
 
-    async def _publish(self, talk: RelayTalk, relay: RepoRelay, repo: Repo, there: set[str]) -> str:
+    async def _publish(self, connection: RelayTalk, relay: RepoRelay, repo: Repo, there: set[str]) -> str:
         """Publishes the events that the relay lacks, and adds them to `there`. Returns any refusal's reason."""
         refusal = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
@@ -170,21 +170,21 @@ class RelaySync:
             if await asyncio.to_thread(self._repos.access.readers, repo.id):
                 return ""  # it became private meanwhile
             if note.id not in there:
-                refusal = await talk.publish(note) or refusal
+                refusal = await connection.publish(note) or refusal
                 there.add(note.id)
         return refusal
 
-    async def _read(self, talk: RelayTalk, repo: Repo, known: Sequence[Note], since: int) -> list[Note]:
+    async def _read(self, connection: RelayTalk, repo: Repo, known: Sequence[Note], since: int) -> list[Note]:
         """Reads issues and patches, then the replies. Other clients tag a reply only with the item's id."""
         begun = [ISSUE, PATCH, MAIL, ANNOUNCEMENT]
         place = places(known, repo.creator)
         wanted: list[Filter] = [{"kinds": begun, "#r": [repo.root]}, *([{"#a": place}] if place else [])]
         wanted += [{"kinds": [BROADCAST], name: [repo.name]} for name in ("#n", "#k")]
-        found = await talk.ask(*wanted, since=since)
+        found = await connection.ask(*wanted, since=since)
         roots = sorted({note.id for note in [*known, *found] if note.kind in {*begun, BROADCAST}})
         for at in range(0, len(roots), ROOTS_AT_ONCE):
             some = roots[at : at + ROOTS_AT_ONCE]
-            found += await talk.ask({"#e": some}, {"#E": some}, since=since)
+            found += await connection.ask({"#e": some}, {"#E": some}, since=since)
         return found
 
     def _shadows(

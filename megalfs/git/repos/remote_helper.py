@@ -95,7 +95,7 @@ def read_line(read_octet: Callable[[], bytes]) -> str:
     line = b""
     while not line.endswith(b"\n"):
         if len(line) > LINE_BYTES_MAX:
-            raise UsageError("a line that is too long for the protocol of remote helpers")
+            raise UsageError("the line is too long for the remote helper protocol")
         octet = read_octet()
         if not octet:
             break

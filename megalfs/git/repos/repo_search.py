@@ -60,14 +60,16 @@ class RepoSearch:
         found = _by_seq(self._newest[repo] for repo in {each.repo for each in self._states if is_meant(each)})
         if not found:
             hint = (
-                None if target else "the DHT knows no names: give the owner's key, a whole commit id or a URL"
+                None
+                if target
+                else "the DHT cannot be searched by name: give the owner's key, a whole commit id or a URL"
             )
             raise self._silence or NotFoundError(
                 f"no repository was found for {text.partition('?')[0][:200]!r}",
                 hint=hint if self._finder.is_on else NO_DHT,
             )
         if self._silence is not None:
-            self.notes.append(f"{self._silence}; this is what the node knows")
+            self.notes.append(f"{self._silence}; showing only what this node knows")
         return [self._record(state) for state in found]
 
     @property
@@ -96,7 +98,7 @@ class RepoSearch:
         return key.sha1 if key else None, lambda state: state.creator == key or _is_named(state, text)
 
     async def _read_known(self) -> None:
-        """Adds what this node has, and what gossip says that others have."""
+        """Adds what this node has, and what other nodes have according to gossip."""
         gossip, repos = self._p2p.gossip.gossip, self._repos
         claims = {
             (each.body.repo, each.key, each.body.seq)

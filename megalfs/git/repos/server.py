@@ -55,7 +55,7 @@ SHARED_REFS: tuple[Setting, ...] = (
 )
 # Status G is not enough: git reports it for any SSH key, but names a signer only for listed keys.
 _PRE_RECEIVE = """#!/bin/sh
-# Refuses what is signed by somebody else, and ref names that others stumble over.
+# Refuses a push that an unlisted key signed, and ref names that break other tools.
 set -f
 if [ -n "$GIT_PUSH_CERT" ]; then
     listed=
@@ -84,7 +84,7 @@ while read -r old new ref; do
 done
 """
 _POST_RECEIVE = """#!/bin/sh
-# Says who has pushed what, on the pusher's terminal and in the owner's log.
+# Reports the push and its key, on the pusher's terminal and in the owner's log.
 set -f
 who="$MEGALFS_PEER"
 [ -n "$GIT_PUSH_CERT" ] && who="$who signed by $GIT_PUSH_CERT_SIGNER"
@@ -167,7 +167,7 @@ class GitServing:
         check_git()
         path = Path(repo.path)
         if not (path / "HEAD").is_file() or path.resolve() != path:
-            raise NotFoundError(f"the repository {repo.name!r} is not at its place")
+            raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
         return path
 
     def check_push(self, repo: Repo, peer: NodeKey) -> None:
@@ -178,7 +178,7 @@ class GitServing:
             )
         if peer != repo.creator and peer not in self._repos.access.writers(repo.id):
             raise NotAuthorisedError(
-                f"{peer} may not push to {repo.name!r}; its owner can: megalfs repo allow {repo.name} {peer}"
+                f"{peer} may not push to {repo.name!r}; its owner can run: megalfs repo allow {repo.name} {peer}"
             )
 
     async def serve(self, repo: Repo, service: str, client: Pipe, *, peer: NodeKey) -> None:

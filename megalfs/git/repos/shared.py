@@ -119,12 +119,12 @@ def not_copied(git_dir: Path) -> str:
     refs, refused = _refs_of(git_dir)
     if not fit_in_state(refs):
         return (
-            f"{len(refs)} branches and tags are more than a copy can hold ({REFS_MAX}, with short names);"
+            f"{len(refs)} branches and tags exceed the limit for a copy ({REFS_MAX}, with short names);"
             " others can clone it while this node runs"
         )
     if refused:
         count = "a branch or tag whose name" if len(refused) == 1 else f"{len(refused)} refs whose names"
-        return f"copies are without {count} other nodes refuse: {refused[0][:100]!r}"
+        return f"copies omit {count} other nodes refuse: {refused[0][:100]!r}"
     return ""
 
 
@@ -275,7 +275,7 @@ def _check_complete(git_dir: Path) -> None:
     """Raises UsageError for a shallow clone, or a partial clone that lacks objects."""
     if run_git(git_dir, "rev-parse", "--is-shallow-repository") != b"false\n":
         raise UsageError(
-            f"{str(git_dir)!r} is a shallow clone: its history is not all here", hint="git fetch --unshallow"
+            f"{str(git_dir)!r} is a shallow clone: its history is incomplete", hint="git fetch --unshallow"
         )
     try:
         run_git(git_dir, "config", "--get-regexp", r"^remote\..*\.promisor$")
@@ -284,7 +284,7 @@ def _check_complete(git_dir: Path) -> None:
     listed = run_git(git_dir, "rev-list", "--objects", "--all", "--missing=print", "--no-object-names")
     if b"?" in listed:
         raise UsageError(
-            f"{str(git_dir)!r} is a partial clone: its files are not all here",
+            f"{str(git_dir)!r} is a partial clone: some of its files are missing",
             hint="git clone without --filter",
         )
 

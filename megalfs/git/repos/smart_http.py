@@ -191,7 +191,7 @@ class SmartHttp:
         try:
             while not (await asyncio.wait({sending}, timeout=PATIENCE_S))[0]:
                 if self._clients.is_full or asyncio.get_running_loop().time() > end:
-                    raise TemporaryError("this client of git takes nothing")
+                    raise TemporaryError("the git client has stopped reading")
             await sending
         finally:
             sending.cancel()
@@ -224,7 +224,7 @@ async def _unpacked(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             try:
                 yield gzip.decompress(block, BLOCK_BYTES)
             except zlib.error as error:
-                raise UsageError(f"no gzip: {error}") from error
+                raise UsageError(f"invalid gzip: {error}") from error
             block = gzip.unconsumed_tail
 
 
@@ -236,12 +236,12 @@ async def _limited(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             async with asyncio.timeout_at(end):
                 block = await anext(blocks, None)
         except TimeoutError as error:
-            raise UsageError("a request that takes too long") from error
+            raise UsageError("the request timed out") from error
         if block is None:
             return
         size += len(block)
         if size > REQUEST_BYTES_MAX:
-            raise UsageError("a request that is too long")
+            raise UsageError("the request is too large")
         yield block
 
 
@@ -252,5 +252,5 @@ def _limit(text: str) -> int:
         or not 1 <= len(text) <= 6
         or not 1 <= int(text) <= PAGE_MAX
     ):
-        raise UsageError(f"limit is 1 to {PAGE_MAX}, not {text[:32]!r}")
+        raise UsageError(f"limit must be 1 to {PAGE_MAX}, not {text[:32]!r}")
     return int(text)

@@ -90,7 +90,7 @@ class StateIntake:
         await self._make_room(ROW_BYTES)
         await for_asker(self._repos.add, found)
         self._changed(body.repo)
-        log.info("heard of %s: %s of %s", body.repo, body.name, creator)
+        log.info("discovered %s: %s of %s", body.repo, body.name, creator)
 
     async def _make_room(self, size: int) -> None:
         """Counts `size` bytes that are about to be stored, and frees space from time to time."""
@@ -131,7 +131,7 @@ class StateIntake:
         await for_asker(self._repos.states.put, signed)
         row = await for_asker(self._repos.find, repo)
         if row is None:
-            log.info("heard of %s: %s of %s", repo, signed.state.name, creator)
+            log.info("discovered %s: %s of %s", repo, signed.state.name, creator)
         is_gone = await for_asker(self._repos.is_gone, repo)
         if is_gone and row is not None and signed.state.seq > withdrawn_seq(self._p2p.gossip.gossip, repo):
             # shared again, perhaps with fewer readers

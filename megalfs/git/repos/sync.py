@@ -86,14 +86,15 @@ class RepoSync:
     async def start(self) -> None:
         """Announces the stored repositories again, then starts the sync loops."""
         for repo in await asyncio.to_thread(self._repos.all):
-            was_open = await asyncio.to_thread(self._close_to_others, repo)  # if so, announce its next state
+            # If the repository was public, its next state is announced.
+            was_open = await asyncio.to_thread(self._restrict_to_allow_keys, repo)
             if not (was_open or await asyncio.to_thread(self._repos.is_gone, repo.id)):
                 for signed in await asyncio.to_thread(self._repos.states.newest, repo.id):
                     self._p2p.gossip.announce_state(signed)
             if repo.path:
                 self._announce(repo, await asyncio.to_thread(self._repos.states.newest, repo.id))
         for wake, is_external in zip(self._wakes, (False, True), strict=True):
-            self._tasks.start(self._look_for_ever(wake, is_external=is_external))
+            self._tasks.start(self._sync_loop(wake, is_external=is_external))
 
     async def close(self) -> None:
         """Cancels the running tasks. Unfinished work is picked up at the next start."""
@@ -104,7 +105,7 @@ class RepoSync:
         for wake in self._wakes:
             wake.set()
 
-    async def _look_for_ever(self, wake: asyncio.Event, *, is_external: bool) -> None:
+    async def _sync_loop(self, wake: asyncio.Event, *, is_external: bool) -> None:
         """The sync loop for either our own repositories or external ones.
 
         The two loops are separate, so that a long download never delays our own commits.
@@ -118,7 +119,7 @@ class RepoSync:
             await wait_at_most(self._rounds.pause_s(self._node.now()), wake)
 
     async def _look(self, *, is_external: bool) -> None:
-        """One round; a repository that fails does not hold up the others."""
+        """One round; a repository that fails does not block the others."""
         repos = await asyncio.to_thread(self._repos.all)
         self._withdraw_removed(repos)
         if not is_external:
@@ -165,7 +166,7 @@ class RepoSync:
         if not (Path(repo.path) / "HEAD").is_file():
             raise NotFoundError(f"the repository is no longer at {repo.path!r}")
         async with self._lock(repo.id):
-            await asyncio.to_thread(self._close_to_others, repo)
+            await asyncio.to_thread(self._restrict_to_allow_keys, repo)
             signed = await asyncio.to_thread(publish_repository, self._node.store, self._repos, repo)
             if signed is not None:
                 log.info("%s is at state %d", repo.name, signed.state.seq)
@@ -183,7 +184,7 @@ class RepoSync:
         if was_closed and not self._was_closed:
             own = [repo for repo in repos if not repo.is_external]
             if names := ", ".join(repo.name for repo in own if self._repos.access.readers(repo.id)):
-                hint = "megalfs repo add . --reader all opens a repository"
+                hint = "megalfs repo add . --reader all makes a repository public"
                 tell(
                     "private",
                     f"still private, also without allow_keys: {names}; {hint}",
@@ -191,7 +192,7 @@ class RepoSync:
                     hint=hint,
                 )
 
-    def _close_to_others(self, repo: Repo) -> bool:
+    def _restrict_to_allow_keys(self, repo: Repo) -> bool:
         """Restricts our own public repository to `allow_keys`, if set, so that copies enforce it too. Blocks.
 
         Returns:
@@ -234,7 +235,7 @@ class RepoSync:
             gone = RepoBody(repo, body.name, "", body.root, body.seq, body.state, is_removed=True)
             self._p2p.gossip.announce(gone)
 
-    # --- what others say ---------------------------------------------------------------------------------------
+    # --- states from peers -------------------------------------------------------------------------------------
 
     def _learned(self, news: Learned) -> Coroutine[Any, Any, None] | None:
         body = news.announcement.body
@@ -282,7 +283,9 @@ class RepoSync:
             return
         for signed in await self.transfer.ask_states(creator, name, 0):
             if signed.state.creator != creator:
-                raise PolicyError(f"{creator.peer_id} answers with a repository of {signed.state.creator}")
+                raise PolicyError(
+                    f"{creator.peer_id} sent a repository that belongs to {signed.state.creator}"
+                )
             repo = signed.state.repo
             await asyncio.to_thread(self._repos.set_gone, repo, is_gone=False)
             await self._intake.take(signed, creator)
@@ -322,7 +325,7 @@ class RepoSync:
             return []
         async with self._lock(repo.id):
             for bundle in missing:
-                if not self.sources.is_held(bundle):  # it may have come while we waited
+                if not self.sources.is_held(bundle):  # it may have arrived while we waited
                     await self.sources.fetch(repo.id, bundle)
         self._announce(repo, states)
         return [self.sources.place_of(bundle) for bundle in bundles]
@@ -342,7 +345,7 @@ class RepoSync:
             raise NotFoundError(f"{repo} is not known here", hint="megalfs repo list")
         match next_step(states, 0, await asyncio.to_thread(self._copy, row)):
             case Step.WAIT | Step.ASK:
-                raise TemporaryError("its state has not come yet")
+                raise TemporaryError("its state has not arrived yet")
             case Step.HOLD:
                 if row.path:
                     return row, states[0]

@@ -74,7 +74,7 @@ class BundlePartial:
         Raises:
             StoreError, SpaceError: the disk failed.
         """
-        with map_os_errors("cannot keep a bundle"):
+        with map_os_errors("cannot store a bundle"):
             self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             whole = min(os.fstat(self._fd).st_size, size) // CHUNK_BYTES * CHUNK_BYTES
             os.ftruncate(self._fd, whole)
@@ -85,7 +85,7 @@ class BundlePartial:
 
     def append(self, content: bytes) -> None:
         """Appends bytes to the file."""
-        with map_os_errors("cannot keep a bundle"):
+        with map_os_errors("cannot store a bundle"):
             write_all(self._fd, content, self._end)
         self._end += len(content)
 
@@ -95,7 +95,7 @@ class BundlePartial:
 
     def finish(self) -> None:
         """Renames the complete, verified file to its final path."""
-        with map_os_errors("cannot keep a bundle"):
+        with map_os_errors("cannot store a bundle"):
             self._path.rename(self._target)
 
     def discard(self) -> None:
@@ -148,7 +148,7 @@ class BundleTransfer:
             async with asyncio.timeout(ANSWER_S_MAX):
                 return await read_states(remote.stream, repo if isinstance(repo, RepoId) else None)
         except TimeoutError as error:
-            raise TemporaryError(f"{peer.peer_id} took too long") from error
+            raise TemporaryError(f"{peer.peer_id} timed out") from error
         except UsageError as error:
             raise RemoteProtocolError(f"{peer.peer_id} sent no state: {error}") from error
         finally:
@@ -190,9 +190,7 @@ class BundleTransfer:
                     async with asyncio.timeout(ANSWER_S_MAX):
                         frame = await stream.receive()
                     if not frame:
-                        raise TemporaryError(
-                            f"{stream.peer.peer_id} broke off after {receiver.received} bytes"
-                        )
+                        raise TemporaryError(f"{stream.peer.peer_id} stopped after {receiver.received} bytes")
                     if content := receiver.feed(decode(frame)):
                         await asyncio.to_thread(partial.append, content)
         except IntegrityError:
@@ -201,7 +199,7 @@ class BundleTransfer:
                 raise
             return False
         except TimeoutError as error:
-            raise TemporaryError(f"{stream.peer.peer_id} took too long") from error
+            raise TemporaryError(f"{stream.peer.peer_id} timed out") from error
         partial.finish()
         return True
 
@@ -293,7 +291,7 @@ class BundleTransfer:
                 raise
         path = self._repos.bundle_path(str(oid))
         remake_bundle(self._repos.mirror(repo), *found[0], path)
-        log.info("made the bundle %s of %s again", oid, repo)
+        log.info("rebuilt the bundle %s of %s", oid, repo)
         self._store.adopt_bare(path, oid)
         return self._store.open(oid)
 
@@ -327,9 +325,9 @@ async def read_states(stream: Stream, repo: RepoId | None) -> list[SignedState]:
         else:
             raise RemoteProtocolError("too many states")
         if len(text) > STATE_BYTES_MAX:
-            raise RemoteProtocolError("a state that is too long")
+            raise RemoteProtocolError("a state is too long")
     if text or not states:
-        raise PolicyError("an answer without a whole state")
+        raise PolicyError("the answer has no complete state")
     return states
 
 

@@ -107,7 +107,9 @@ def url() -> Iterator[str]:
     server.server_close()
 
 
-def talk(work: Callable[[LfsClient], Awaitable[object]], logins: Mapping[str, str] | None = None) -> object:
+def with_client(
+    work: Callable[[LfsClient], Awaitable[object]], logins: Mapping[str, str] | None = None
+) -> object:
     """Runs a function with a client whose user has these logins, keyed by URL."""
 
     async def log_in(server: str, _: str) -> bytes:
@@ -139,11 +141,11 @@ def batch(**actions: object) -> Reply:
 
 
 @pytest.mark.parametrize("name", ["Transfer-Encoding", "transfer-encoding"])
-def test_gitlab_takes_chunks(url: str, tmp_path: Path, name: str) -> None:
+def test_uploads_to_gitlab_use_chunked_encoding(url: str, tmp_path: Path, name: str) -> None:
     """`upload_headers` of gitlab's lfs_api_controller.rb; behind HTTP/2 names are in lower case."""
     header = {"Authorization": "Basic eDp5", "Content-Type": "application/octet-stream", name: "chunked"}
     Scripted.answer = lambda asked: batch(upload={"href": f"{url}/put", "header": header})
-    talk(pushing(url, tmp_path / "a"))
+    with_client(pushing(url, tmp_path / "a"))
     put = Scripted.asked[-1]
     assert (put.method, put.path, put.body) == ("PUT", "/put", CONTENT)
     assert put.headers["authorization"] == "Basic eDp5"
@@ -154,7 +156,7 @@ def test_each_action_has_its_own_headers(url: str, tmp_path: Path) -> None:
     upload = {"href": "/put?sign=1", "header": {"content-type": "x/y", "X-Store": "1", "Content-Length": "7"}}
     verify = {"href": f"{url}/verify", "header": {"X-Verify": "2"}}
     Scripted.answer = lambda asked: batch(upload=upload, verify=verify)
-    talk(pushing(url, tmp_path / "a"))
+    with_client(pushing(url, tmp_path / "a"))
     question, put, told = Scripted.asked
     assert json.loads(question.body)["hash_algo"] == "sha256"
     assert (put.path, put.body, put.headers["content-type"]) == ("/put?sign=1", CONTENT, "x/y")
@@ -163,12 +165,12 @@ def test_each_action_has_its_own_headers(url: str, tmp_path: Path) -> None:
     assert json.loads(told.body) == {"oid": OID, "size": len(CONTENT)}
 
 
-def test_who_did_not_keep_it_fails_the_push(url: str, tmp_path: Path) -> None:
+def test_a_failed_verify_action_fails_the_push(url: str, tmp_path: Path) -> None:
     answers = {"/put": Reply(), "/verify": Reply(404)}
     links = {name: {"href": f"{url}/{path}"} for name, path in (("upload", "put"), ("verify", "verify"))}
     Scripted.answer = lambda asked: answers.get(asked.path) or batch(**links)
     with pytest.raises(OriginRefusedError):
-        talk(pushing(url, tmp_path / "a"))
+        with_client(pushing(url, tmp_path / "a"))
 
 
 def test_an_upload_whose_link_expired_gets_a_new_one(url: str, tmp_path: Path) -> None:
@@ -181,7 +183,7 @@ def test_an_upload_whose_link_expired_gets_a_new_one(url: str, tmp_path: Path) -
         return Reply(403 if asked.path == "/put/0" else 200)
 
     Scripted.answer = answer
-    talk(pushing(url, tmp_path / "a"))
+    with_client(pushing(url, tmp_path / "a"))
     assert [each.path for each in Scripted.asked if each.method == "PUT"] == ["/put/0", "/put/1"]
 
 
@@ -198,13 +200,13 @@ def test_a_store_on_another_host_asks_for_a_login_of_its_own(url: str, tmp_path:
 
     Scripted.answer = answer
     logins = {f"{url}/r.git/info/lfs": "server", f"{other}/": "store"}
-    talk(pushing(url, tmp_path / "a"), logins)
+    with_client(pushing(url, tmp_path / "a"), logins)
     assert [each.headers.get("authorization") for each in Scripted.asked] == [None, "server", None, "store"]
 
 
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("is_date", [False, True])
-def test_a_busy_server_says_when(url: str, status: int, *, is_date: bool) -> None:
+def test_requests_to_a_busy_server_wait_for_retry_after(url: str, status: int, *, is_date: bool) -> None:
     """The delay follows the server's clock, which may be wrong. No other request is sent earlier."""
     began: list[float] = []
     Scripted.clock = time.time() - 5000
@@ -223,14 +225,14 @@ def test_a_busy_server_says_when(url: str, status: int, *, is_date: bool) -> Non
         await asyncio.sleep(0.3)
         await asyncio.gather(first, client.find(f"{url}/two", Oid.parse(OID), 1))
 
-    talk(ask)
+    with_client(ask)
     assert min(began[1:]) - began[0] > 0.9
 
 
-def test_who_wants_to_be_left_alone_for_long_is_not_waited_for(url: str) -> None:
+def test_a_very_long_retry_after_is_reported_as_an_error(url: str) -> None:
     Scripted.answer = lambda asked: Reply(429, {"message": "enough"}, {"Retry-After": "86400"})
-    with pytest.raises(TemporaryError, match="enough; it wants to be asked again in 86400 s"):
-        talk(lambda client: client.find(url, Oid.parse(OID), 1))
+    with pytest.raises(TemporaryError, match="enough; the server asks for a retry in 86400 s"):
+        with_client(lambda client: client.find(url, Oid.parse(OID), 1))
 
 
 @pytest.mark.parametrize(
@@ -254,18 +256,18 @@ def test_who_wants_to_be_left_alone_for_long_is_not_waited_for(url: str) -> None
         ),
     ],
 )
-def test_refusals_are_said_in_the_servers_words(
+def test_refusals_include_the_servers_message(
     url: str, reply: Reply, kind: type[MegalfsError], said: str
 ) -> None:
     Scripted.answer = lambda asked: reply
     with pytest.raises(kind, match=said):
-        talk(lambda client: client.find(url, Oid.parse(OID), 1))
+        with_client(lambda client: client.find(url, Oid.parse(OID), 1))
 
 
 def test_answers_may_be_compressed(url: str) -> None:
     packed = gzip.compress(json.dumps(batch(download={"href": f"{url}/a"}).document).encode())
     Scripted.answer = lambda asked: Reply(headers={"Content-Encoding": "gzip"}, body=packed)
-    talk(lambda client: client.find(url, Oid.parse(OID), 1))
+    with_client(lambda client: client.find(url, Oid.parse(OID), 1))
 
 
 def test_a_download_link_that_expires_is_renewed(url: str) -> None:
@@ -297,10 +299,10 @@ def test_a_download_link_that_expires_is_renewed(url: str) -> None:
 
         return await asyncio.to_thread(read_all)
 
-    assert talk(read) == CONTENT
+    assert with_client(read) == CONTENT
 
 
-def test_a_repository_with_a_new_name(url: str) -> None:
+def test_a_renamed_repository_is_followed(url: str) -> None:
     """Gitea redirects git to the repository, but tells git-lfs that it does not exist."""
 
     def answer(asked: Request) -> Reply:
@@ -316,11 +318,11 @@ def test_a_repository_with_a_new_name(url: str) -> None:
         await client.find(f"{url}/old.git/info/lfs", Oid.parse(OID), 1)
         return client.moved.newest(f"{url}/old.git/info/lfs")
 
-    assert talk(ask) == f"{url}/new.git/info/lfs"
+    assert with_client(ask) == f"{url}/new.git/info/lfs"
     assert moved_server(f"{url}/old.git/info/refs", "https://elsewhere.invalid/x.git/info/refs") == ""
 
 
-def test_what_the_user_told_git_of_a_host_holds_for_every_request(url: str, tmp_path: Path) -> None:
+def test_git_settings_for_a_host_apply_to_every_request(url: str, tmp_path: Path) -> None:
     settings = LfsSettings({f"http.{url}/.extraheader": ["X-Gate: 1"], "http.extraheader": ["X-Other: 1"]})
     links = {name: {"href": f"{url}/{name}"} for name in ("upload", "verify")}
     Scripted.answer = lambda asked: batch(**links)
@@ -329,13 +331,13 @@ def test_what_the_user_told_git_of_a_host_holds_for_every_request(url: str, tmp_
         GIT_USER.set(GitUser(settings, "refs/heads/topic"))
         await pushing(url, tmp_path / "a")(client)
 
-    talk(push)
+    with_client(push)
     assert [each.headers.get("x-gate") for each in Scripted.asked] == ["1"] * 3
     assert json.loads(Scripted.asked[0].body)["ref"] == {"name": "refs/heads/topic"}
 
 
 def test_settings() -> None:
-    """tests/real compares them with git-lfs."""
+    """tests/real compares these settings with git-lfs."""
     url = "https://git.example.org/team/model.git/info/lfs"
     git = {
         "lfs.https://git.example.org/team/model.locksverify": ["true"],
@@ -361,7 +363,7 @@ def test_patterns() -> None:
 
 
 def test_what_a_push_sends() -> None:
-    """By the command line that git was given."""
+    """The refs and paths follow from git's command line."""
 
     def git(*argv: str) -> str:
         return "refs/heads/main\n" if argv[0] == "rev-parse" else f"a.txt\0{argv[-4]}\0"
@@ -387,7 +389,7 @@ def test_a_large_download_obeys_a_long_retry_after(url: str, monkeypatch: pytest
             monkeypatch.setattr(origin._is_cut, "wait", pauses.append)
             return b"".join(block for _, block in origin.stream(0, len(CONTENT)))
 
-    assert talk(download) == CONTENT
+    assert with_client(download) == CONTENT
     assert pauses == [60]
 
 

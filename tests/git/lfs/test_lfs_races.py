@@ -184,7 +184,7 @@ def test_an_agent_does_not_join_a_cancelled_pull(
     assert len(completed) == 1
 
 
-def test_agents_go_on_when_reading_ahead_fails(
+def test_agents_continue_when_prefetching_fails(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:

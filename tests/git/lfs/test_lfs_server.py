@@ -1,4 +1,4 @@
-"""The LFS server of a node, asked directly; and what the LFS client makes of other servers."""
+"""Direct requests to a node's LFS server, and how the LFS client handles other servers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ __all__ = ["new_person"]
 NewPerson = Callable[..., Person]
 
 
-def test_what_the_api_answers(new_person: NewPerson) -> None:
+def test_upload_verify_and_download_through_the_batch_api(new_person: NewPerson) -> None:
     server = new_person("node").serve("node", "start")
     data = content(5, 200_000)
     oid = oid_of(data)
@@ -44,7 +44,7 @@ def test_what_the_api_answers(new_person: NewPerson) -> None:
     assert (status, answer["transfer"]) == (200, "basic")
     [entry] = cast("list[dict[str, dict[str, dict[str, str]]]]", answer["objects"])
     assert entry["actions"]["upload"]["href"].endswith(f"/team/model.git/info/lfs/objects/{oid}")
-    # Wrong bytes, too few of them, and then the right ones.
+    # Wrong bytes, then the right ones, and a verification with the wrong size.
     assert ask(server, f"/objects/{oid}", data[:-1] + b"?", method="PUT")[0] == 422
     assert ask(server, "/verify", {"oid": oid, "size": len(data)})[0] == 404
     assert ask(server, f"/objects/{oid}", data, method="PUT")[0] == 200
@@ -85,7 +85,7 @@ def test_requests_that_are_refused(server_of_module: Running, body: object, stat
     assert answer["message"]
 
 
-def test_an_unknown_object_is_an_error_of_its_own(server_of_module: Running) -> None:
+def test_unknown_and_invalid_objects_get_per_object_errors(server_of_module: Running) -> None:
     objects = [{"oid": "0" * 64, "size": 1}, {"oid": "../../etc/passwd", "size": 1}]
     status, answer = ask(server_of_module, "/objects/batch", {"operation": "download", "objects": objects})
     found = cast("list[dict[str, dict[str, int]]]", answer["objects"])
@@ -124,7 +124,7 @@ def test_locks(tmp_path: Path) -> None:
             locks.create("r", path, "ann")
 
 
-def test_what_others_send_is_answered_in_json(new_person: NewPerson) -> None:
+def test_bad_requests_get_json_errors(new_person: NewPerson) -> None:
     """Every bad request gets one message that git-lfs shows. A bad object fails only that object."""
     node = new_person("node", MEGALFS_ADVERTISE="lfs.example.org:443")
     server = node.serve("node", "start")
@@ -152,8 +152,8 @@ def test_what_others_send_is_answered_in_json(new_person: NewPerson) -> None:
         assert f"/{name}.git/info/lfs/objects/" in json.dumps(answer), name
 
 
-def test_links_lead_back_the_way_the_client_came(new_person: NewPerson) -> None:
-    """Behind a proxy that speaks TLS: a login never goes on to plain HTTP."""
+def test_links_use_the_clients_scheme_and_host(new_person: NewPerson) -> None:
+    """Behind a TLS proxy, a login is never passed on to a plain HTTP link."""
     node = new_person("node", MEGALFS_ADVERTISE="lfs.example.org:443")
     server, good = node.serve("node", "start"), {"oid": oid_of(b"x"), "size": 1}
     token = node.ok("lfs", "token", "ann").out.strip()
@@ -209,7 +209,7 @@ def test_other_users_of_the_machine_need_a_token(new_person: NewPerson) -> None:
 
 
 class IllServer(BaseHTTPRequestHandler):
-    """An LFS server with the faults that git-lfs lives with."""
+    """An LFS server with the faults that git-lfs tolerates."""
 
     tried: ClassVar[list[str]] = []
     stored: ClassVar[dict[str, bytes]] = {}
@@ -259,7 +259,9 @@ class IllServer(BaseHTTPRequestHandler):
 OID = oid_of(b"abc")
 
 
-def test_servers_that_git_lfs_lives_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_client_tolerates_the_server_faults_that_git_lfs_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Transient errors, redirects, authenticated links, old links, and responses that are refused."""
     (tmp_path / "abc").write_bytes(b"abc")
     server = ThreadingHTTPServer(("127.0.0.1", 0), IllServer)
@@ -274,7 +276,7 @@ def test_servers_that_git_lfs_lives_with(tmp_path: Path, monkeypatch: pytest.Mon
     ssh.chmod(0o755)
     monkeypatch.setenv("GIT_SSH_COMMAND", str(ssh))
 
-    async def talk() -> None:
+    async def use_client() -> None:
         client, oid = LfsClient(), Oid.parse(OID)
         places = {name: f"{base}/{name}" for name in ("ill", "old")}
         places["byssh"] = "ssh://git@example.invalid:22/t/a.git"
@@ -291,7 +293,7 @@ def test_servers_that_git_lfs_lives_with(tmp_path: Path, monkeypatch: pytest.Mon
             await client.close()
 
     try:
-        asyncio.run(talk())
+        asyncio.run(use_client())
     finally:
         server.shutdown()
         thread.join()
@@ -316,7 +318,7 @@ class PickyServer(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def picky_server() -> Iterator[str]:
-    """Its URL."""
+    """The URL of a running `PickyServer`."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), PickyServer)
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
@@ -338,7 +340,7 @@ def test_a_password_is_asked_for_again_but_not_for_each_file(
         assert (server, operation) == (f"{picky_server}/ann/model", "upload")
         return json.dumps({"header": {"Authorization": next(asked)}}).encode()
 
-    async def talk() -> None:
+    async def use_client() -> None:
         client = LfsClient(log_in)
         try:
             for _ in range(3):
@@ -349,10 +351,10 @@ def test_a_password_is_asked_for_again_but_not_for_each_file(
         finally:
             await client.close()
 
-    asyncio.run(talk())
+    asyncio.run(use_client())
 
 
-def test_who_may_not_write_to_another_repository_keeps_his_login(
+def test_a_login_is_kept_when_another_repository_refuses_it(
     picky_server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a user who pushes to a fork would be asked for the password again, by git too."""
@@ -362,7 +364,7 @@ def test_who_may_not_write_to_another_repository_keeps_his_login(
     (tmp_path / "gitconfig").write_text(f"[credential]\n\thelper = store --file {stored}\n")
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "gitconfig"))
 
-    async def talk() -> None:
+    async def use_client() -> None:
         client, oid = LfsClient(), Oid.parse(OID)
         try:
             assert await client.upload_to(f"{base}/ann/model", oid, 3) is None
@@ -371,5 +373,5 @@ def test_who_may_not_write_to_another_repository_keeps_his_login(
         finally:
             await client.close()
 
-    asyncio.run(talk())
+    asyncio.run(use_client())
     assert "ann:secret" in stored.read_text()

@@ -70,8 +70,8 @@ def test_the_server_that_a_remote_implies(tmp_path: Path, remote: str, server: s
         ("ssh://git@h.example/a/r.git", "", None),
     ],
 )
-def test_a_server_is_reached_as_the_remote_is(server: str, remote: str, expected: str | None) -> None:
-    """`None`: as it is named."""
+def test_a_server_is_reached_by_the_remotes_protocol(server: str, remote: str, expected: str | None) -> None:
+    """`None` means that the server's URL stays unchanged."""
     assert as_reached(server, remote) == (expected or server)
 
 
@@ -110,7 +110,7 @@ def test_a_repository_names_peers_and_trackers_and_nothing_else(caplog: pytest.L
         "peers = [" + '"127.0.0.1:1",' * 65 + "]",
     ],
 )
-def test_a_repository_may_not_say(text: str) -> None:
+def test_invalid_or_unsafe_repository_files_are_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         RepositoryFile.parse(text)
 
@@ -127,12 +127,12 @@ def test_a_repository_may_not_say(text: str) -> None:
     ],
 )
 def test_a_fork_has_a_server_of_its_own(remote: str, servers: list[str]) -> None:
-    """Or a repository that was renamed: both may have an object."""
+    """The same holds for a renamed repository. Either server may have an object."""
     text = 'servers = ["https://h.example/a/r.git/info/lfs"]'
     assert list(find_sources(Settings(), {}, text, "here", remote=remote).servers) == servers
 
 
-def test_who_named_a_peer_decides_how_it_is_asked() -> None:
+def test_sources_named_only_by_the_repository_are_untrusted() -> None:
     mine, theirs = HostPort("127.0.0.1", 1), HostPort("127.0.0.1", 2)
     text = f'peers = ["{mine}", "{theirs}"]\ntrackers = ["http://127.0.0.1:3"]\n'
     found = find_sources(
@@ -176,7 +176,7 @@ def stub(tmp_path: Path) -> Iterator[Callable[[], subprocess.Popen[bytes]]]:
 
 
 def test_init_is_answered_quickly(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
-    """git-lfs starts eight one after another. CPU seconds, the best of ten: the machine is shared."""
+    """git-lfs starts eight agents in turn. The machine is shared, so the best CPU time of ten runs counts."""
     lives = []
     for _ in range(10):
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -198,14 +198,14 @@ def test_init_is_answered_quickly(stub: Callable[[], subprocess.Popen[bytes]]) -
     assert min(answers) < 0.020
 
 
-def test_terminate_and_a_closed_pipe_end_it(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
+def test_the_agent_exits_on_terminate_or_a_closed_pipe(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
     for last in (b'{"event":"terminate"}\n', b""):
         process = stub()
         out, err = process.communicate(INIT + last, timeout=10)
         assert (process.returncode, out, err) == (0, b"{}\n", b"")
 
 
-def test_a_node_that_does_not_answer_is_said_in_words(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
+def test_a_node_that_does_not_answer_is_reported(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
     """Progress comes first, so that the other agents may begin; then one `complete` with the reason."""
     process, oid = stub(), "ab" * 32
     assert process.stdin is not None
@@ -222,7 +222,7 @@ def test_a_node_that_does_not_answer_is_said_in_words(stub: Callable[[], subproc
     assert process.communicate(b'{"event":"terminate"}\n', timeout=10)[0] == b""
 
 
-def test_an_operation_nobody_knows_is_refused_at_init(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
+def test_an_unknown_operation_is_refused_at_init(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
     out, _ = stub().communicate(INIT.replace(b"download", b"dance"), timeout=10)
     assert "dance" in json.loads(out)["error"]["message"]
 
@@ -284,7 +284,7 @@ def test_notes_go_to_git_lfs_and_to_no_other_terminal() -> None:
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_what_a_power_cut_could_have_damaged_is_hashed_again(tmp_path: Path) -> None:
+def test_unsynced_objects_are_hashed_again_after_a_restart(tmp_path: Path) -> None:
     """Large objects are handed over before they are synced. The list of unsynced ones outlives the node."""
     with make_store(tmp_path) as store:
         paths = [tmp_path / name for name in ("whole", "damaged", "synced")]

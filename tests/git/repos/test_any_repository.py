@@ -72,7 +72,7 @@ def work(tmp_path: Path) -> Path:
 
 
 def test_refs_of_every_kind(work: Path, publish: Publish) -> None:
-    """Branches and tags travel, whatever they name. Notes, stashes, replacements and grafts stay with their maker."""
+    """Branches and tags are copied, whatever they point to. Notes, stashes, replacements and grafts are not."""
     git(
         work,
         """
@@ -126,20 +126,20 @@ def test_an_old_history(work: Path, publish: Publish) -> None:
         publish(work)
 
 
-def test_names_that_copies_lack_are_said(work: Path, publish: Publish) -> None:
+def test_refs_that_copies_omit_are_reported(work: Path, publish: Publish) -> None:
     git(work, "git update-ref $'refs/heads/latin-\\xe4' HEAD; git branch 'turned-\u202e'")
     assert set(shared_refs(publish(work))) == {"refs/heads/main"}
     assert not_copied(work).startswith(
-        "copies are without 2 refs whose names other nodes refuse: 'refs/heads/latin-"
+        "copies omit 2 refs whose names other nodes refuse: 'refs/heads/latin-"
     )
 
 
-def test_borrowed_objects(work: Path, publish: Publish) -> None:
+def test_a_repository_with_alternates_is_copied(work: Path, publish: Publish) -> None:
     git(work, "git clone -q --shared . ../borrower; cd ../borrower; echo > g; git add g; git commit -qm own")
     publish(work.parent / "borrower")
 
 
-def test_a_further_work_tree(work: Path, publish: Publish) -> None:
+def test_a_linked_work_tree_is_copied(work: Path, publish: Publish) -> None:
     git(work, "git worktree add -q ../second")
     assert "refs/heads/second" in shared_refs(publish(work.parent / "second"))
 
@@ -150,7 +150,7 @@ def test_a_clone_that_lacks_objects_is_refused(work: Path, publish: Publish, opt
         work,
         f"git config uploadpack.allowFilter true; git clone -q --no-checkout {option} file://$PWD ../part",
     )
-    with pytest.raises(UsageError, match="not all here"):
+    with pytest.raises(UsageError, match=r"its history is incomplete|some of its files are missing"):
         publish(work.parent / "part")
 
 
@@ -167,9 +167,9 @@ def test_head_of_clones(work: Path, publish: Publish) -> None:
 
 
 def test_reftable(work: Path, publish: Publish) -> None:
-    """Refs are in one file, which git alone reads: what `git init` will make from version 3.0 on."""
+    """Refs are in one file that only git reads. `git init` will use this format from version 3.0 on."""
     if "migrate" not in git(work, "git refs -h 2>&1 || true"):
-        pytest.skip("this git has no reftable: 2.46 has")
+        pytest.skip("reftable needs git 2.46 or newer")
     git(work, "git refs migrate --ref-format=reftable; git branch 'it/is'")
     copy = publish(work)
     place, before = place_to_clone(work / ".git"), refs_stamp(work / ".git")

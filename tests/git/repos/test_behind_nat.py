@@ -21,7 +21,7 @@ def key_of(machine: Machine) -> NodeKey:
     return NodeKey.parse(machine.ok("megalfs auth init -q").out.strip())
 
 
-def test_two_machines_at_home_meet_and_where_they_cannot_the_relay_reads_nothing(lan: Lan) -> None:
+def test_peers_behind_nat_connect_directly_or_encrypted_through_a_relay(lan: Lan) -> None:
     hub = lan.make("hub", environ={"MEGALFS_RELAY": "true"})
     ann, bob = behind_gateway(lan, "ann", 1), behind_gateway(lan, "bob", 2)
     for each in (ann, bob):
@@ -41,17 +41,17 @@ def test_two_machines_at_home_meet_and_where_they_cannot_the_relay_reads_nothing
     with capture(hub) as heard:
         bob.ok(f"git clone -q {url} met")
     assert server_name(ann_key).encode() in heard[0]
-    assert len(heard[0]) < LARGE_BYTES // 5, "it passed the relay though the two can meet"
+    assert len(heard[0]) < LARGE_BYTES // 5, "the relay was used though a direct connection is possible"
     ann.ok(f"diff -r --exclude .git tiny {bob.home / 'met'}")
 
-    # Ports that nobody can guess, and no UDP at all.
+    # The gateways now use random ports, and drop all UDP.
     for number in (1, 2):
         change_gateway(lan, number, ports="fully-random", more="meta l4proto udp drop;")
     bob.ok("megalfs node stop; rm -r met .megalfs/lfs .megalfs/index*")
     with capture(hub) as heard:
         bob.ok(f"git clone -q {url} relayed")
-    # A capture misses some of it where the machine is busy.
-    assert len(heard[0]) > CONTENT_BYTES + LARGE_BYTES // 2, "there is no other way than the relay"
+    # A capture misses some packets on a busy machine.
+    assert len(heard[0]) > CONTENT_BYTES + LARGE_BYTES // 2, "the relay is the only route"
     ann.ok(f"diff -r --exclude .git tiny {bob.home / 'relayed'}")
     assert BRANCH.encode() not in heard[0]
     bob.ok(
@@ -68,7 +68,7 @@ def test_two_machines_at_home_meet_and_where_they_cannot_the_relay_reads_nothing
 
 
 @pytest.mark.long
-def test_a_hundred_megabytes_leave_the_relay_and_neighbours_need_none(lan: Lan) -> None:
+def test_large_clones_bypass_the_relay_across_gateways_and_behind_one(lan: Lan) -> None:
     """Cat is behind Ann's gateway, which has no hairpin NAT."""
     hub = lan.make("hub", environ={"MEGALFS_RELAY": "true"})
     ann, bob, cat = (
@@ -88,7 +88,7 @@ def test_a_hundred_megabytes_leave_the_relay_and_neighbours_need_none(lan: Lan) 
 
 
 @pytest.mark.long
-def test_who_waits_is_reached_again_whatever_happened_to_the_line(lan: Lan) -> None:
+def test_a_node_reconnects_to_its_relay_after_a_timeout_or_a_new_address(lan: Lan) -> None:
     hub, ann = lan.make("hub", environ={"MEGALFS_RELAY": "true"}), behind_gateway(lan, "ann", 1)
     key = key_of(hub)
     hub.start("megalfs node start", until="serving on")
@@ -99,7 +99,7 @@ def test_who_waits_is_reached_again_whatever_happened_to_the_line(lan: Lan) -> N
 
     # Ann's heartbeats are dropped while TCP's own probes are answered. TCP would go on for 15 minutes.
     change_gateway(lan, 1, more="tcp dport 9000 meta length > 60 drop;")
-    wait_until(lambda: "Connection timed out" in node.err, "the line is given up", timeout_s=120)
+    wait_until(lambda: "Connection timed out" in node.err, "the connection times out", timeout_s=120)
     change_gateway(lan, 1)
     waits_again(2)
     ann.ok("ip addr flush dev eth0; ip addr add 10.1.0.9/24 dev eth0; ip route add default via 10.1.0.1")
@@ -107,8 +107,8 @@ def test_who_waits_is_reached_again_whatever_happened_to_the_line(lan: Lan) -> N
     waits_again(3)
 
 
-def test_a_patch_from_home_needs_no_relay(lan: Lan) -> None:
-    """Ann can be dialled and Bob cannot, so his node hands her the commits that he offers."""
+def test_a_patch_from_behind_nat_needs_no_relay(lan: Lan) -> None:
+    """Ann can be dialled and Bob cannot, so his node sends her the commits of his patch."""
     ann, bob = lan["ann"], behind_gateway(lan, "bob", 1)
     for each in (ann, bob):
         each.ok("git config --global user.name A; git config --global user.email a@example.org")

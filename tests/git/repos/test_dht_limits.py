@@ -80,7 +80,9 @@ def test_only_https_is_public(text: str) -> None:
 
 
 @pytest.mark.parametrize(("block", "reason"), [(b"", "too slow"), (b"x" * 11, "sync_bytes_max")])
-def test_a_silent_or_endless_peer_is_left(block: bytes, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_or_endless_peer_is_dropped(
+    block: bytes, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def read() -> bytes:
         return block or await asyncio.Future()
 

@@ -16,24 +16,24 @@ PATCHES = "refs/patches/"
 FIND = "cd ~/.megalfs/repos && find . -path '*/refs/patches/*'"
 
 
-def subjects(who: Machine, *argv: str) -> list[str]:
-    done = who.ok(f"megalfs {' '.join(argv or ['issue'])} --json", cwd=who.home / "tiny")
+def subjects(machine: Machine, *argv: str) -> list[str]:
+    done = machine.ok(f"megalfs {' '.join(argv or ['issue'])} --json", cwd=machine.home / "tiny")
     return sorted(json.loads(line)["subject"] for line in done.out.splitlines())
 
 
-def set_link(who: Machine, state: str) -> None:
-    """Takes the only interface away, or gives it back."""
-    links = who.ok("ip -o link").out.splitlines()
+def set_link(machine: Machine, state: str) -> None:
+    """Sets the machine's only interface down or up."""
+    links = machine.ok("ip -o link").out.splitlines()
     device = next(line.split()[1].rstrip(":").partition("@")[0] for line in links if " lo:" not in line)
-    who.ok(f"ip link set {device} {state}")
+    machine.ok(f"ip link set {device} {state}")
 
 
-def test_written_in_a_tunnel(lan: Lan) -> None:
-    """Bob's machine has no interface while he works; Ann has all of it moments after it does, and answers him."""
+def test_notes_written_offline_sync_after_reconnecting(lan: Lan) -> None:
+    """Bob works offline. Ann gets his notes moments after he reconnects, and answers him."""
     ann, bob, carol = (lan.make(name, environ=FAST) for name in ("ann", "bob", "carol"))
-    for who in (ann, bob, carol):
-        who.ok(
-            f"git config --global user.name {who.name.title()}; git config --global user.email x@example.invalid"
+    for machine in (ann, bob, carol):
+        machine.ok(
+            f"git config --global user.name {machine.name.title()}; git config --global user.email x@example.invalid"
         )
     ann.ok("git init -q -b main first && git -C first commit -q --allow-empty -m First")
     ann.ok("git clone -q --bare first tiny.git && megalfs repo add tiny.git")
@@ -45,7 +45,7 @@ def test_written_in_a_tunnel(lan: Lan) -> None:
     contributor = bob.start(f"megalfs node start --bootstrap-node {carols_key}@carol:9000", until="serving")
     ann.ok("megalfs issue new -m Before", cwd=ann.home / "tiny")
     bob.ok(f"git clone -q 'p2p://{key}/tiny.git?addr=ann:9000' tiny")
-    wait_until(lambda: subjects(bob) == ["Before"], "what was said before comes with the clone")
+    wait_until(lambda: subjects(bob) == ["Before"], "the earlier issue arrives with the clone")
 
     set_link(bob, "down")
     (short,) = bob.ok("megalfs issue new -m Tunnel", cwd=bob.home / "tiny").out.split()
@@ -59,17 +59,18 @@ def test_written_in_a_tunnel(lan: Lan) -> None:
     assert subjects(ann) == ["Before"]
     set_link(bob, "up")
     wait_until(lambda: subjects(ann) == ["Before", "Tunnel"], "Ann has Bob's issue", timeout_s=WITHIN_S * 4)
-    wait_until(lambda: subjects(ann, "patch") == ["Lamp"], "and his patch", timeout_s=WITHIN_S * 4)
+    wait_until(lambda: subjects(ann, "patch") == ["Lamp"], "Ann has Bob's patch", timeout_s=WITHIN_S * 4)
     assert "    Dark" in ann.ok(f"megalfs issue show {short}", cwd=ann.home / "tiny").out
     carol.ok(
         f"git clone -q 'p2p://{bobs_key}/mine.git?addr=bob:9000' mine && git -C mine rev-parse origin/lamp"
     )
     ann.ok("megalfs issue new -m After", cwd=ann.home / "tiny")
-    wait_until(lambda: "After" in subjects(bob), "Bob hears at once", timeout_s=WITHIN_S * 4)
+    wait_until(lambda: "After" in subjects(bob), "Bob has Ann's new issue", timeout_s=WITHIN_S * 4)
 
-    # Carol's node follows Ann's repositories. While Ann is away it gets Bob's patch; while Bob is, Ann gets it there.
-    def statuses(who: Machine) -> list[str]:
-        done = who.run("megalfs patch --repo tiny --all --json")
+    # Carol's node follows Ann's repositories. It gets Bob's patch while Ann is offline, and passes it to her
+    # while Bob is offline.
+    def statuses(machine: Machine) -> list[str]:
+        done = machine.run("megalfs patch --repo tiny --all --json")
         return [json.loads(line)["status"] for line in done.out.splitlines()] if done.code == 0 else []
 
     owner.stop()
@@ -112,17 +113,20 @@ assert repos.notes(repo).take([note.encode() for note in known[before:]]) == 500
 
 
 @pytest.mark.long
-def test_three_that_are_cut_off_in_turn_end_with_one_board(lan: Lan) -> None:
-    """As the simulation in core/repos, with real nodes and links: a thousand notes of each."""
+def test_three_nodes_that_go_offline_in_turn_converge_on_one_board(lan: Lan) -> None:
+    """As the simulation in core/repos, with real nodes and links: each node writes a thousand notes."""
     ann, bob, carol = people = [lan.make(name, environ=FAST) for name in ("ann", "bob", "carol")]
     ann.ok("git config --global user.name A; git config --global user.email x@example.invalid")
     ann.ok("git init -q -b main tiny && cd tiny && git commit -q --allow-empty -m First && megalfs repo add")
     key = ann.ok("megalfs auth show -q").out.strip()
     ann.start("megalfs node start", until="serving")
-    for who in (bob, carol):
-        who.start(f"megalfs node start --bootstrap-node {key}@ann:9000", until="serving")
-        who.ok(f"git clone -q 'p2p://{key}/tiny.git'")
-        wait_until(lambda who=who: who.run("megalfs issue --repo tiny").code == 0, "it is known")  # type: ignore[misc]
+    for machine in (bob, carol):
+        machine.start(f"megalfs node start --bootstrap-node {key}@ann:9000", until="serving")
+        machine.ok(f"git clone -q 'p2p://{key}/tiny.git'")
+        wait_until(
+            lambda machine=machine: machine.run("megalfs issue --repo tiny").code == 0,  # type: ignore[misc]
+            "the repository is known",
+        )
     for away in (*people, *people):
         set_link(away, "down")
         (away.home / "write.py").write_text(WRITE)
@@ -130,7 +134,7 @@ def test_three_that_are_cut_off_in_turn_end_with_one_board(lan: Lan) -> None:
         set_link(away, "up")
 
     def boards() -> set[str]:
-        return {who.ok("megalfs issue --repo tiny --all --json").out for who in people}
+        return {machine.ok("megalfs issue --repo tiny --all --json").out for machine in people}
 
     wait_until(
         lambda: len(boards()) == 1 and boards().pop().count("\n") == 3000, "equal boards", timeout_s=300

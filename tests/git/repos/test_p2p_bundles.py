@@ -1,4 +1,4 @@
-"""A first clone of something big: history from the swarm, what is newer from the owner; stock git, real nodes."""
+"""A large first clone with stock git and real nodes: history from the swarm, newer commits from the owner."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from helpers_p2p import P2pNode
 from processes import free_port, wait_until
 from proxy import proxy
 
-BIG_BYTES = 17 << 20  # more than what is worth a bundle
+BIG_BYTES = 17 << 20  # large enough for a clone to use bundles
 
 
 @dataclass
@@ -43,7 +43,7 @@ def trio(tmp_path: Path) -> Iterator[Trio]:
         owner.share(path)
         keeper.start("--bootstrap-node", owner.bootstrap)
         keeper.until("big", here=True)
-        # The client joins by the keeper, and follows nobody's repositories but the keeper's.
+        # The client joins through the keeper, and follows only the keeper's repositories.
         client.start("--bootstrap-node", keeper.bootstrap, "--no-discover")
         client.until("big", seq=1)
         yield Trio(owner, keeper, client, owner.commit(path, "tip.txt", "newer than the state\n"))
@@ -59,7 +59,7 @@ def asked(trace: str) -> tuple[list[str], list[str]]:
 
 
 def bytes_out(node: P2pNode) -> int:
-    """What a node has sent in the swarm."""
+    """The bytes that a node has sent in the swarm."""
     return int(str(node.megalfs.ok("status", "--json").records[0]["bytes_out"]))
 
 
@@ -69,7 +69,7 @@ def test_history_from_the_swarm_and_the_tip_from_the_owner(trio: Trio) -> None:
     assert "history comes from the swarm" in trace
     wants, haves = asked(trace)
     assert set(wants) == {trio.tip}
-    assert state in haves, "so only what is newer was sent"
+    assert state in haves, "so only newer commits were sent"
     assert trio.client.head(target) == trio.tip
     trio.client.git("fsck", "--strict", cwd=target)
     refs = trio.client.git("for-each-ref", "--format=%(refname)", cwd=target).out.split()
@@ -84,7 +84,7 @@ def test_history_from_the_swarm_and_the_tip_from_the_owner(trio: Trio) -> None:
     assert [path.stat().st_size > BIG_BYTES for path in bundles] == [True]
 
 
-def test_who_wants_less_gets_no_bundle(trio: Trio) -> None:
+def test_shallow_partial_and_single_branch_clones_use_no_bundle(trio: Trio) -> None:
     for number, argv in enumerate(
         (("--depth", "1"), ("--filter=blob:none", "--no-checkout"), ("--single-branch",))
     ):
@@ -99,7 +99,7 @@ def test_who_wants_less_gets_no_bundle(trio: Trio) -> None:
 
 
 @pytest.mark.parametrize("fault", ["gone", "damaged"])
-def test_bundles_that_do_not_come_are_no_obstacle(trio: Trio, fault: str) -> None:
+def test_a_clone_succeeds_when_bundles_are_unavailable(trio: Trio, fault: str) -> None:
     """The owner sends everything if the keeper is gone or the local bundle has changed."""
     if fault == "gone":
         trio.keeper.running.kill()  # type: ignore[union-attr]
@@ -117,7 +117,7 @@ def test_bundles_that_do_not_come_are_no_obstacle(trio: Trio, fault: str) -> Non
     trio.client.git("fsck", "--strict", cwd=target)
 
 
-def test_a_link_that_is_cut_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_bundle_transfer_resumes_after_a_cut_link(tmp_path: Path) -> None:
     """Two real nodes with a proxy between them. The owner's advertised swarm port is closed."""
     owner = P2pNode(tmp_path / "owner", MEGALFS_ADVERTISE=f"127.0.0.1:{free_port()}").start()
     client = P2pNode(tmp_path / "client")
@@ -130,8 +130,8 @@ def test_a_link_that_is_cut_goes_on_where_it_was(tmp_path: Path) -> None:
             repo_id = owner.share(repository)
             client.start("--bootstrap-node", f"{owner.key}@{path.address}", "--no-discover")
             bundles = client.megalfs.root / "repos" / "bundles"
-            wait_until(lambda: any(bundles.glob(".*.partial")), "it begins")
-            wait_until(lambda: path.passed >= BIG_BYTES // 2, "it is cut")
+            wait_until(lambda: any(bundles.glob(".*.partial")), "the transfer begins")
+            wait_until(lambda: path.passed >= BIG_BYTES // 2, "the connection is cut")
             (partial,) = bundles.glob(".*.partial")
             # Killed while it waits for another try.
             client.running.kill()  # type: ignore[union-attr]

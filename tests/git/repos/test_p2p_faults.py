@@ -34,7 +34,7 @@ WAIT_S = 60.0
 
 
 class FakePeer:
-    """Speaks the protocols of a node, truthfully or not; the answers are the test's."""
+    """Speaks the protocols of a node, truthfully or not; the test sets the answers."""
 
     def __init__(self, directory: Path, seed: bytes) -> None:
         self.private = SigningKey(hashlib.sha256(seed).digest())
@@ -67,7 +67,7 @@ class FakePeer:
         return asyncio.run_coroutine_threadsafe(run(), self._loop).result(WAIT_S)
 
     def join(self, node: P2pNode) -> None:
-        """Becomes a neighbour, and says where it listens."""
+        """Becomes a neighbour, and announces its address."""
         self._do(self._join(node))
         body = NodeBody("fake", (self.addr,), (), "full", "0", "0" * 64)
         self.say(announce(self.private, int(time.time() * 1000), body))
@@ -95,7 +95,7 @@ class FakePeer:
         self._do(self._gossip.send(encode_frame(frame)))
 
     def claim(self, signed: SignedState, *, seq: int = 99) -> None:
-        """Says that it holds a bundle of the repository."""
+        """Announces that it holds a bundle of the repository."""
         body = FileBody(Oid(b"x" * 32), 1, signed.state.repo, seq)
         self.say(announce(self.private, int(time.time() * 1000), body))
 
@@ -194,7 +194,7 @@ def faults(node: P2pNode) -> dict[str, str]:
     return {str(each["peer"]): str(each["reason"]) for each in node.repos()["theirs"]["faults"]}  # type: ignore[attr-defined]
 
 
-def test_who_serves_an_older_or_forged_state_is_named(
+def test_a_peer_that_serves_an_older_or_forged_state_is_reported(
     victim: P2pNode, make_peer: Callable[[str], FakePeer]
 ) -> None:
     owner, older, forger = make_peer("owner"), make_peer("older"), make_peer("forger")
@@ -210,7 +210,7 @@ def test_who_serves_an_older_or_forged_state_is_named(
         peer.states = texts
         peer.join(victim)
         peer.claim(two)
-    wait_until(lambda: len(victim.megalfs.ok("node", "list").out.splitlines()) >= 4, "all are known")
+    wait_until(lambda: len(victim.megalfs.ok("node", "list").out.splitlines()) >= 4, "all peers are known")
     wait_until(lambda: _sync_asks(victim, one, older, forger), "both were asked")
     assert faults(victim)[str(older.key)] == "served an older state"
     assert faults(victim)[str(forger.key)].startswith("served a forged state")
@@ -244,7 +244,7 @@ def test_equivocation_is_kept_shown_and_ended_by_a_state_that_names_both(
     assert victim.repos()["theirs"]["equivocation"] == sorted([left.hash, right.hash])
     assert faults(victim)[str(owner.key)] == "signed two states that contradict each other"
     assert "EQUIVOCATION" in victim.megalfs.ok("repo", "list").out
-    # Neither is followed, nor what follows only one; it survives a restart.
+    # Neither state is followed, nor a successor of only one of them. The proof survives a restart.
     owner.say(announce_state(signed_repo(owner, victim, seq=2, previous=left.hash, description="on")))
     victim.stop()
     victim.start()
@@ -269,7 +269,7 @@ def test_a_gap_is_followed_only_with_the_chain(victim: P2pNode, make_peer: Calla
     victim.until("theirs", seq=1, here=True)
     owner.states = [other.encode()]  # no chain from one to three
     owner.say(announce_state(three))
-    wait_until(lambda: "state" in owner.asked, "it asks for what is between")
+    wait_until(lambda: "state" in owner.asked, "the node requests the missing states")
     assert victim.repos()["theirs"]["seq"] == 1
     four = signed_repo(owner, victim, seq=4, previous=three.hash)
     owner.states = [two.encode(), three.encode(), four.encode()]
@@ -300,13 +300,13 @@ def test_a_bad_bundle_is_not_kept_and_a_good_one_is_fetched_later(
     victim.megalfs.ok("repo", "sync", "--repo-id", signed.state.repo)
     record = victim.until("theirs", here=True)
     victim.git("fsck", "--strict", cwd=Path(str(record["path"])))
-    # Good once, never fetched again.
+    # A verified bundle is never fetched again.
     count = owner.asked.count("bundle")
     victim.megalfs.ok("repo", "sync")
     assert owner.asked.count("bundle") == count
 
 
-def hears_of_it_from_a_bad_owner(
+def sync_with_a_faulty_owner(
     victim: P2pNode,
     make_peer: Callable[[str], FakePeer],
     *,
@@ -324,7 +324,7 @@ def hears_of_it_from_a_bad_owner(
     honest.join(victim)
     honest.claim(signed)
     wait_until(
-        lambda: len(victim.megalfs.ok("node", "list").out.splitlines()) >= 2, "the honest one is known"
+        lambda: len(victim.megalfs.ok("node", "list").out.splitlines()) >= 2, "the honest peer is known"
     )
     owner.join(victim)
     owner.say(announce_state(signed))
@@ -333,20 +333,20 @@ def hears_of_it_from_a_bad_owner(
     return owner, honest
 
 
-def test_a_lying_peer_comes_first_and_another_one_is_used(
+def test_another_peer_is_used_after_a_corrupt_bundle(
     victim: P2pNode, make_peer: Callable[[str], FakePeer]
 ) -> None:
-    owner, _ = hears_of_it_from_a_bad_owner(victim, make_peer, flip_at=1000)
-    assert "bundle" in owner.asked, "who was asked first"
+    owner, _ = sync_with_a_faulty_owner(victim, make_peer, flip_at=1000)
+    assert "bundle" in owner.asked, "the owner was asked first"
     assert faults(victim) == {str(owner.key): "sent a bundle that is not the one of the state"}
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-def test_a_cut_bundle_goes_on_with_another_peer(
+def test_an_interrupted_bundle_resumes_from_another_peer(
     victim: P2pNode, make_peer: Callable[[str], FakePeer], is_right: bool
 ) -> None:
     """The fetch resumes, or restarts if the first peer sent wrong bytes. The second peer is not blamed."""
-    owner, honest = hears_of_it_from_a_bad_owner(
+    owner, honest = sync_with_a_faulty_owner(
         victim, make_peer, cut_at=2 * CHUNK_BYTES, flip_at=None if is_right else CHUNK_BYTES
     )
     assert owner.firsts == [0]
@@ -356,7 +356,7 @@ def test_a_cut_bundle_goes_on_with_another_peer(
     assert [path.suffix for path in bundles.iterdir()] == [".bundle"]
 
 
-def test_nobodys_commits_wait_until_somebody_elses_have_come(
+def test_a_slow_download_does_not_delay_our_own_commits(
     victim: P2pNode, make_peer: Callable[[str], FakePeer]
 ) -> None:
     owner = make_peer("owner")
@@ -365,7 +365,7 @@ def test_nobodys_commits_wait_until_somebody_elses_have_come(
     victim.start("--bootstrap-node", f"{owner.key}@{owner.addr}")
     owner.join(victim)
     owner.say(announce_state(signed))
-    wait_until(lambda: "bundle" in owner.asked, "the owner's history comes")
+    wait_until(lambda: "bundle" in owner.asked, "the owner's bundle is requested")
     path = victim.repository("mine")
     victim.share(path)
     victim.until("mine", seq=1)
@@ -374,7 +374,7 @@ def test_nobodys_commits_wait_until_somebody_elses_have_come(
     assert victim.repos()["theirs"]["here"] is False
 
 
-def test_a_node_says_something_every_interval(victim: P2pNode, make_peer: Callable[[str], FakePeer]) -> None:
+def test_a_node_gossips_every_interval(victim: P2pNode, make_peer: Callable[[str], FakePeer]) -> None:
     """The digests show the configured interval (`FAST`). Each liveness announcement is newer than the last."""
     peer = make_peer("peer")
     victim.start("--no-discover")
@@ -391,7 +391,7 @@ def test_a_node_says_something_every_interval(victim: P2pNode, make_peer: Callab
     assert times == sorted(set(times))
 
 
-def test_gossip_leads_nobody_to_what_listens_on_his_machine(
+def test_gossip_cannot_make_a_node_dial_other_loopback_services(
     victim: P2pNode, make_peer: Callable[[str], FakePeer]
 ) -> None:
     liar, other = make_peer("liar"), make_peer("other")
@@ -405,7 +405,7 @@ def test_gossip_leads_nobody_to_what_listens_on_his_machine(
         )
         liar.say(announce(other.private, int(time.time() * 1000), body))
         wait_until(lambda: "gossip" in other.asked, "the last of these addresses is dialled")
-        victim.stop()  # what it wrote down is tried without it
+        victim.stop()  # the helper then tries the addresses that the node stored
         victim.git("ls-remote", f"p2p://{other.key.peer_id}/tiny.git", ok=False)
         assert "git-upload-pack" in other.asked
         for sock in (tcp, udp):
@@ -416,7 +416,7 @@ def test_gossip_leads_nobody_to_what_listens_on_his_machine(
             udp.recv(1)
 
 
-def test_who_floods_a_node_with_keys_keeps_no_newcomer_out(
+def test_a_flood_of_keys_does_not_block_a_new_node(
     victim: P2pNode, make_peer: Callable[[str], FakePeer], tmp_path: Path
 ) -> None:
     peer = make_peer("peer")

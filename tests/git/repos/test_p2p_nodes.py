@@ -44,7 +44,7 @@ def heads(node: P2pNode, path: Path) -> str:
     ).out
 
 
-def test_the_two_node_walk(new: New, tmp_path: Path) -> None:
+def test_two_nodes_share_clone_and_update_a_repository(new: New, tmp_path: Path) -> None:
     # Steps 1 and 2: keys, then nodes.
     one, two = new("node1"), new("node2")
     certificates = tmp_path / "cert"
@@ -149,7 +149,7 @@ def test_five_nodes_in_a_line_and_owner_gone(new: New) -> None:
     )
 
 
-def test_a_bootstrap_node_that_comes_later_or_again_is_joined(new: New) -> None:
+def test_a_bootstrap_node_that_starts_late_or_restarts_is_joined(new: New) -> None:
     one, two = new("one").start(), new("two")
     bootstrap, addr = one.bootstrap, one.addr
     one.share(one.repository())
@@ -163,7 +163,7 @@ def test_a_bootstrap_node_that_comes_later_or_again_is_joined(new: New) -> None:
     one.start(addr=addr)
     two.until("tiny", seq=2, here=True)
     assert two.git("ls-remote", f"p2p://{one.key}/tiny.git", "HEAD").out.startswith(head)
-    two.stop()  # the helper dials by itself then, where its node last knew the owner
+    two.stop()  # the helper then dials the owner's last known address itself
     assert two.git("ls-remote", f"p2p://{one.key}/tiny.git", "HEAD").out.startswith(head)
 
 
@@ -221,7 +221,7 @@ def test_deleted_and_rewritten_refs_reach_the_copies(new: New) -> None:
 
 
 @pytest.mark.parametrize("heard", ["before he shares again", "after"])
-def test_an_owner_who_lost_his_table_goes_on_from_what_others_have(new: New, heard: str) -> None:
+def test_an_owner_with_a_lost_database_continues_from_the_peers_state(new: New, heard: str) -> None:
     one, two = new("one").start(), new("two")
     path = one.repository()
     one.share(path)
@@ -248,7 +248,7 @@ def test_an_owner_who_lost_his_table_goes_on_from_what_others_have(new: New, hea
     assert two.git("rev-parse", "main", cwd=Path(str(record["path"]))).out.strip() == head
 
 
-def test_only_what_is_new_travels_and_is_in_the_next_bundle(new: New) -> None:
+def test_the_next_bundle_has_only_new_objects(new: New) -> None:
     one, two = new("one").start(), new("two")
     path = one.repository()
     one.commit(path, "big.txt", Random(1).randbytes(300_000).hex())
@@ -281,7 +281,7 @@ async def ask_bundle(node: P2pNode, repo: str, bundle: BundleReceiver) -> None:
 
 
 def test_a_repository_that_is_no_longer_shared_is_no_longer_listed(new: New) -> None:
-    """By a node that heard of it through another one, and has no copy."""
+    """The listing node learned of the repository through another node, and has no copy."""
     one, relay, far = new("one"), new("relay").start("--no-discover"), new("far")
     for node in (one, far):
         node.start("--bootstrap-node", relay.bootstrap, "--no-discover")
@@ -294,8 +294,8 @@ def test_a_repository_that_is_no_longer_shared_is_no_longer_listed(new: New) -> 
     assert "stays" in far.repos()
 
 
-def test_a_repository_of_a_thousand_tags_is_kept_in_step_too(new: New) -> None:
-    """Its state is too long for gossip: it is asked for when its owner announces its number."""
+def test_a_repository_with_a_thousand_tags_is_synced(new: New) -> None:
+    """Its state is too long for gossip, so nodes request it when the owner announces its number."""
     one, two = new("one").start(), new("two")
     path = one.repository()
     head = one.head(path)
@@ -326,7 +326,7 @@ def test_pull_whatever_the_branch_is_called(new: New) -> None:
     assert two.git("symbolic-ref", "--short", "HEAD", cwd=output).out.strip() == "release/1.0"
 
 
-def test_each_step_of_the_workflow_is_said_once(new: New) -> None:
+def test_each_step_of_the_workflow_is_logged_once(new: New) -> None:
     """Discovery, request, generation, transfer, storage, restoration."""
     one, two = new("one").start("--verbose"), new("two")
     two.start("--bootstrap-node", one.bootstrap, "--verbose")
@@ -336,10 +336,10 @@ def test_each_step_of_the_workflow_is_said_once(new: New) -> None:
     assert one.running is not None
     assert two.running is not None
     steps = [
-        ("heard of", two),
-        ("asks for the bundle", two),
+        ("discovered", two),
+        ("requesting the bundle", two),
         ("made the bundle", one),
-        ("has the bundle", two),
+        ("received the bundle", two),
     ]
     for step, node in steps:
         said = [line for line in node.running.err.splitlines() if step in line and repo_id in line]  # type: ignore[union-attr]
@@ -383,13 +383,13 @@ def test_secrets_are_never_logged(new: New) -> None:
             assert secret not in said
 
 
-def test_a_taken_address_is_said(new: New) -> None:
+def test_an_address_in_use_is_reported(new: New) -> None:
     one, two = new("one").start(), new("two")
     done = two.megalfs.run("node", "start", "--addr", one.addr, "--listen", "127.0.0.1:0")
     assert (done.code, "--addr" in done.err) == (8, True)
 
 
-def test_a_moved_away_repository_is_said_and_others_go_on(new: New) -> None:
+def test_a_moved_repository_does_not_block_others_and_can_be_added_again(new: New) -> None:
     one = new("one").start()
     gone, stays = one.repository("gone"), one.repository("stays")
     one.share(gone)
@@ -417,7 +417,7 @@ def test_a_project_begins_empty_and_contributors_are_told_where_to_push(new: New
     assert "megalfs: the owner works on main; push to a branch of your own: git push" in refused.err
     two.git("push", "-q", one.url("busy.git"), "main:mine", cwd=work)
     one.megalfs.ok("repo", "add", path, "--name", "idle")
-    assert two.git("ls-remote", one.url("busy.git"), "mine").out, "clones with the old name go on"
+    assert two.git("ls-remote", one.url("busy.git"), "mine").out, "the old name still works"
 
 
 NO_UDP = """
@@ -434,7 +434,7 @@ int socket(int family, int type, int protocol) {
 """
 
 
-def test_where_udp_is_forbidden_nodes_meet_over_tcp(new: New, tmp_path: Path) -> None:
+def test_nodes_connect_over_tcp_if_udp_is_forbidden(new: New, tmp_path: Path) -> None:
     """As torsocks and some containers do: `socket` fails with EPERM."""
     library = tmp_path / "no-udp.so"
     build = ["cc", "-shared", "-fPIC", "-o", str(library), "-x", "c", "-", "-ldl"]
@@ -447,7 +447,7 @@ def test_where_udp_is_forbidden_nodes_meet_over_tcp(new: New, tmp_path: Path) ->
     assert "no UDP here: Operation not permitted; going on with TCP" in one.running.err
 
 
-def test_what_an_owner_no_longer_shares_is_shown_so(new: New) -> None:
+def test_a_copy_is_marked_when_its_owner_stops_sharing(new: New) -> None:
     one = new("one").start()
     two = new("two").start("--bootstrap-node", one.bootstrap)
     path = one.repository()

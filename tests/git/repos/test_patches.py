@@ -1,4 +1,4 @@
-"""A patch from the first commit over a review to the merge, with the commands of both sides."""
+"""A patch from its first commit through review to the merge, with the commands of both sides."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ def people(tmp_path: Path) -> Iterator[tuple[P2pNode, P2pNode]]:
     ann.share(ann.repository(bare=True), "--name", "tiny")
     ann.start()
     bob.start("--bootstrap-node", ann.bootstrap)
-    for who in (ann, bob):
-        who.megalfs.environ = who.git_environ  # these commands run git, which needs its helper and an author
-        who.git("clone", "-q", ann.url(), "work")
+    for node in (ann, bob):
+        # These commands run git, which needs its helper and an author.
+        node.megalfs.environ = node.git_environ
+        node.git("clone", "-q", ann.url(), "work")
     yield ann, bob
     ann.close()
     bob.close()
@@ -47,8 +48,8 @@ def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
     ann, bob = people
     anns, bobs = ann.directory / "work", bob.directory / "work"
 
-    def patch(who: P2pNode, *argv: object, code: int = 0) -> str:
-        done = who.megalfs.run("patch", *argv, cwd=who.directory / "work")
+    def patch(node: P2pNode, *argv: object, code: int = 0) -> str:
+        done = node.megalfs.run("patch", *argv, cwd=node.directory / "work")
         assert done.code == code, done.err
         return done.out.strip()
 
@@ -64,7 +65,7 @@ def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
     patch(ann, "comment", short, "-m", "Two, please")
     patch(ann, "update", short, code=NotAuthorisedError.exit_code)
 
-    wait_until(lambda: "Two, please" in patch(bob, "show", short), "Bob hears of it")
+    wait_until(lambda: "Two, please" in patch(bob, "show", short), "Bob has the comment")
     bob.git("reset", "-q", "--hard", "HEAD^", cwd=bobs)
     second = bob.commit(bobs, "fix.txt", "two\n")
     patch(bob, "update", short)
@@ -81,14 +82,14 @@ def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
     assert patch(bob) == ""
 
 
-def test_who_tries_a_patch_has_not_merged_it(tmp_path: Path) -> None:
+def test_a_patch_on_a_trial_branch_stays_open(tmp_path: Path) -> None:
     """Ann shares her own work tree. A branch that she checks out does not become the default branch."""
     ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
     work = ann.repository()
     ann.share(work)
-    for who in (ann, bob):
-        who.megalfs.environ = who.git_environ
-        who.start()
+    for node in (ann, bob):
+        node.megalfs.environ = node.git_environ
+        node.start()
     bob.git("clone", "-q", ann.url(), "work")
     bob.commit(bob.directory / "work", "fix.txt", "fixed\n")
     short = bob.megalfs.ok("patch", "open", cwd=bob.directory / "work").out.strip()
@@ -107,16 +108,16 @@ def test_who_tries_a_patch_has_not_merged_it(tmp_path: Path) -> None:
     bob.git("clone", "-q", ann.url(), "again")
     assert bob.git("branch", "--show-current", cwd=bob.directory / "again").out == "main\n"
     ann.git("branch", "-q", "-M", "trial", "main", cwd=work)
-    wait_until(lambda: statuses() == {"merged"}, "it is in the branch that others begin on")
+    wait_until(lambda: statuses() == {"merged"}, "the patch is in the default branch")
     ann.git("branch", "-q", "-m", "trunk", cwd=work)
     ann.megalfs.ok("repo", "sync")
     assert "refs/heads/trunk\tHEAD" in ann.git("ls-remote", "--symref", ann.url(), "HEAD", cwd=work).out
-    for who in (ann, bob):
-        who.close()
+    for node in (ann, bob):
+        node.close()
 
 
-def test_what_people_say_travels_where_commits_do_not(tmp_path: Path) -> None:
-    """Two layers: Bob's node takes no copies, and has all issues; his git gets the commits without any of them."""
+def test_issues_reach_a_node_that_keeps_no_copy(tmp_path: Path) -> None:
+    """Notes and commits travel separately: Bob's node gets the issues, and only his git gets the commits."""
     ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob", MEGALFS_SYNC_BYTES_MAX="0")
     work = ann.repository()
     ann.share(work)
@@ -126,8 +127,8 @@ def test_what_people_say_travels_where_commits_do_not(tmp_path: Path) -> None:
     ann.megalfs.ok("issue", "new", "-m", "Over here", cwd=work)
     wait_until(lambda: "Over here" in bob.megalfs.ok("issue", cwd=bob.directory / "work").out, "Bob has it")
     assert bob.until("tiny", seq=1)["here"] is False
-    for who in (ann, bob):
-        who.close()
+    for node in (ann, bob):
+        node.close()
 
 
 def small_bundle(base: str, ref: str) -> tuple[str, bytes]:
@@ -150,7 +151,7 @@ def small_bundle(base: str, ref: str) -> tuple[str, bytes]:
     return tip, f"# v2 git bundle\n-{base}\n{tip} {ref}\n\n".encode() + pack + sha1(pack).digest()
 
 
-def test_a_small_bundle_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
+def test_a_decompression_bomb_in_a_patch_bundle_is_refused(tmp_path: Path) -> None:
     """Any peer may offer commits."""
     owner = P2pNode(tmp_path / "owner")
     path = owner.repository()
@@ -165,7 +166,7 @@ def test_a_small_bundle_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
         take_patch(row, bundle, PatchVersion(tip, base), "refs/patches/x")
 
 
-def test_an_owner_brings_nobody_more_than_he_bargained_for(tmp_path: Path) -> None:
+def test_an_automatic_sync_refuses_an_owners_decompression_bomb(tmp_path: Path) -> None:
     """Nodes apply an owner's signed bundles unattended. A user's explicit request still gets the content."""
     owner = P2pNode(tmp_path / "owner")
     copy = owner.repository(bare=True)
@@ -178,7 +179,7 @@ def test_an_owner_brings_nobody_more_than_he_bargained_for(tmp_path: Path) -> No
         name="tiny", root=base, creator=NodeKey(bytes(32)), seq=1, previous=None, created=now, expires=now + 99,
         branch="refs/heads/main", refs={"refs/heads/main": tip}, bundles=(ref,),
     )  # fmt: skip
-    with pytest.raises(IntegrityError, match="unpacks to far more than it has"):
+    with pytest.raises(IntegrityError, match="the input expands far beyond its size"):
         apply_bundles(copy, [bundle], state)
     refs = "".join(f"{tip} refs/heads/{number}\n" for number in range(REFS_MAX))
     littered = tmp_path / "littered.bundle"
@@ -190,7 +191,7 @@ def test_an_owner_brings_nobody_more_than_he_bargained_for(tmp_path: Path) -> No
     assert owner.head(copy) == tip
 
 
-def test_a_mail_that_unpacks_to_much_is_refused(tmp_path: Path) -> None:
+def test_a_decompression_bomb_in_a_mail_is_refused(tmp_path: Path) -> None:
     """Compressing the mail to hide its delta does not help either."""
     owner = P2pNode(tmp_path / "owner")
     path, old = owner.repository(), b"\0" * 0xFFFFF

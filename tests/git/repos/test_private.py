@@ -55,7 +55,7 @@ def status_of(url: str) -> int:
         return error.code
 
 
-def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) -> None:
+def test_every_copy_of_a_private_repository_enforces_its_access_list(new: New) -> None:
     owner = new("owner")
     member = new("member", "--bootstrap-node", owner.bootstrap)
     stranger = new("stranger", "--bootstrap-node", member.bootstrap)
@@ -86,7 +86,7 @@ def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) ->
         assert sorted(set(codes)) == [200, 404], "one of the two repositories is open"
         private = bundles[codes.index(404)]
         pulled = stranger.megalfs.run("pull", private, "--peer", node.http.removeprefix("http://"))
-        assert pulled.code != 0, "a key that is no reader's is as good as none"
+        assert pulled.code != 0, "a key that is not on the access list gives no access"
 
     # The owner changes it, and the member's copy follows though nothing is announced.
     owner.commit(path, "more.txt", "more\n")
@@ -101,7 +101,7 @@ def test_a_private_repository_is_for_its_readers_wherever_a_copy_is(new: New) ->
     )
 
 
-def test_who_answers_listed_keys_alone_has_copies_that_do(new: New, tmp_path: Path) -> None:
+def test_copies_enforce_the_owners_allow_keys(new: New, tmp_path: Path) -> None:
     """The node applies the setting, also to repositories shared earlier or by a command without it."""
     member = new("member")
     owner = P2pNode(tmp_path / "owner")
@@ -120,7 +120,7 @@ def test_who_answers_listed_keys_alone_has_copies_that_do(new: New, tmp_path: Pa
             assert status_of(f"{member.http}/v1/{name}/objects") == 404
 
 
-def test_who_clones_serves_and_what_was_removed_stays_removed(new: New) -> None:
+def test_a_node_serves_its_clones_and_a_removed_copy_stays_removed(new: New) -> None:
     owner = new("owner")
     third = new("third", "--bootstrap-node", owner.bootstrap)
     reader = new("reader", "--bootstrap-node", third.bootstrap, "--no-discover")
@@ -147,7 +147,7 @@ def test_notes_and_relays_give_a_stranger_nothing_of_a_private_repository(new: N
     path = owner.repository()
     repo = owner.share(path)
     owner.megalfs.ok("issue", "new", "-m", "Secret", cwd=path)
-    asyncio.run(ask_notes(owner, repo))  # open to everybody so far
+    asyncio.run(ask_notes(owner, repo))  # still public
     owner.megalfs.ok("repo", "relay", "add", "ws://127.0.0.1:9", cwd=path)
     owner.share(path, "--reader", owner.key)
     assert owner.megalfs.ok("repo", "relay", "list", cwd=path).out == ""
@@ -167,7 +167,7 @@ async def ask_notes(owner: P2pNode, repo: str) -> None:
     await remote.close()
 
 
-def test_who_only_names_a_blob_neither_opens_nor_closes_it(tmp_path: Path) -> None:
+def test_referencing_a_blob_does_not_change_its_readers(tmp_path: Path) -> None:
     ours, theirs = RepoId(bytes(32)), RepoId(bytes([1]) * 32)
     friend, eve = (SigningKey(bytes([number]) * 32).public for number in (1, 2))
     with (
@@ -191,13 +191,13 @@ def test_who_only_names_a_blob_neither_opens_nor_closes_it(tmp_path: Path) -> No
         asyncio.run(bring(theirs, shown, None))
         assert repos.access.may_read(None, shown)
         asyncio.run(bring(theirs, hidden, None))
-        assert repos.access.may_read(None, hidden), "it did not come, so they have no say"
+        assert repos.access.may_read(None, hidden), "the blob did not arrive, so it is not restricted"
         asyncio.run(bring(ours, hidden, tmp_path / "secret"))
         asyncio.run(bring(theirs, hidden, None))
         assert [repos.access.may_read(key, hidden) for key in (friend, eve, None)] == [True, False, False]
 
 
-def test_a_tracker_is_told_only_of_what_everybody_may_read(tmp_path: Path) -> None:
+def test_private_blobs_are_kept_out_of_public_announcements(tmp_path: Path) -> None:
     async def run() -> None:
         with Store(Root.open(tmp_path / "root", create=True)) as store:
             for name in ("open", "private"):
@@ -217,7 +217,7 @@ def test_a_tracker_is_told_only_of_what_everybody_may_read(tmp_path: Path) -> No
     asyncio.run(run())
 
 
-def test_whoever_is_invited_types_git_clone_and_nothing_else(new: New, tmp_path: Path) -> None:
+def test_an_invited_user_needs_only_git_clone(new: New, tmp_path: Path) -> None:
     owner, bob, eve = new("owner"), new("bob"), new("eve")
     path = owner.repository()
     (line,) = owner.megalfs.ok("repo", "invite", cwd=path).out.splitlines()
@@ -252,7 +252,7 @@ def test_whoever_is_invited_types_git_clone_and_nothing_else(new: New, tmp_path:
     assert "no such invitation" in eve.git("clone", elsewhere, eve.directory / "late", ok=False).err
 
 
-def test_which_private_files_are_locked_is_for_who_may_lock(new: New) -> None:
+def test_listing_a_private_repositorys_locks_needs_write_access(new: New) -> None:
     owner = new("owner")
     owner.share(owner.repository(), "--reader", owner.key)
     address, path = owner.http.removeprefix("http://"), "/tiny.git/info/lfs/locks"
@@ -262,10 +262,10 @@ def test_which_private_files_are_locked_is_for_who_may_lock(new: New) -> None:
     said = ask(address, path, stranger)
     assert said.status == 401, "git-lfs sends a login only when it is asked for one"
     nowhere = ask(address, path.replace("tiny", "none"), stranger)
-    assert (nowhere.status, nowhere.body) == (said.status, said.body), "nobody learns that there is one"
+    assert (nowhere.status, nowhere.body) == (said.status, said.body), "its existence is not revealed"
 
 
-def test_a_private_repository_is_opened_again(new: New) -> None:
+def test_a_private_repository_can_be_made_public_again(new: New) -> None:
     owner = new("owner")
     member = new("member", "--bootstrap-node", owner.bootstrap)
     stranger = new("stranger", "--bootstrap-node", member.bootstrap)
@@ -282,7 +282,7 @@ def test_a_private_repository_is_opened_again(new: New) -> None:
     stranger.git("clone", "-q", member.url(), stranger.directory / "fourth")
 
 
-def test_what_was_open_becomes_private_in_copies_too(new: New) -> None:
+def test_making_a_repository_private_restricts_existing_copies(new: New) -> None:
     """The member's copy is older than the access list, which includes the member."""
     owner = new("owner")
     member = new("member", "--bootstrap-node", owner.bootstrap)

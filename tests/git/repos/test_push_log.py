@@ -1,4 +1,4 @@
-"""The log of pushes, as its own hook writes it and as a full disk, or a stranger, may have left it."""
+"""The push log as our hook writes it, and after damage by a full disk or an attacker."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ TIME = "2026-11-26T13:00:00Z"
 
 
 def line(
-    repo: RepoId, ref: str = "refs/heads/main", old: str = OLD, new: str = NEW, who: object = KEY
+    repo: RepoId, ref: str = "refs/heads/main", old: str = OLD, new: str = NEW, pusher: object = KEY
 ) -> str:
-    return f"{TIME} {repo} {ref} {old} {new} {who}\n"
+    return f"{TIME} {repo} {ref} {old} {new} {pusher}\n"
 
 
-def test_pushes_by_repository_and_what_became_of_the_refs(tmp_path: Path) -> None:
+def test_pushes_are_listed_by_repository_with_their_ref_changes(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "root", create=True)
     assert read_pushes(root) == {}
     push_log(root).write_text(
-        line(ONE) + line(TWO, old=NONE) + line(ONE, new=NONE, who=f"{KEY} signed by {KEY}")
+        line(ONE) + line(TWO, old=NONE) + line(ONE, new=NONE, pusher=f"{KEY} signed by {KEY}")
     )
     pushes = read_pushes(root)
     assert pushes[ONE] == [
@@ -36,19 +36,19 @@ def test_pushes_by_repository_and_what_became_of_the_refs(tmp_path: Path) -> Non
     assert shown == ["aaaaaaaaaa..bbbbbbbbbb", "deleted, was aaaaaaaaaa", "new, bbbbbbbbbb"]
 
 
-def test_lines_that_are_none_are_passed_over(tmp_path: Path) -> None:
+def test_malformed_lines_are_skipped(tmp_path: Path) -> None:
     root = Root.open(tmp_path / "root", create=True)
     bad = [
         "",
         "x",
         line(ONE)[:-40],
-        line(ONE, who="eve"),
-        line(ONE, who=f"{KEY} signed by eve"),
+        line(ONE, pusher="eve"),
+        line(ONE, pusher=f"{KEY} signed by eve"),
         "\x1b[2J" * 9,
     ]
     bad += [
         line(ONE, ref="refs/heads/../x"),
-        line(ONE, who=f"{KEY} and {KEY}"),
+        line(ONE, pusher=f"{KEY} and {KEY}"),
         f"{TIME} x y {OLD} {NEW} {KEY}",
     ]
     push_log(root).write_bytes("\n".join(bad).encode() + b"\n\xff\xfe\n" + line(ONE).encode())

@@ -105,7 +105,7 @@ def test_protocol_version_2_and_only_new_objects_travel(owner: P2pNode, member: 
     assert member.head(target, "origin/main") == head
 
 
-def test_shallow_then_all_of_it(owner: P2pNode, client: P2pNode) -> None:
+def test_a_shallow_clone_can_be_unshallowed(owner: P2pNode, client: P2pNode) -> None:
     target = client.directory / "shallow"
     client.git("clone", "-q", "--depth", "2", owner.url(), target)
     assert client.git("rev-list", "--count", "HEAD", cwd=target).out.strip() == "2"
@@ -127,7 +127,7 @@ def test_archive(owner: P2pNode, client: P2pNode) -> None:
     assert (client.directory / "tiny.tar").stat().st_size > 5000
 
 
-def test_nobody_reads_what_is_on_no_shared_branch(owner: P2pNode, client: P2pNode) -> None:
+def test_objects_outside_shared_refs_cannot_be_read(owner: P2pNode, client: P2pNode) -> None:
     """A stash is private, however a client names it."""
     path = owner.repository("stashed", names="sha256")
     (path / "file0.txt").write_text("a password")
@@ -154,8 +154,8 @@ def test_nobody_reads_what_is_on_no_shared_branch(owner: P2pNode, client: P2pNod
     assert client.git("cat-file", "-t", old, cwd=target).out == "commit\n"
 
 
-def test_who_comes_later_does_not_get_what_was_taken_back(owner: P2pNode, tmp_path: Path) -> None:
-    """Histories travel as bundles too, and one that was made before has it still."""
+def test_a_new_copy_does_not_get_retracted_commits(owner: P2pNode, tmp_path: Path) -> None:
+    """Histories travel as bundles too, and an earlier bundle still contains the commit."""
     path = owner.repository("hasty")
     owner.share(path)
     owner.until("hasty", seq=1)
@@ -173,7 +173,7 @@ def test_who_comes_later_does_not_get_what_was_taken_back(owner: P2pNode, tmp_pa
         late.close()
 
 
-def test_silent_clients_make_room_for_others_at_their_address(owner: P2pNode, client: P2pNode) -> None:
+def test_idle_clients_are_evicted_for_others_at_their_address(owner: P2pNode, client: P2pNode) -> None:
     """Like users behind one NAT gateway."""
 
     async def crowd() -> None:
@@ -203,7 +203,7 @@ def test_a_git_that_reads_slowly_gets_the_last_bytes_too(owner: P2pNode, client:
     owner.share(path)
     command = ["git", "archive", f"--remote={owner.url('noise')}", "main"]
     pause = threading.Event()
-    for _ in range(5):  # how much that is differs
+    for _ in range(5):  # the number of buffered bytes varies
         got = b""
         with subprocess.Popen(command, env=client.git_environ, stdout=subprocess.PIPE) as archive:
             assert archive.stdout is not None
@@ -230,7 +230,7 @@ def test_a_clone_follows_a_repository_that_gets_another_name(owner: P2pNode, cli
 
 
 @pytest.mark.parametrize("spelling", ["absolute", "relative"])
-def test_submodules_come_once_the_user_allows_the_transport(
+def test_submodules_are_cloned_once_the_user_allows_the_transport(
     owner: P2pNode, loner: P2pNode, spelling: str
 ) -> None:
     """git allows unknown transports in URLs that users type, not in those of a repository, and says so.
@@ -257,7 +257,7 @@ def test_submodules_come_once_the_user_allows_the_transport(
         assert (clone / "lib" / "file0.txt").read_text() == "tiny 0\n"
 
 
-def test_a_stranger_may_not_push_and_is_told_so(owner: P2pNode, client: P2pNode) -> None:
+def test_a_push_by_an_unlisted_key_is_refused_with_a_hint(owner: P2pNode, client: P2pNode) -> None:
     target = client.directory / "stranger"
     client.git("clone", "-q", owner.url("pushed.git"), target)
     client.commit(target, "theirs.txt", "x")
@@ -270,7 +270,9 @@ def test_a_stranger_may_not_push_and_is_told_so(owner: P2pNode, client: P2pNode)
     assert listed != client.head(target)
 
 
-def test_a_push_without_a_key_is_told_to_make_one(owner: P2pNode, client: P2pNode, tmp_path: Path) -> None:
+def test_a_push_without_a_key_fails_with_a_hint_to_create_one(
+    owner: P2pNode, client: P2pNode, tmp_path: Path
+) -> None:
     """A clone needs no key. A push does, since an owner cannot put a throwaway key on an access list."""
     target = tmp_path / "keyless"
     client.git("clone", "-q", owner.url("pushed.git"), target, MEGALFS_ROOT=str(tmp_path / "none"))
@@ -303,7 +305,7 @@ def test_listed_keys_push_branches_tags_and_deletions(owner: P2pNode, member: P2
     listed = owner.megalfs.ok("repo", "list").out
     assert listed.count(f"  last push {pushes[-1]['time']} to refs/heads/topic by {member.key}\n") == 1
     assert "nobody has pushed to tiny" in owner.megalfs.ok("repo", "log", "--repo-id", "tiny").err
-    # What is refused was not pushed, and is in no log.
+    # A refused push is not logged.
     refused = member.git("push", "origin", "HEAD:refs/hidden/x", cwd=target, ok=False)
     assert refused.code != 0
     assert "refused" in member.git("push", "origin", "HEAD:refs/heads/-h", cwd=target, ok=False).err
@@ -314,7 +316,7 @@ def test_listed_keys_push_branches_tags_and_deletions(owner: P2pNode, member: P2
     assert owner.megalfs.ok("repo", "log", "--repo-id", "pushed", "--json").records == pushes
 
 
-def test_signed_push_shows_who(owner: P2pNode, member: P2pNode) -> None:
+def test_a_signed_push_reports_its_signer(owner: P2pNode, member: P2pNode) -> None:
     key_file = member.directory / "ssh_key"
     exported = member.megalfs.ok("auth", "export", "--ssh", key_file)
     assert (
@@ -343,7 +345,7 @@ def test_signed_push_shows_who(owner: P2pNode, member: P2pNode) -> None:
     assert "not signed by a key that may push" in done.err
 
 
-def test_the_host_is_a_key_and_another_one_there_is_refused(owner: P2pNode, client: P2pNode) -> None:
+def test_a_peer_whose_key_differs_from_the_url_is_refused(owner: P2pNode, client: P2pNode) -> None:
     done = client.git("ls-remote", f"p2p://{client.key}/tiny.git?addr={owner.addr}", ok=False)
     assert done.code != 0
     assert "is not 12D3KooW" in done.err
@@ -355,7 +357,7 @@ def test_a_key_that_is_not_ours_cannot_be_used(owner: P2pNode, client: P2pNode, 
         url = owner.url().replace("p2p://", f"p2p://{owner.key}@")
         done = node.git("ls-remote", url, ok=False)
         assert done.code != 0
-        assert "is not the one of" in done.err
+        assert "does not belong to" in done.err
 
 
 def test_a_password_is_refused_and_not_shown(owner: P2pNode, client: P2pNode) -> None:
@@ -375,13 +377,13 @@ def test_hostile_paths_reach_nothing(owner: P2pNode, client: P2pNode, repo: str)
     assert "megalfs: " in done.err
 
 
-def test_upload_pack_of_the_user_goes_nowhere(owner: P2pNode, client: P2pNode) -> None:
+def test_the_upload_pack_option_is_ignored(owner: P2pNode, client: P2pNode) -> None:
     marker = client.directory / "evil"
     client.git("ls-remote", f"--upload-pack=touch {marker}; git-upload-pack", owner.url())
     assert not marker.exists()
 
 
-def test_a_link_in_the_place_of_a_repository_is_not_followed(owner: P2pNode, client: P2pNode) -> None:
+def test_a_symlink_that_replaces_a_repository_is_not_followed(owner: P2pNode, client: P2pNode) -> None:
     path = owner.repository("swapped")
     secret = owner.repository("secret")
     owner.share(path)
@@ -389,7 +391,7 @@ def test_a_link_in_the_place_of_a_repository_is_not_followed(owner: P2pNode, cli
     shutil.rmtree(path)
     path.symlink_to(secret)
     done = client.git("ls-remote", owner.url("swapped.git"), ok=False)
-    assert "is not at its place" in done.err
+    assert "is no longer at its path" in done.err
 
 
 def test_one_object_by_its_name(owner: P2pNode, client: P2pNode, member: P2pNode) -> None:

@@ -62,7 +62,7 @@ def reachable(node: P2pNode) -> list[str]:
 
 
 @pytest.mark.parametrize("names", ["sha1", "sha256"])
-def test_hash_of_an_object_is_gits(tmp_path: Path, names: ObjectFormat) -> None:
+def test_object_names_match_git(tmp_path: Path, names: ObjectFormat) -> None:
     subprocess.run(["git", "init", "-q", f"--object-format={names}", tmp_path], check=True)
     for body in (b"Hello, World!\n", b"", b"\0" * 70_000):
         ours = object_name(b"blob %d\0" % len(body) + body, names)
@@ -73,7 +73,7 @@ def test_hash_of_an_object_is_gits(tmp_path: Path, names: ObjectFormat) -> None:
     assert known == "8ab686eafeb1f44702738c8b0f24f2567c36da6d", "as the slides have it"
 
 
-def test_the_list_is_what_shared_refs_reach_and_pages(node: P2pNode) -> None:
+def test_the_object_list_has_all_reachable_objects_and_is_paged(node: P2pNode) -> None:
     expected = reachable(node)
     whole = listed(node, "/v1/tiny/objects")
     assert (whole["objects"], whole["count"], whole["next"]) == (expected, len(expected), None)
@@ -158,8 +158,8 @@ def test_http_is_read_only(node: P2pNode) -> None:
     assert "403" in done.err
 
 
-def test_only_git_may_pack_what_it_asks(node: P2pNode) -> None:
-    """A MB of zeros that unpacks to a GB kept a node busy for seconds, whatever it was sent to."""
+def test_only_upload_pack_accepts_compressed_requests(node: P2pNode) -> None:
+    """A MB of compressed zeros that expands to a GB used to keep a node busy for seconds, on any route."""
 
     def ask(path: str, body: bytes) -> bytes:
         headers = {"Content-Encoding": "gzip", "Content-Type": "application/x-git-upload-pack-request"}
@@ -183,12 +183,12 @@ def test_a_hostile_request_does_not_stop_the_node(node: P2pNode) -> None:
 
 
 def packets(*lines: str) -> bytes:
-    """As git frames them; an empty one ends a section."""
+    """Frames lines as git's packets. An empty line ends a section."""
     return b"".join(f"{len(line) + 5:04x}{line}\n".encode() if line else b"0001" for line in lines) + b"0000"
 
 
-def test_nobody_finds_out_by_guessing_what_a_hidden_file_says(node: P2pNode) -> None:
-    """git says which of the objects that a client has are here too, how large they are, and whether a ref exists."""
+def test_a_client_cannot_confirm_a_guess_of_a_hidden_file(node: P2pNode) -> None:
+    """git reveals which of a client's objects it has too, how large they are, and whether a ref exists."""
     path = node.repository("guessed")
     (path / "file0.txt").write_text("password 1")
     node.git("stash", cwd=path)
@@ -223,8 +223,8 @@ def test_nobody_finds_out_by_guessing_what_a_hidden_file_says(node: P2pNode) -> 
 
 
 @pytest.mark.parametrize("is_asked", [False, True], ids=["asks for nothing", "takes nothing"])
-def test_who_is_silent_makes_room_for_others_at_his_address(node: P2pNode, is_asked: bool) -> None:
-    """People behind one gateway share it."""
+def test_idle_clients_do_not_block_others_at_their_address(node: P2pNode, is_asked: bool) -> None:
+    """Users behind one gateway share an address."""
     path = node.directory / "large"
     if not path.exists():
         node.repository("large")

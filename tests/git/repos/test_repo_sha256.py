@@ -84,8 +84,8 @@ def test_objects_lists_and_clones_over_http(owner: P2pNode, member: P2pNode) -> 
     assert format_of(member, clone) == "sha256"
 
 
-def test_the_two_kinds_do_not_mix(owner: P2pNode, member: P2pNode) -> None:
-    """git's own words, and nothing is written."""
+def test_sha1_and_sha256_repositories_do_not_mix(owner: P2pNode, member: P2pNode) -> None:
+    """git reports the mismatch itself, and nothing is written."""
     target = member.repository("other")
     for argv in (("fetch", owner.url()), ("push", owner.url("pushed.git"), "main")):
         done = member.git(*argv, cwd=target, ok=False)

@@ -67,7 +67,7 @@ def test_twelve_objects_pushed_wiped_and_fetched(new_person: NewPerson, concurre
 
 
 def test_a_fresh_clone_needs_nothing_but_the_install(new_person: NewPerson) -> None:
-    """The publisher's clone is gone by then: its node has links of its own."""
+    """The publisher's clone is deleted first. The node has its own links to the objects."""
     tracker = new_person("tracker").serve("tracker")
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository(tracker=f"http://{tracker.address}")
@@ -117,7 +117,7 @@ def test_a_submodule_and_a_work_tree_of_its_own(new_person: NewPerson) -> None:
 def test_storage_on_another_file_system(new_person: NewPerson, tmp_path: Path) -> None:
     shm = Path("/dev/shm")
     if not os.access(shm, os.W_OK) or shm.stat().st_dev == tmp_path.stat().st_dev:
-        pytest.skip("/dev/shm is no other file system that this user can write to")
+        pytest.skip("/dev/shm is not a separate file system that this user can write to")
     storage = shm / f"megalfs-test-{os.getpid()}"
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository()
@@ -147,7 +147,7 @@ def test_many_small_files(new_person: NewPerson) -> None:
     assert (bob.directory / "clone/zero.bin").read_bytes() == b""
 
 
-def test_one_object_that_nobody_has(new_person: NewPerson) -> None:
+def test_an_unavailable_object_is_reported_and_the_others_arrive(new_person: NewPerson) -> None:
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository()
     files = {f"{index}.bin": content(index, 100_000 + index) for index in range(6)}
@@ -172,11 +172,13 @@ def test_one_object_that_nobody_has(new_person: NewPerson) -> None:
     assert (clone / "3.bin").read_bytes() == files["3.bin"]
 
 
-def test_many_that_nobody_has_are_waited_for_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """git-lfs asks for a few at a time: the first ones wait for peers to come, the others of the same run do not."""
+def test_a_run_waits_for_peers_once_for_all_unavailable_objects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """git-lfs requests a few objects at a time. Only the first ones of a run wait for peers to appear."""
     waits: list[float] = []
 
-    class Nobody(Pull):
+    class FailingPull(Pull):
         async def run(self) -> NoReturn:
             waits.append(self.request.wait_peers_s)
             raise NotFoundError("no peer has it")
@@ -197,7 +199,7 @@ def test_many_that_nobody_has_are_waited_for_once(tmp_path: Path, monkeypatch: p
         await fetch(service.downloads, "one run", range(5, 6))
         await service.close()
 
-    monkeypatch.setattr("megalfs.git.lfs.downloads.Pull", Nobody)
+    monkeypatch.setattr("megalfs.git.lfs.downloads.Pull", FailingPull)
     with Store(Root.open(tmp_path / "root", create=True)) as store:
         asyncio.run(fetch_all())
     assert waits == [WAIT_PEERS_S, *[WAIT_AGAIN_S] * 3, WAIT_PEERS_S, WAIT_PEERS_S]
@@ -236,7 +238,7 @@ def test_a_peer_that_sends_wrong_bytes(new_person: NewPerson) -> None:
 
 
 def fetched_bytes(log: Path) -> int:
-    """How far a running git-lfs says it is."""
+    """The progress in bytes that a running git-lfs reports."""
     try:
         return max((int(line.split()[2].split("/")[0]) for line in log.read_text().splitlines()), default=0)
     except (OSError, IndexError, ValueError):
@@ -260,7 +262,7 @@ def test_a_peer_killed_in_the_middle(new_person: NewPerson) -> None:
         wait_until(lambda: fetched_bytes(log) > 1_000_000, "some of the file")
         ann.kill_node()
         assert git.poll() is None
-        eve.ok("publish", seeder)  # the one that is left has it from now on
+        eve.ok("publish", seeder)  # the remaining peer has the file from now on
         assert git.wait(60) == 0
     assert (clone / "a.bin").read_bytes() == data
 
@@ -290,7 +292,7 @@ def test_git_lfs_stopped_in_the_middle_and_run_again(new_person: NewPerson, numb
 
 
 def until_complete(out: IO[bytes]) -> Iterator[dict[str, Any]]:
-    """What an agent says of one transfer."""
+    """An agent's messages for one transfer."""
     for line in out:
         message = json.loads(line)
         yield message
@@ -298,7 +300,7 @@ def until_complete(out: IO[bytes]) -> Iterator[dict[str, Any]]:
             return
 
 
-def test_progress_is_told_while_a_file_comes(new_person: NewPerson) -> None:
+def test_progress_is_reported_during_a_download(new_person: NewPerson) -> None:
     """Drives the agent as git-lfs does. Progress starts at once, continues, never falls, and ends at the size."""
     ann, bob = new_person("ann", MEGALFS_LIMIT_UP="4M").install(), new_person("bob").install()
     work, data = ann.new_repository(), content(15, 8_000_000)
@@ -326,11 +328,11 @@ def test_progress_is_told_while_a_file_comes(new_person: NewPerson) -> None:
     counts = [each["bytesSoFar"] for each in progress]
     assert (counts[0], counts[-1]) == (1, len(data))
     assert counts == sorted(set(counts))
-    assert len(counts) > 6  # of a transfer that the other side's limit stretches over a second at least
+    assert len(counts) > 6  # the sender's rate limit makes the transfer last at least a second
     assert sum(each["bytesSinceLast"] for each in progress) == len(data)
 
 
-def test_a_push_with_nobody_else_online_says_so(new_person: NewPerson) -> None:
+def test_a_push_reports_objects_that_no_other_machine_has(new_person: NewPerson) -> None:
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository()
     ann.commit(work, {"a.bin": content(8, 90_000), "b.bin": content(9, 10_000)})
@@ -345,7 +347,7 @@ def test_a_push_with_nobody_else_online_says_so(new_person: NewPerson) -> None:
     assert "nobody else" not in said
 
 
-def test_a_second_version_costs_its_changes(new_person: NewPerson) -> None:
+def test_a_second_version_transfers_only_its_changes(new_person: NewPerson) -> None:
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work, data = ann.new_repository(), content(10, 8_000_000)
     ann.commit(work, {"a.bin": data})
@@ -363,7 +365,7 @@ def test_a_second_version_costs_its_changes(new_person: NewPerson) -> None:
 
 
 def test_a_large_object_is_synced_after_git_lfs_has_it(new_person: NewPerson) -> None:
-    """Until then it stands in a list; a node that was killed meanwhile hashes it again, and serves it."""
+    """Until then the object is listed as unsynced. A node killed meanwhile hashes it again, and serves it."""
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work, data = ann.new_repository(), content(16, LATE_BYTES_MIN + 1)
     ann.commit(work, {"a.bin": data})
@@ -382,7 +384,7 @@ def test_a_large_object_is_synced_after_git_lfs_has_it(new_person: NewPerson) ->
     wait_until(lambda: json.loads(unsynced.read_bytes()) == {}, "the hash")
 
 
-def test_a_trusted_signature_saves_our_proof(new_person: NewPerson) -> None:
+def test_a_trusted_signature_skips_the_proof(new_person: NewPerson) -> None:
     """As in `pull`, the proof is skipped: git-lfs hashes every object again anyway.
 
     A manifest with a wrong chaining state shows whether the proof ran, since only the proof detects it.
@@ -419,7 +421,7 @@ def test_a_trusted_signature_saves_our_proof(new_person: NewPerson) -> None:
         assert (held == [str(false.id)]) is is_taken, name
 
 
-def test_with_nobody_named_the_lan_is_asked(new_person: NewPerson) -> None:
+def test_the_lan_is_asked_if_no_source_is_configured(new_person: NewPerson) -> None:
     ann, bob = (new_person(name, MEGALFS_DISCOVER="true").install() for name in ("ann", "bob"))
     work, data = ann.new_repository(), content(12, 300_000)
     ann.commit(work, {"a.bin": data})

@@ -80,7 +80,7 @@ def cut_off(new_person: NewPerson) -> Iterator[Push]:
         yield Push(node, listen, ann, work, data, git)
 
 
-def test_a_push_goes_on_where_the_home_was_killed(new_person: NewPerson) -> None:
+def test_a_second_push_resumes_after_the_home_was_killed(new_person: NewPerson) -> None:
     """The first push fails with a message. The second sends what is missing."""
     with cut_off(new_person) as push:
         assert push.git.wait(60) != 0
@@ -93,7 +93,7 @@ def test_a_push_goes_on_where_the_home_was_killed(new_person: NewPerson) -> None
     assert (push.node.root / "lfs" / oid_of(push.data)).read_bytes() == push.data
 
 
-def test_a_home_that_comes_back_is_taken_up_in_the_same_push(new_person: NewPerson) -> None:
+def test_a_running_push_resumes_when_the_home_restarts(new_person: NewPerson) -> None:
     with cut_off(new_person) as push:
         push.node.serve("node", "start", listen=push.listen)
         assert push.git.wait(60) == 0

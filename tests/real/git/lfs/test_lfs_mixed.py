@@ -1,4 +1,4 @@
-"""A team of which some have megalfs and some do not, and a history that began without it: real git and git-lfs."""
+"""Real git and git-lfs in a team where only some have megalfs, and with a history that began without it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def plain_repository(person: Person) -> Path:
     return work
 
 
-def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path) -> None:
+def test_users_with_and_without_megalfs_share_the_existing_server(
+    new_person: NewPerson, tmp_path: Path
+) -> None:
     """Users without megalfs notice nothing. Locks stay in place, and every user gets all pushed objects."""
     server, tracker = new_person("server").serve("node", "start"), new_person("tracker").serve("tracker")
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
@@ -61,12 +63,12 @@ def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path)
     assert "Locked a.bin" in eve.git("lfs", "lock", "a.bin", cwd=clones[1])
     assert "Unlocked a.bin" in eve.git("lfs", "unlock", "a.bin", cwd=clones[1])
     eve.ok("lfs", "uninstall")
-    # A new clone in the place of one that was removed is as good.
+    # A new clone at the path of a removed one works too.
     shutil.rmtree(clones[0])
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     assert "Locked a.bin" in bob.git("lfs", "lock", "a.bin", cwd=clones[0])
     assert "Unlocked a.bin" in bob.git("lfs", "unlock", "a.bin", cwd=clones[0])
-    # A fork has a server of its own, which wants the objects of what is pushed there.
+    # A fork has a server of its own, which must get the objects of a push to the fork.
     fork, data = new_person("fork").serve("node", "start"), content(3, 100_000)
     ann.git("init", "-q", "--bare", ann.directory / "fork.git")
     ann.git("remote", "add", "fork", ann.directory / "fork.git", cwd=work)
@@ -102,7 +104,7 @@ def test_a_server_stays_everybodys_server(new_person: NewPerson, tmp_path: Path)
     ],
 )
 def test_a_push_reaches_the_server_of_its_remote(named: str, remote: str, expected: str | None) -> None:
-    """Where the host is known to have LFS; `None`: only what the repository names."""
+    """Only if the host is known to have LFS. `None` means that only the repository's server is used."""
     transfer = Transfer.parse(
         {
             "oid": "0" * 64, "size": 1, "storage": "/", "session": "1", "text": "", "where": "",
@@ -113,7 +115,7 @@ def test_a_push_reaches_the_server_of_its_remote(named: str, remote: str, expect
     assert transfer.push_servers() == [*([expected] if expected else []), transfer.server]
 
 
-def test_commits_from_before_the_repository_asked_for_megalfs(new_person: NewPerson, tmp_path: Path) -> None:
+def test_commits_from_before_the_repository_used_megalfs(new_person: NewPerson, tmp_path: Path) -> None:
     """The remote is not an LFS server, and no old commit says where its files are."""
     tracker = new_person("tracker").serve("tracker")
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
@@ -131,7 +133,7 @@ def test_commits_from_before_the_repository_asked_for_megalfs(new_person: NewPer
         for number in (0, 1, 0):
             person.git("checkout", "-q", f"v{number}", cwd=clone)
             assert (clone / "a.bin").read_bytes() == versions[number]
-    # What is pushed from there, with or without megalfs, reaches everybody.
+    # A push based on an old commit reaches every user, with or without megalfs.
     for person, other, name in ((bob, eve, "from-bob"), (eve, bob, "from-eve")):
         clone, data = person.directory / "clone", versions[2] + name.encode()
         person.git("checkout", "-q", "-b", name, "v0", cwd=clone)
@@ -156,8 +158,8 @@ def test_commits_from_before_the_repository_asked_for_megalfs(new_person: NewPer
     assert ann.try_git("config", "lfs.standalonetransferagent", cwd=work).code == 1
 
 
-def test_without_a_remote_of_its_own_a_tracker_serves_whoever_has_no_megalfs(new_person: NewPerson) -> None:
-    """It has no object itself, and says where one is that has it now."""
+def test_a_tracker_serves_plain_git_lfs_if_the_repository_has_no_server(new_person: NewPerson) -> None:
+    """The tracker has no objects itself. It points to a peer that has the object now."""
     tracker = new_person("tracker").serve("tracker")
     ann, eve = new_person("ann").install(), new_person("eve")
     work, data = plain_repository(ann), content(4, 100_000)
@@ -174,7 +176,7 @@ def test_without_a_remote_of_its_own_a_tracker_serves_whoever_has_no_megalfs(new
     assert "not at this node" in lost.err
 
 
-def test_without_any_server_whoever_has_no_megalfs_is_told_at_once(new_person: NewPerson) -> None:
+def test_plain_git_lfs_fails_at_once_without_any_server(new_person: NewPerson) -> None:
     """git-lfs asks once, for one file, and the repository says what to install."""
     ann, eve = new_person("ann").install(), new_person("eve")
     work = ann.new_repository()
@@ -186,8 +188,8 @@ def test_without_any_server_whoever_has_no_megalfs_is_told_at_once(new_person: N
     assert "pipx install git+URL" in eve.git("show", "HEAD:.lfsconfig", cwd=eve.directory / "clone")
 
 
-def test_whoever_holds_an_object_tells_every_tracker_that_asks_for_it(new_person: NewPerson) -> None:
-    """One file in two repositories with a tracker each; and one that a colleague without megalfs pushed to a node."""
+def test_holders_announce_an_object_to_the_tracker_of_each_repository_with_it(new_person: NewPerson) -> None:
+    """One file is in two repositories with a tracker each. A colleague without megalfs pushes a second to a node."""
     trackers = [new_person(f"tracker{number}").serve("tracker") for number in range(2)]
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
     data, others = content(5, 90_000), content(6, 80_000)
@@ -212,7 +214,7 @@ def test_whoever_holds_an_object_tells_every_tracker_that_asks_for_it(new_person
     eve.git("clone", "-q", "-c", f"lfs.url={url}", ann.directory / "r0.git", "r0")
     eve.commit(eve.directory / "r0", {"b.bin": others})
     eve.git("push", "-q", "origin", "main", cwd=eve.directory / "r0")
-    wait_until(lambda: ann.address in peers_of(0, oid_of(others)), "the tracker hears of it")
+    wait_until(lambda: ann.address in peers_of(0, oid_of(others)), "the object is announced")
     assert peers_of(1, oid_of(others)) == set()
     bob.git("pull", "-q", cwd=bob.directory / "r0")
     assert (bob.directory / "r0/b.bin").read_bytes() == others

@@ -97,7 +97,7 @@ def test_a_clone_comes_with_its_large_files(new: New, has_node: bool) -> None:
     assert objects_in(clone / ".git") == {oid_of(data) for data in FILES.values()}
     assert bob.git("status", "--porcelain", cwd=clone) == ""
     assert bob.git("config", "remote.origin.url", cwd=clone).strip() == url
-    # What is committed a moment later is there a moment later.
+    # A new commit's large files are available at once.
     ann.commit(work, {"a.bin": FILES["a.bin"] + b"more"})
     bob.git("pull", "-q", cwd=clone)
     assert (clone / "a.bin").read_bytes() == FILES["a.bin"] + b"more"
@@ -115,8 +115,8 @@ def test_megalfs_pull_asks_the_remote_too(new: New) -> None:
 
 
 @pytest.mark.parametrize("reachable", [True, False], ids=["pulled", "sent"])
-def test_a_push_brings_the_objects_to_the_owner(new: New, tmp_path: Path, reachable: bool) -> None:
-    """Pulled by the owner from the pusher's port, or sent over the link where that cannot be reached."""
+def test_a_push_delivers_the_objects_to_the_owner(new: New, tmp_path: Path, reachable: bool) -> None:
+    """The owner pulls them from the pusher's port. If that is unreachable, they are sent over the link."""
     ann = new("ann").with_node("--verbose")
     bob = new("bob") if reachable else new("bob", MEGALFS_ADVERTISE="127.0.0.1:1")
     bare = ann.directory / "work.git"
@@ -130,7 +130,7 @@ def test_a_push_brings_the_objects_to_the_owner(new: New, tmp_path: Path, reacha
     assert "Uploading LFS objects: 100%" in said
     assert "nobody else has" not in said
     assert f"pushed by {bob.key}" in said
-    assert ("does not come from 127.0.0.1:1" in ann.node_running.err) is not reachable
+    assert ("cannot be pulled from 127.0.0.1:1" in ann.node_running.err) is not reachable
     bob.kill_node()
     carol = new("carol")
     carol.git("clone", "-q", url, "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
@@ -161,7 +161,7 @@ def test_a_strangers_objects_are_refused(new: New) -> None:
     assert not (ann.root / "lfs" / oid_of(b"evil")).exists()
 
 
-def test_the_owner_is_gone_and_who_cloned_serves_the_large_files(new: New) -> None:
+def test_a_clone_serves_the_large_files_while_the_owner_is_offline(new: New) -> None:
     ann = new("ann").with_node()
     bootstrap = f"{ann.key}@{ann.addr}"
     bob, carol = (
@@ -172,7 +172,7 @@ def test_the_owner_is_gone_and_who_cloned_serves_the_large_files(new: New) -> No
     for each in (bob, carol):
         wait_until(lambda: "state 1, followed\n" in each.run("repo", "list").out, "a copy of the history")  # noqa: B023
     bob.git("clone", "-q", ann.url(), "clone")
-    wait_until(lambda: knows_both(carol), "who is there")
+    wait_until(lambda: knows_both(carol), "Carol knows both nodes")
     ann.node_running.kill()
     assert (
         "2 large files are still to come"
@@ -199,7 +199,7 @@ def test_a_copy_has_the_large_files_too(new: New) -> None:
     ann.share(work)
     files = FILES | {"newer": b"newer on main"}
     bob = new("bob").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
-    wait_until(lambda: has_copy(bob, files), "what both branches name")
+    wait_until(lambda: has_copy(bob, files), "the objects of both branches")
     ann.node_running.kill()
     # A user without a node clones by the copy's own key.
     carol = new("carol")
@@ -216,14 +216,14 @@ def test_a_copy_has_the_large_files_too(new: New) -> None:
     assert (dave.directory / "clone" / "a.bin").read_bytes() == FILES["a.bin"]
 
 
-def test_a_copy_of_more_than_the_bound_is_kept_when_asked_for(new: New) -> None:
+def test_large_files_above_the_sync_limit_are_kept_on_request(new: New) -> None:
     ann = new("ann").with_node()
     work = ann.repository(FILES)
     ann.share(work)
     bob = new("bob", MEGALFS_SYNC_LFS_BYTES_MAX="1MB").with_node(
         "--bootstrap-node", f"{ann.key}@{ann.addr}", "--verbose"
     )
-    wait_until(lambda: "more than sync_lfs_bytes_max" in bob.node_running.err, "it is said")
+    wait_until(lambda: "more than sync_lfs_bytes_max" in bob.node_running.err, "the limit is reported")
     assert has_copy(bob, {})
     bob.ok("repo", "clone", "--repo-id", "work", "--output", "clone", "--lfs")
     assert has_copy(bob, FILES)
@@ -232,7 +232,7 @@ def test_a_copy_of_more_than_the_bound_is_kept_when_asked_for(new: New) -> None:
     done = bob.ok("repo", "sync", "--repo-id", "work", "--lfs")
     assert done.out == "work: state 1, 2 large files kept, 2.9 MiB\n"
     assert bob.ok("repo", "sync", "--lfs", "--json").records[0]["large_bytes"] == 3_070_000
-    # From now on it keeps what the branches name, and not what they named.
+    # From now on the copy keeps the objects that the branches reference, and releases older ones.
     newer = FILES | {"a.bin": content(3, 2_000_000)}
     ann.commit(work, newer)
     wait_until(lambda: has_copy(bob, newer), "the new version, and not the old one")
@@ -244,7 +244,7 @@ def test_a_copy_of_more_than_the_bound_is_kept_when_asked_for(new: New) -> None:
     assert (done.code, "shared from here" in done.err) == (10, True)
 
 
-def test_the_last_twentieth_of_a_disk_is_left_alone() -> None:
+def test_a_twentieth_of_the_disk_stays_free() -> None:
     assert leaves_room(900, free=950, total=1000)
     assert not leaves_room(901, free=950, total=1000)
     assert leaves_room(0, free=0, total=0)
@@ -274,7 +274,7 @@ def test_a_closed_swarm_answers_its_members_only(new: New) -> None:
     assert "only keys it lists" in done.err
 
 
-def test_large_files_of_a_private_repository_are_for_its_readers_at_once(new: New) -> None:
+def test_large_files_of_a_private_repository_are_restricted_at_once(new: New) -> None:
     """The SHA-256 alone gets nothing from the owner or the pusher, also after a restart."""
     ann = new("ann")
     bob, carol, eve = new("bob"), new("carol"), new("eve")
@@ -306,7 +306,7 @@ def test_large_files_of_a_private_repository_are_for_its_readers_at_once(new: Ne
     carol.git("clone", "-q", url, "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
     carol.git("lfs", "pull", "--include", ",".join(FILES), cwd=carol.directory / "clone")
     assert {name: (carol.directory / "clone" / name).read_bytes() for name in FILES} == FILES
-    # she has no copy, and her node obeys all the same
+    # Carol has no copy, but her node still enforces the access list.
     with closing(Repos(Root.open(carol.root, create=False))) as repos:
         assert not any(repos.access.may_read(None, Oid.parse(oid_of(data))) for data in FILES.values())
 
@@ -324,13 +324,13 @@ def is_given(node: Peer, data: bytes) -> bool:
         return error.code != 404
 
 
-def test_a_stranger_who_lists_a_private_file_does_not_get_it_of_a_reader(new: New) -> None:
+def test_an_attackers_pointer_does_not_make_a_reader_expose_a_private_file(new: New) -> None:
     ann, bob, carol, eve = new("ann"), new("bob"), new("carol"), new("eve")
     secret = FILES["a.bin"]
     ann.share(ann.repository(FILES), "--reader", bob.key, "--reader", carol.key)
     ann.with_node()
-    carol.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", "clone")  # so that Ann's node has taken them up
-    # His repository names the file; only its pointer is in the history.
+    carol.git("clone", "-q", f"{ann.url()}?addr={ann.addr}", "clone")  # Ann's node imports the objects
+    # Eve's repository names the file; only its pointer is in the history.
     eve.share(eve.repository({"mine.bin": secret}, "bait"))
     eve.with_node()
     for stored in (eve.directory / "bait" / ".git" / "lfs").rglob(oid_of(secret)):
@@ -344,7 +344,7 @@ def test_a_stranger_who_lists_a_private_file_does_not_get_it_of_a_reader(new: Ne
     assert not is_given(bob, secret)
 
 
-def test_what_is_pushed_while_nobody_says_whom_it_is_for_is_for_nobody_else(new: New) -> None:
+def test_objects_pushed_while_the_owner_is_offline_stay_private(new: New) -> None:
     ann, bob = new("ann"), new("bob")
     ann.share(ann.repository({"first.bin": b"first"}), "--allow", bob.key, "--reader", bob.key)
     ann.with_node()
@@ -358,7 +358,7 @@ def test_what_is_pushed_while_nobody_says_whom_it_is_for_is_for_nobody_else(new:
     assert not any(is_given(bob, data) for data in FILES.values())
 
 
-def test_pulling_pruning_and_uploads_over_http_keep_it_private(new: New) -> None:
+def test_pulling_pruning_and_uploads_over_http_keep_objects_private(new: New) -> None:
     ann, bob = new("ann"), new("bob")
     work = ann.repository(FILES)
     ann.share(work, "--reader", bob.key)
@@ -402,7 +402,7 @@ def asks(node: Peer, data: bytes) -> bool:
     return is_offered
 
 
-def test_a_large_file_that_no_branch_names_stays_where_it_is(new: New) -> None:
+def test_a_large_file_that_no_branch_references_is_not_served(new: New) -> None:
     """The file may belong to a stash, or be withdrawn before or after a client got it."""
     ann, eve = new("ann"), new("eve")
     old, stashed, hasty = (content(seed, 50_000) for seed in (1, 2, 3))
@@ -435,14 +435,14 @@ def test_a_large_file_that_no_branch_names_stays_where_it_is(new: New) -> None:
     assert asks(ann, hasty)
 
 
-def test_pointers_that_only_git_lfs_takes_for_one_count_too(new: New) -> None:
+def test_non_canonical_pointers_count_as_references(new: New) -> None:
     pointer = f"version https://git-lfs.github.com/spec/v1\r\noid sha256:{oid_of(b'x')}\r\nsize 1\r\n"
     work = new("ann").repository({"odd.txt": pointer.encode()})
     assert is_shown(work / ".git", Oid.parse(oid_of(b"x")))
 
 
-def test_a_large_file_that_was_pushed_is_taken_back(new: New) -> None:
-    """Unless another repository names it as well; and it is there again when it is pushed again."""
+def test_a_force_push_withdraws_a_large_file(new: New) -> None:
+    """The file stays available if another repository references it, and returns when it is pushed again."""
     ann, bob = new("ann"), new("bob")
     work = ann.directory / "work.git"
     hasty, common = content(3, 50_000), content(4, 50_000)

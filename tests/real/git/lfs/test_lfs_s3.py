@@ -1,4 +1,4 @@
-"""A bucket as a repository's home, on a real S3 server: what is pushed is there, and is found there."""
+"""A bucket as a repository's home, on a real S3 server: pushes store objects there, and clones find them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     """No node is left but the reader's own; the second version costs its changed chunks."""
     ann = new_person("ann", AWS_ENDPOINT_URL=s3, **KEYS).install()
     bob = new_person("bob", AWS_ENDPOINT_URL=s3).install()
-    # As the AWS tools keep it.
+    # The credentials file of the AWS tools.
     (bob.directory / ".aws").mkdir()
     (bob.directory / ".aws/credentials").write_text(
         "[default]\naws_access_key_id = testing\naws_secret_access_key = testing\n"
@@ -57,7 +57,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     assert f"{s3}/models/team/{oid_of(changed)}" in done.out
     assert "X-Amz" not in done.out + done.err  # a signed URL grants read access
     assert (clone / "a.bin").read_bytes() == changed
-    # What the bucket has is not sent again: a push of everything, from a root that knows nothing.
+    # Pushes everything from an empty root. Objects that the bucket has are not sent again.
     shutil.rmtree(ann.root)
     ann.git("lfs", "push", "--all", "origin", cwd=work)
 
@@ -74,7 +74,7 @@ def test_a_bucket_that_refuses_and_one_that_is_not_there(new_person: NewPerson, 
     bob.git("clone", "-q", ann.directory / "work.git", "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
 
 
-def test_without_the_extra_one_line_says_what_to_install(new_person: NewPerson, tmp_path: Path) -> None:
+def test_a_missing_s3_extra_is_reported_with_what_to_install(new_person: NewPerson, tmp_path: Path) -> None:
     (tmp_path / "hidden/boto3").mkdir(parents=True)
     (tmp_path / "hidden/boto3/__init__.py").write_text("raise ImportError('hidden by a test')\n")
     ann = new_person("ann", PYTHONPATH=f"{tmp_path / 'hidden'}:{REPOSITORY}").install()

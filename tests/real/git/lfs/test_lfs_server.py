@@ -1,4 +1,4 @@
-"""Stock git-lfs, without megalfs, against a node; and git-lfs with the agent, which then brings chunks only."""
+"""Stock git-lfs, without megalfs, against a node; and git-lfs with the agent, which then transfers only chunks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def repository(person: Person, server: Running, login: str = "") -> Path:
 
 
 def log_in(person: Person, server: Running, token: str) -> None:
-    """What a person types when git asks, and `git credential-store` keeps."""
+    """Stores a login as `git credential-store` does after the user has typed it."""
     stored = person.directory / "credentials"
     person.git("config", "--global", "credential.helper", f"store --file {stored}")
     stored.write_text(f"http://ann:{token}@{server.address}\n")
@@ -74,8 +74,8 @@ def test_stock_git_lfs_pushes_clones_and_locks(new_person: NewPerson) -> None:
 
 
 @requires_git_lfs
-def test_stock_git_lfs_goes_on_where_the_node_was_killed(new_person: NewPerson) -> None:
-    """Run again, it asks for the rest with Range."""
+def test_stock_git_lfs_resumes_after_the_node_was_killed(new_person: NewPerson) -> None:
+    """The second run requests the rest with Range."""
     node, ann, bob = new_person("node", MEGALFS_LIMIT_UP="6M"), new_person("ann"), new_person("bob")
     listen = f"127.0.0.1:{free_port()}"
     server = node.serve("node", "start", listen=listen)
@@ -127,8 +127,8 @@ def test_a_token_is_needed_where_others_can_reach_the_node(new_person: NewPerson
 
 
 @requires_git_lfs
-def test_what_somebody_else_has_locked_is_not_pushed(new_person: NewPerson) -> None:
-    """git-lfs looks at no locks where an agent transfers."""
+def test_a_file_locked_by_another_user_is_not_pushed(new_person: NewPerson) -> None:
+    """git-lfs itself checks no locks when it uses an agent."""
     node, ann, bob = new_person("node"), new_person("ann"), new_person("bob").install()
     server = node.serve("node", "start", listen="0.0.0.0:0")
     for person, name in ((ann, "ann"), (bob, "bob")):
@@ -249,7 +249,7 @@ def test_a_home_has_everything_when_git_push_returns(new_person: NewPerson) -> N
 
 @requires_git_lfs
 @pytest.mark.parametrize("way", ["askpass", "header", "rewritten url"])
-def test_who_may_log_in_with_git_lfs_may_with_megalfs(new_person: NewPerson, way: str) -> None:
+def test_logins_that_work_with_git_lfs_work_with_megalfs(new_person: NewPerson, way: str) -> None:
     """In an editor's terminal, or as CI services check out: no helper of this user knows the login."""
     listed = new_person("listed").ok("auth", "init").out.strip()
     node = new_person("node", MEGALFS_ALLOW_KEYS=listed)
@@ -276,7 +276,7 @@ def test_who_may_log_in_with_git_lfs_may_with_megalfs(new_person: NewPerson, way
         options = ["-c", f"url.http://ann:{token}@{server.address}/.insteadOf=http://{server.address}/"]
     bob.git("clone", "-q", *options, ann.directory / "work.git", "clone", environ=environ)
     assert (bob.directory / "clone/a.bin").read_bytes() == data
-    # A command asks where it is typed.
+    # `megalfs pull` gets the login from its own environment.
     shutil.rmtree(bob.directory / "clone")
     bob.kill_node()
     shutil.rmtree(bob.root)
@@ -288,8 +288,8 @@ def test_who_may_log_in_with_git_lfs_may_with_megalfs(new_person: NewPerson, way
 
 
 @requires_git_lfs
-def test_a_push_that_nobody_could_find_fails(new_person: NewPerson) -> None:
-    """As with git-lfs alone, when the repository's server refuses, unless its users do without that server."""
+def test_a_push_fails_if_the_repositorys_server_refuses_it(new_person: NewPerson) -> None:
+    """The push fails as with plain git-lfs, until the repository stops using that server."""
     server = new_person("node").serve("node", "start", listen="0.0.0.0:0")  # wants a token
     ann, tracker = new_person("ann"), new_person("tracker").serve("tracker")
     work = repository(ann, server)
@@ -308,14 +308,14 @@ def test_a_push_that_nobody_could_find_fails(new_person: NewPerson) -> None:
     eve = new_person("eve")
     eve.git("clone", "-q", work, "clone")
     assert (eve.directory / "clone/a.bin").read_bytes() == content(12, 200_000)
-    # A URL that leads to no LFS server promises nothing.
+    # If the URL is not an LFS server, the push succeeds with a note.
     ann.git("config", "--file", ".lfsconfig", "lfs.url", f"httP://{server.address}/none", cwd=work)
     told = ann.git("lfs", "push", "origin", "main", cwd=work)
     assert "people without megalfs cannot get 1 of 1 objects" in told
 
 
 @requires_git_lfs
-def test_the_server_that_a_repository_had_is_an_origin(new_person: NewPerson) -> None:
+def test_a_repositorys_existing_server_is_an_origin(new_person: NewPerson) -> None:
     """A team turns megalfs on. A clone needs no peer, and becomes one."""
     server = new_person("node").serve("node", "start")
     ann, bob, eve = new_person("ann"), new_person("bob").install(), new_person("eve").install()
@@ -367,7 +367,7 @@ class CountingServer(BaseHTTPRequestHandler):
 
 
 @requires_git_lfs
-def test_many_small_files_of_a_server_are_few_questions(new_person: NewPerson) -> None:
+def test_many_small_files_need_few_batch_requests(new_person: NewPerson) -> None:
     """An object that is corrupt on the server is requested again, and reported. The others arrive."""
     ann, bob = new_person("ann"), new_person("bob").install()
     files = {f"{number}.bin": content(100 + number, 1000 + number) for number in range(120)}
@@ -431,8 +431,8 @@ class BusyServer(BaseHTTPRequestHandler):
 
 
 @requires_git_lfs
-def test_a_busy_server_is_asked_again_when_it_says(new_person: NewPerson) -> None:
-    """429 with Retry-After, from the Batch API and for the object: as git-lfs itself takes it."""
+def test_a_busy_server_is_retried_after_retry_after(new_person: NewPerson) -> None:
+    """429 with Retry-After, from the Batch API and for the object, is handled as git-lfs handles it."""
     data = content(10, 300_000)
     oid = oid_of(data)
     BusyServer.objects, BusyServer.asked = {oid: data}, []
@@ -454,14 +454,14 @@ def test_a_busy_server_is_asked_again_when_it_says(new_person: NewPerson) -> Non
 
 
 def prune(person: Person, work: Path) -> Done:
-    """Removes what no branch needs, where the server says that it has it."""
+    """Prunes the objects that no branch needs and that the server reports having."""
     for key in ("fetchrecentrefsdays", "fetchrecentcommitsdays", "pruneoffsetdays"):
         person.git("config", f"lfs.{key}", "0", cwd=work)
     return person.try_git("lfs", "prune", "--verify-remote", cwd=work)
 
 
 @requires_git_lfs
-def test_the_server_vouches_only_for_what_it_has(new_person: NewPerson) -> None:
+def test_the_server_confirms_only_objects_that_it_has(new_person: NewPerson) -> None:
     """`git lfs prune --verify-remote` trusts the server's answer, and deletes the last copy."""
     node, ann, bob = new_person("node"), new_person("ann"), new_person("bob")
     published, data = (
@@ -486,7 +486,7 @@ def test_the_server_vouches_only_for_what_it_has(new_person: NewPerson) -> None:
     assert ask(server, "/verify", lost)[0] == 404
     assert "missing on remote" in prune(ann, work).err
     assert objects_in(work / ".git") == {oid_of(each) for each in data.values()}
-    # Pushed again it is there again, and may go here.
+    # After another push the server has the object again, so it may be pruned here.
     ann.git("lfs", "push", "--all", "origin", cwd=work)
     assert ask(server, "/verify", lost)[0] == 200
     assert prune(ann, work).code == 0
@@ -519,7 +519,7 @@ def test_the_last_copy_is_not_pruned(new_person: NewPerson) -> None:
 
 @requires_git_lfs
 def test_a_home_that_lost_an_object_gets_it_again(new_person: NewPerson) -> None:
-    """Also one whose owner had published the same file: a push is kept apart from it."""
+    """The home's owner has published the same file. The pushed object is stored separately from it."""
     node, ann = new_person("node"), new_person("ann").install()
     published, data = node.directory / "own.bin", content(3, 300_000)
     published.write_bytes(data)

@@ -1,4 +1,4 @@
-"""Setting git-lfs up, and what it says where that is wrong."""
+"""The setup of git-lfs, and the messages for a wrong setup."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_a_server_that_only_ssh_names_stays_the_server(new_person: NewPerson, is
 
 
 @requires_git_lfs
-def test_doctor_finds_what_git_lfs_would_call_eof(new_person: NewPerson) -> None:
+def test_doctor_finds_setups_for_which_git_lfs_reports_only_eof(new_person: NewPerson) -> None:
     ann = new_person("ann")
 
     def findings(cwd: Path) -> dict[str, tuple[str, str]]:
@@ -171,8 +171,8 @@ def test_doctor_finds_what_git_lfs_would_call_eof(new_person: NewPerson) -> None
 
 
 @requires_git_lfs
-def test_git_goes_on_when_megalfs_is_removed(new_person: NewPerson, tmp_path: Path) -> None:
-    """As `pip uninstall` leaves it: its node ends, git says once what happened, and then does without."""
+def test_git_keeps_working_after_megalfs_is_removed(new_person: NewPerson, tmp_path: Path) -> None:
+    """As after `pip uninstall`: the node stops, git reports the removal once, and then works without megalfs."""
     program, ann = tmp_path / "program", new_person("ann")
     shutil.copytree(REPOSITORY / "megalfs", program / "megalfs")
     ann.environ |= {"PYTHONPATH": f"{program}:{REPOSITORY}", "PATH": "/usr/local/bin:/usr/bin:/bin"}
@@ -198,7 +198,7 @@ def test_git_goes_on_when_megalfs_is_removed(new_person: NewPerson, tmp_path: Pa
 
 @contextmanager
 def recorder(location: str | None = None) -> Iterator[tuple[str, list[bytes]]]:
-    """An HTTP server that has nothing, or redirects; and what each connection said first."""
+    """Runs an HTTP server that answers 404 or redirects, and records the first bytes of each connection."""
     seen: list[bytes] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -219,7 +219,7 @@ def recorder(location: str | None = None) -> Iterator[tuple[str, list[bytes]]]:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
-    unmark = reach.listening(server.server_address[1])  # as a node of this user, whom others may name
+    unmark = reach.listening(server.server_address[1])  # like a node of this user, which peers may name
     try:
         yield f"127.0.0.1:{server.server_address[1]}", seen
     finally:
@@ -230,7 +230,7 @@ def recorder(location: str | None = None) -> Iterator[tuple[str, list[bytes]]]:
 
 
 @requires_git_lfs
-def test_peers_of_a_repository_are_asked_as_strangers(new_person: NewPerson) -> None:
+def test_peers_named_by_a_repository_are_untrusted(new_person: NewPerson) -> None:
     """A server that does not prove to be a node learns nothing, not even our key, and cannot redirect us."""
     with recorder() as (inside, asked_inside), recorder(f"http://{inside}/secret") as (outside, asked):
         ann = new_person("ann").install()
@@ -247,7 +247,7 @@ def test_peers_of_a_repository_are_asked_as_strangers(new_person: NewPerson) -> 
 
 
 @requires_git_lfs
-def test_a_storage_that_cannot_be_written_is_said_in_words(new_person: NewPerson) -> None:
+def test_an_unwritable_storage_is_reported(new_person: NewPerson) -> None:
     """A full disk, or another user's repository. git-lfs reports only `EOF` when an agent exits."""
     ann = new_person("ann").install()
     work = ann.new_repository()
@@ -266,7 +266,7 @@ def test_a_storage_that_cannot_be_written_is_said_in_words(new_person: NewPerson
 
 
 @requires_git_lfs
-def test_a_node_that_a_wrong_setting_keeps_from_starting(new_person: NewPerson) -> None:
+def test_a_setting_that_prevents_the_nodes_start_is_reported(new_person: NewPerson) -> None:
     ann = new_person("ann").install()
     work = ann.new_repository()
     ann.commit(work, {"a.bin": content(1, 10_000)})

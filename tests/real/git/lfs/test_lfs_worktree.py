@@ -62,7 +62,7 @@ def test_pull_does_what_git_lfs_pull_does(new_person: NewPerson) -> None:
     assert (clone / "a.bin").read_bytes() == FILES["a.bin"]
 
 
-def test_only_what_is_included(new_person: NewPerson) -> None:
+def test_pull_obeys_include_and_exclude(new_person: NewPerson) -> None:
     _, bob, clone = pushed(new_person)
     bob.ok("pull", ".", "--include", "data", "--exclude", "*/run.*", cwd=clone)
     assert (clone / "data/b.bin").read_bytes() == FILES["data/b.bin"]
@@ -75,7 +75,7 @@ def test_only_what_is_included(new_person: NewPerson) -> None:
     assert (clone / "data/run.bin").read_bytes() == FILES["data/run.bin"]
 
 
-def test_what_git_lfs_has_is_not_fetched(new_person: NewPerson) -> None:
+def test_objects_in_the_lfs_storage_are_not_fetched(new_person: NewPerson) -> None:
     ann, bob, clone = pushed(new_person)
     bob.git("lfs", "fetch", cwd=clone)
     bob.kill_node()
@@ -86,8 +86,8 @@ def test_what_git_lfs_has_is_not_fetched(new_person: NewPerson) -> None:
     assert bob.git(*NO_FILTER, "status", "--porcelain", cwd=clone) == ""
 
 
-def test_some_that_nobody_has_and_some_that_the_index_does_not_know(new_person: NewPerson) -> None:
-    """Two files of one object; one that the index knows under another object; one that nobody has."""
+def test_pull_with_unavailable_objects_and_pointers_that_differ_from_the_index(new_person: NewPerson) -> None:
+    """Two files share an object, one of them has another object in the index, and a third has no source."""
     _, bob, clone = pushed(new_person)
     (clone / "a.bin").write_bytes((clone / "data/b.bin").read_bytes())
     lost = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'ab' * 32}\nsize 9\n".encode()
@@ -100,8 +100,8 @@ def test_some_that_nobody_has_and_some_that_the_index_does_not_know(new_person: 
     assert sorted(status) == [" M a.bin", "?? data/lost.bin"]
 
 
-def test_prune_removes_only_what_others_show(new_person: NewPerson) -> None:
-    """`git lfs prune --verify-remote` would have removed both without asking anybody."""
+def test_prune_removes_only_objects_that_peers_prove_to_have(new_person: NewPerson) -> None:
+    """`git lfs prune --verify-remote` would have removed both without asking any peer."""
     ann, bob, clone = pushed(new_person)
     work = ann.directory / "work"
     bob.git("lfs", "pull", "--include", "a.bin", cwd=clone)
@@ -161,7 +161,7 @@ def test_an_index_of_every_kind(new_person: NewPerson, version: int, object_form
         refresh(work / ".git/index", files, oid_bytes=20)
 
 
-def test_an_index_is_younger_than_its_entries(tmp_path: Path) -> None:
+def test_an_index_is_newer_than_its_entries(tmp_path: Path) -> None:
     """git rereads files from the same second as the index. On a file system's clock that second ends late."""
     index = tmp_path / "index"
     index.touch()
@@ -169,14 +169,14 @@ def test_an_index_is_younger_than_its_entries(tmp_path: Path) -> None:
     with index.open("r+b") as file:
         outlive(file.fileno(), second)
         assert int(index.stat().st_mtime) == second + 1
-        outlive(file.fileno(), second + 1000)  # a file from the future is nothing to wait for
+        outlive(file.fileno(), second + 1000)  # a time far in the future is not waited for
     assert int(index.stat().st_mtime) == second + 1
 
 
 @pytest.mark.parametrize(
     "content", [b"", b"DIRC", b"PACK" + bytes(8), b"DIRC" + bytes([0, 0, 0, 2, 0, 0, 0, 9]) + bytes(70)]
 )
-def test_what_is_no_index_is_refused(content: bytes) -> None:
+def test_an_invalid_index_is_refused(content: bytes) -> None:
     with pytest.raises(StoreError):
         with_stats(content, {}, oid_bytes=20)
 

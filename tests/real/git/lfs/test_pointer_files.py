@@ -43,7 +43,7 @@ POINTER = f"{VERSION}\n{OID}\n{SIZE}\n"
         [VERSION, "<<<<<<< HEAD", OID, "=======", OID, ">>>>>>> topic", SIZE],
     ],
 )
-def test_pointers_are_those_of_git_lfs(lines: list[str], tmp_path: Path) -> None:
+def test_pointers_are_parsed_as_git_lfs_parses_them(lines: list[str], tmp_path: Path) -> None:
     for end in ("\n", "\r\n", "\r"):
         text = end.join(lines).encode()
         checked = subprocess.run(
@@ -72,7 +72,7 @@ def pointers_for(ann: Person, files: dict[str, bytes], **settings: str) -> Path:
     return work
 
 
-def test_each_pointer_is_replaced_or_named(ann: Person) -> None:
+def test_each_pointer_is_replaced_or_reported(ann: Person) -> None:
     crlf = POINTER.replace("\n", "\r\n").encode()
     work = pointers_for(
         ann, {"a.bin": DATA, "crlf.bin": crlf, "locked é.bin": DATA, "example.txt": POINTER.encode()}

@@ -22,7 +22,7 @@ print([eval(line) for line in sys.stdin])
 """
 
 
-def test_the_package_has_what_the_source_compiles_to() -> None:
+def test_the_packaged_contract_matches_its_source() -> None:
     directory = REPOSITORY / "megalfs" / "git" / "mango"
     command = [need(ETHEREUM_TOOLS) / "vyper", "--no-bytecode-metadata", "-f", "bytecode,abi", "mango.vy"]
     code, abi = subprocess.check_output(command, cwd=directory, text=True).splitlines()

@@ -147,7 +147,7 @@ def test_issues_patches_and_merges_of_others(
     )
     patch = bob.ok("cd tiny; megalfs patch open -m fix").out[:7]
     wait_for(lambda: synapse.notices(room), patch)
-    wait_until(lambda: ann.run(f"cd tiny; megalfs patch merge {patch}").code == 0, "the commits have come")
+    wait_until(lambda: ann.run(f"cd tiny; megalfs patch merge {patch}").code == 0, "the commits have arrived")
     wait_for(lambda: synapse.notices(room), "merged")
     ann.ok(f"cd tiny; megalfs issue close {issue}")
     assert wait_for(lambda: synapse.notices(room), "closed") == [

@@ -64,7 +64,7 @@ def test_items_and_announcements(lan: Lan, dht: RealDht) -> None:
     assert run_on(lan["carol"], read(run_on(lan["bob"], read_and_store_again()))) == {card}
 
 
-def test_a_key_is_enough(lan: Lan, dht: RealDht) -> None:
+def test_a_key_is_enough_to_find_and_clone_a_repository(lan: Lan, dht: RealDht) -> None:
     """Publish, find, clone and fork; then the owner leaves, and then the start node."""
     ann = user(lan["ann"], dht, MEGALFS_ALIAS="Ann", MEGALFS_EMAIL="ann@example.org")
     bob, carol, dave = (user(lan[name], dht) for name in ("bob", "carol", "dave"))
@@ -109,7 +109,7 @@ def test_a_key_is_enough(lan: Lan, dht: RealDht) -> None:
     assert "is away" in carol.ok(f"git clone p2p://{key.peer_id}/tiny again").err
 
 
-def test_a_push_updates_the_card_and_nothing_private_is_named(lan: Lan, dht: RealDht) -> None:
+def test_a_push_updates_the_card_and_nothing_private_is_published(lan: Lan, dht: RealDht) -> None:
     ann = user(lan["ann"], dht)
     first, hidden = repository(ann), [repository(ann, "secret"), repository(ann, "unlisted")]
     with capture(dht.machine) as packets:

@@ -1,4 +1,4 @@
-"""What nodes copy of any repository, with each git that is tested: the tests of tests/git/repos once more."""
+"""Repeats tests/git/repos/test_any_repository.py with each tested version of git."""
 
 from __future__ import annotations
 

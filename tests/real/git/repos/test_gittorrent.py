@@ -22,7 +22,7 @@ def test_objects_come_from_peers(lan: Lan, dht: RealDht) -> None:
     ann, bob, carol = (user(lan[name], dht, **server.environ) for name in ("ann", "bob", "carol"))
     for machine, git in zip((bob, carol), GITS.values(), strict=True):
         machine.environ["PATH"] = os.pathsep.join([str(need(git)), commands_path()])
-    # A git that records what clients say to Bob's node.
+    # A git that records what clients send to Bob's node.
     spy = bob.home / "bin" / "git"
     spy.parent.mkdir()
     git = need(GITS["oldest"]) / "git"
@@ -42,7 +42,7 @@ def test_objects_come_from_peers(lan: Lan, dht: RealDht) -> None:
     assert f"came from {key_of(bob)}" in carol.ok(f"git clone {URL} && git -C recursers fsck").err
     assert server.sent_bytes() == 0
 
-    # A fetch names to the peer what came from the remote, and no unpublished commit.
+    # A fetch tells the peer only of commits from the remote, never of an unpublished one.
     old, secret = carol.ok(
         "cd recursers && git commit -qm secret --allow-empty && git rev-parse HEAD^ HEAD"
     ).out.split()

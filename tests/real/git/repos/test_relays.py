@@ -22,7 +22,7 @@ def ann(tmp_path: Path) -> Iterator[P2pNode]:
     ann.close()
 
 
-def test_issues_on_a_relay_of_others(ann: P2pNode, relay: Relay) -> None:
+def test_issues_sync_with_a_third_party_relay(ann: P2pNode, relay: Relay) -> None:
     work = ann.repository()
     ann.share(work)
     ann.start()
@@ -66,8 +66,8 @@ def test_issues_on_a_relay_of_others(ann: P2pNode, relay: Relay) -> None:
     assert len(relay.events()) == len(wanted) + 3
 
 
-def test_who_reads_a_relay_hears_of_new_commits_there(ann: P2pNode, relay: Relay, tmp_path: Path) -> None:
-    """Bob's node has cloned, and hears of Ann's from nobody else."""
+def test_a_node_learns_of_new_commits_from_a_relay(ann: P2pNode, relay: Relay, tmp_path: Path) -> None:
+    """Bob has cloned, and the relay is his only source of news about Ann's commits."""
     work = ann.repository()
     ann.share(work)
     ann.start()
@@ -77,19 +77,19 @@ def test_who_reads_a_relay_hears_of_new_commits_there(ann: P2pNode, relay: Relay
     bob.until("tiny", here=True, seq=1)
     ann.commit(work, "new.txt", "new\n")
     ann.until("tiny", seq=2)
-    for who, where in ((ann, work), (bob, bob.directory / "tiny")):
-        who.megalfs.ok("repo", "relay", "add", relay.url, "--kind-111", cwd=where)
+    for node, where in ((ann, work), (bob, bob.directory / "tiny")):
+        node.megalfs.ok("repo", "relay", "add", relay.url, "--kind-111", cwd=where)
     bob.until("tiny", here=True, seq=2)
     bob.close()
 
 
 def test_patches_of_other_programs(ann: P2pNode, relay: Relay) -> None:
-    """As ngit writes them: mails whose tags say what makes the same commits, and commits that lie on a server."""
+    """Patches as ngit writes them: mails with the tags needed to reproduce the same commits."""
     work = ann.repository()
     ann.share(work)
     ann.start()
     ann.megalfs.ok("repo", "relay", "add", relay.url, cwd=work)
-    wait_until(lambda: len(relay.events()) == 2, "its place on Nostr")
+    wait_until(lambda: len(relay.events()) == 2, "the repository is announced on Nostr")
     place = ["a", f"30617:{relay.events()[0]['pubkey']}:tiny"]
     ann.git("clone", "-q", work, "theirs")
     theirs, base = ann.directory / "theirs", ann.head(work)
@@ -110,14 +110,14 @@ def test_patches_of_other_programs(ann: P2pNode, relay: Relay) -> None:
     def refs() -> str:
         return ann.git("for-each-ref", "--format=%(objectname) %(refname)", "refs/patches", cwd=work).out
 
-    wait_until(lambda: refs() == f"{tips[1]} refs/patches/{first[:7]}\n", "the same commits as over there")
+    wait_until(lambda: refs() == f"{tips[1]} refs/patches/{first[:7]}\n", "the author's commit ids")
     (record,) = ann.megalfs.ok("patch", "--json", cwd=work).records
     assert (record["subject"], record["tip"], record["base"]) == ("change fix.txt", tips[1], base)
     assert ann.megalfs.ok("patch", "merge", first[:7], cwd=work).out.startswith(f"{first[:7]} merged")
     assert ann.head(work) == tips[1]
 
 
-def test_commits_that_lie_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path) -> None:
+def test_a_patch_whose_commits_are_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path) -> None:
     """Bob offers a commit that he pushed to a server. The location is only his claim; the commit is signed."""
     work = ann.repository()
     ann.share(work)
@@ -128,7 +128,7 @@ def test_commits_that_lie_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path
     bob.start()
     ann.start("--bootstrap-node", bob.bootstrap)
     ann.megalfs.ok("repo", "relay", "add", relay.url, cwd=work)
-    wait_until(lambda: len(relay.events()) == 2, "its place on Nostr")
+    wait_until(lambda: len(relay.events()) == 2, "the repository is announced on Nostr")
     place = ["a", f"30617:{relay.events()[0]['pubkey']}:tiny"]
     assert bob.running is not None
     clone = ["clone", "ext::touch evil", f"https://{bob.running.address}/tiny.git"]
@@ -139,7 +139,7 @@ def test_commits_that_lie_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path
     assert ann.head(work) == tip, done.err
 
     # The first commit shows that his repository is a fork of hers, so she gets the reports made there.
-    wait_until(lambda: len(ann.megalfs.ok("repo", "list", "--json").records) == 2, "Ann's node knows his")
+    wait_until(lambda: len(ann.megalfs.ok("repo", "list", "--json").records) == 2, "the fork is known")
     fork = ["u", f"p2p://{bob.key}/pack/tiny.git"]
     relay.write(
         111, "", ["k", "tiny"], ["t", "fork"], ["a", "issue"], fork, ["c", tip[:7]], ["i", "In a fork"]

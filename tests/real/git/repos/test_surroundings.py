@@ -64,7 +64,7 @@ def test_an_old_history_can_be_pushed(ann: P2pNode, bob: P2pNode) -> None:
     assert ann.head(shared, "old") == bob.head(work, "old")
 
 
-def test_a_copied_key_is_named(tmp_path: Path) -> None:
+def test_a_copied_key_is_reported(tmp_path: Path) -> None:
     with closing(P2pNode(tmp_path / "old")) as old, closing(P2pNode(tmp_path / "new")) as new:
         shutil.copytree(old.megalfs.root, new.megalfs.root, dirs_exist_ok=True)
         old.start().share(old.repository())
@@ -90,7 +90,7 @@ def test_12000_tags_are_copied(tmp_path: Path) -> None:
 
 
 @requires_git_lfs
-def test_a_new_tracker_hears_of_older_files(new_person: Callable[..., Person]) -> None:
+def test_older_files_are_announced_to_a_new_tracker(new_person: Callable[..., Person]) -> None:
     old, new = (new_person(name).serve("tracker") for name in ("old", "new"))
     ann, bob, data = new_person("ann").install(), new_person("bob").install(), content(1, 20_000)
     work = ann.new_repository(tracker=f"http://{old.address}")
@@ -107,7 +107,7 @@ def test_a_new_tracker_hears_of_older_files(new_person: Callable[..., Person]) -
     assert (bob.directory / "clone/a.bin").read_bytes() == data
 
 
-def test_a_git_that_is_too_old_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_git_that_is_too_old_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """conda-forge has no git 2.30, so a script reports that version."""
     script = tmp_path / "git"
     script.write_text(
