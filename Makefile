@@ -1,4 +1,4 @@
-# What people and CI run. Every target makes what it needs: the first one builds .venv, which takes a minute.
+# Targets for developers and CI. Every target builds what it needs: the first one builds .venv, which takes a minute.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -47,12 +47,12 @@ $(DEPS): pyproject.toml setup.py
 # pip built the kernels only. This takes a minute, as it does after every change of the scheduler.
 $(READY): $(DEPS) $(COMPILED)
 	@echo "megalfs: compiling the kernels and the scheduler"
-	@rm -f megalfs/core/*.so megalfs/core/swarm/*.so  # one that is not built again would hide its source
+	@rm -f megalfs/core/*.so megalfs/core/swarm/*.so  # a stale module would hide its source
 	@$(BIN)/python setup.py --quiet build_ext --inplace
 	@for each in megalfs/core/*.so megalfs/core/swarm/*.so; do [ ! -e "$$each" ] || touch "$$each"; done  # newer than their sources: see conftest.py
 	@touch $@
 
-# megalfs is there already, so that pip installs only what the extra names.
+# megalfs is installed already, so pip installs only the extra's packages.
 $(RIVALS): $(DEPS)
 	@echo "megalfs: installing the rivals that benches run"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check 'megalfs[bench]' \
@@ -62,14 +62,14 @@ $(RIVALS): $(DEPS)
 demo: $(or $(wildcard $(READY)),$(BASE))  ## a real model published, seeded by several nodes, pulled from all of them at once
 	@$(BIN)/python scripts/demo.py
 
-test: $(DEPS)  ## everything; TEST=path::name for some of it
+test: $(DEPS)  ## the test suite; TEST=path::name runs a part of it
 	@scripts/install-test-tools & $(MAKE) -s $(READY) && wait  # one mostly unpacks, the other compiles one file
 	$(BIN)/python -m pytest -q -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder $(TEST)
 
-test-real: $(READY)  ## beside real servers and other programs, old and new, which are fetched once; TEST= as for test
+test-real: $(READY)  ## tests against real servers and programs, old and new, which are fetched once; TEST= as for test
 	$(BIN)/python -m pytest -q -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder $(or $(TEST),tests/real)
 
-test-long: soak sim fuzz  ## what takes longer than `make test` may: hours
+test-long: soak sim fuzz  ## tests that are too slow for `make test`; takes hours
 	$(BIN)/python -m pytest -q -m long -o norecursedirs='.*'  # those of tests/real too
 
 check: $(READY)  ## format, lint, types, layers
@@ -78,11 +78,11 @@ check: $(READY)  ## format, lint, types, layers
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/test_layers.py
 
-format: $(READY)  ## rewrite what `check` would complain about, where a tool can
+format: $(READY)  ## format the code, and apply the linter's automatic fixes
 	$(BIN)/ruff format $(CHECKED)
 	$(BIN)/ruff check --fix $(CHECKED)
 
-wheels: $(DEPS)  ## dist/: a wheel for each Python that is here, tried in an environment of its own
+wheels: $(DEPS)  ## dist/: a wheel for each installed Python, tested in its own environment
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check 'megalfs[release]'
 	@scripts/wheels $(VENV)
 
@@ -97,7 +97,7 @@ bench: $(READY) $(RIVALS)  ## kernels, publish and pull beside their rivals: the
 	$(BIN)/python bench/bench_scheduler.py
 	$(BIN)/python bench/bench_memory.py
 
-bench-swarm: $(READY) $(RIVALS)  ## many receivers on shaped links, against what theory allows; needs root
+bench-swarm: $(READY) $(RIVALS)  ## many receivers on shaped links, compared with the theoretical limit; needs root
 	$(BIN)/python bench/bench_swarm.py
 	$(BIN)/python bench/bench_hub.py
 	$(BIN)/python bench/bench_growth.py
@@ -117,7 +117,7 @@ fuzz: $(READY)  ## every parser on random input, FUZZ_SECONDS each
 sanitize: $(READY)  ## the kernels' tests under ASan and UBSan, in a build of their own
 	PYTHON=$(BIN)/python sh tests/sanitize.sh
 
-clean:  ## what was built; .venv and .cache stay
+clean:  ## remove build products; .venv and .cache stay
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find megalfs megalfs_ext -name '*.so' -delete; rm -f $(READY) $(BASE)
 	find megalfs megalfs_ext tests bench scripts -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -665,5 +665,5 @@ const char *weights_decode(const weights_kernel *kernel, slice encoded, const ui
                                 rest < WEIGHTS_BLOCK ? rest : WEIGHTS_BLOCK, &room);
     }
     free(room.memory);
-    return !is_right ? "no encoded weights" : from.at != from.end ? "bytes behind the encoded weights" : NULL;
+    return !is_right ? "invalid encoded weights" : from.at != from.end ? "extra bytes after the encoded weights" : NULL;
 }

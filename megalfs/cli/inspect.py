@@ -307,7 +307,7 @@ def _verify(context: Context) -> int:
         more = f", nor do {len(bad) - 1} others" if len(bad) > 1 else ""
         raise IntegrityError(
             f"{bad[0]!r} no longer holds what was published{more}",
-            hint="they are not served; pull fetches the blob again, publish takes up the new bytes",
+            hint="they are not served; pull fetches the blob again, publish offers the new bytes",
         )
     return 0
 

@@ -206,9 +206,7 @@ def _prune(context: Context) -> int:
     )
     ui.note(f"{'would remove' if args.dry_run else 'removed'} {what}, {freed}")
     if removed:
-        ui.note(
-            f"each was shown by others in up to {CHUNKS_SHOWN} chunks drawn by lot, not read there as a whole"
-        )
+        ui.note(f"each copy elsewhere was checked by up to {CHUNKS_SHOWN} random chunks, not read in full")
     return 0
 
 

@@ -422,7 +422,7 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
             context.ui.note(f"{key} was not listed for {repo.name}" + ("" if listed else ", which is public"))
     if is_added or keys != writers:
         count = "1 key" if len(keys) == 1 else f"{len(keys)} keys"
-        context.ui.note(f"{count} beside the owner may push to {repo.name}")
+        context.ui.note(f"{count} besides the owner may push to {repo.name}")
     return 0
 
 
@@ -493,7 +493,7 @@ def _log(context: Context) -> int:
         else:
             context.ui.result(push_line(push, aliases))
     if not pushes:
-        context.ui.note(f"nobody has pushed to {repo.name} through this node")
+        context.ui.note(f"there were no pushes to {repo.name} through this node")
     return 0
 
 
@@ -517,7 +517,7 @@ def _clone(context: Context) -> int:
         context.ui.note(f"cloned {repo.name} at state {seq}")
         if count := _count_pointers(output):
             context.ui.note(
-                f"{count} large {'file is' if count == 1 else 'files are'} still to come: megalfs pull {output}"
+                f"{count} large {'file is' if count == 1 else 'files are'} still missing: megalfs pull {output}"
             )
     return 0
 

@@ -135,7 +135,7 @@ class Ui:
 
     def error(self, error: MegalfsError) -> None:
         """Prints an error, and its hint on a second line. With `--json` it also prints a JSON object."""
-        kept = f"; {size_text(error.bytes_kept)} are kept, the same command goes on from there"
+        kept = f"; {size_text(error.bytes_kept)} are kept, the same command resumes from there"
         self._message(f"{error}{kept if error.bytes_kept else ''}", "error")
         if error.hint and not self.is_quiet:
             self._message(f"hint: {error.hint}")

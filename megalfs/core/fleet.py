@@ -230,7 +230,7 @@ def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
     for each in seen:
         state, disk = each.state, each.state.disk
         if each.seen_s >= SILENT_S:
-            text = f"not heard of for {each.seen_s / 60:.0f} min"
+            text = f"no report for {each.seen_s / 60:.0f} min"
             hint = f"is it up? systemctl status megalfs; if it is gone for good: megalfs fleet --forget {state.name}"
             found.append(FleetFinding("bad", state.name, "", text, hint))
             continue

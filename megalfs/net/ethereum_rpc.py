@@ -80,7 +80,7 @@ class EthereumNode:
         while (receipt := self._receipt(name)) is None:
             if time.monotonic() > deadline_s:
                 raise TemporaryError(
-                    f"the transaction {name} is in no block after {wait_s:.0f} s",
+                    f"the transaction {name} was not mined within {wait_s:.0f} s",
                     hint="it may still be mined: look it up before you try again",
                 )
             time.sleep(pause_s)

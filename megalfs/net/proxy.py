@@ -53,7 +53,7 @@ class Proxy(Struct, frozen=True):
                 is_tls = found.scheme == "https"
                 return cls(found.hostname, port, f"{variable}_proxy", _login(found), is_tls)
         raise UsageError(
-            f"{variable}_proxy names {found.scheme}://{found.netloc.rpartition('@')[2]}, which is no HTTP proxy",
+            f"{variable}_proxy names {found.scheme}://{found.netloc.rpartition('@')[2]}, which is not an HTTP proxy",
             hint=f"unset it, or add {parts.hostname} to no_proxy",
         )
 

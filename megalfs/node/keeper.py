@@ -106,7 +106,7 @@ class _Fetch(Struct):
             self.task.get_loop().call_soon(self.task.cancel)
 
     def taken(self) -> int:
-        """Bytes that have come and are on the disk now."""
+        """The received bytes that are on the disk now."""
         return self.pulls.snapshot().bytes_fetched
 
 
@@ -383,7 +383,7 @@ class Keeper:
 
     async def _arrange(self) -> None:
         """Makes a plan from the subscriptions and the local versions, and carries it out."""
-        now = time.time()  # noqa: TID251 - compared with dates of publishers and of wishes
+        now = time.time()  # noqa: TID251 - compared with dates of publishers and of subscriptions
         before = self._notes.subscriptions, self._notes.versions
         newest = self._follower.newest
         self._notes.subscriptions = settle(self._notes.subscriptions, newest, now=now)
@@ -630,7 +630,7 @@ class Keeper:
             if isinstance(error, SpaceError):  # there may be room now
                 del self._failures[path]
                 self._wake.set()
-        text = f"{version.name}: the version {version.oid[:12]} went"
+        text = f"{version.name}: the version {version.oid[:12]} was removed"
         tell("dropped", text, name=version.name, oid=version.oid[:12])
         return True
 

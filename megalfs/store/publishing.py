@@ -199,7 +199,7 @@ def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -
     elif not audience.readers and audience.is_closed(entry.oid):
         yield f"{entry.path} was pulled as private, or is part of something private; --reader all opens it to everybody"
     for path in audience.still_open[:SHOWN_MAX]:
-        yield f"everybody still gets {path}, which is in {entry.path} too"
+        yield f"{path} stays public, although it is in {entry.path} too"
 
 
 def publish_link(

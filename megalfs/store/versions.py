@@ -160,7 +160,7 @@ def _leads_to(link: Path) -> str | None:
     if link.is_symlink() and VERSIONS in Path(target := link.readlink()).parts:
         return str(target)
     raise PolicyError(
-        f"{str(link)!r} is there, and is not ours", hint="move it away, or choose another keep_dir"
+        f"{str(link)!r} exists, and is not a megalfs link", hint="move it away, or choose another keep_dir"
     )
 
 

@@ -575,7 +575,7 @@ def test_pull_ends_on_a_signal(new_node: NewNode, model: Path, number: signal.Si
     assert done.code == code
     word = "terminated" if code == 143 else "interrupted"
     assert re.fullmatch(
-        rf"megalfs: {word}; \S+ KiB are kept, the same command goes on from there\n", done.err
+        rf"megalfs: {word}; \S+ KiB are kept, the same command resumes from there\n", done.err
     )
     assert not (leecher.directory / "model.bin").exists()
 

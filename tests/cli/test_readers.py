@@ -60,7 +60,7 @@ def test_a_private_directory_does_not_restrict_files_that_are_public_elsewhere(n
     serve(owner)
     shown = owner.ok("publish", "open", "--json").records[0]["link"]
     said = owner.ok("publish", "private", "--reader", key_of(reader), "--json")
-    assert "everybody still gets" in said.err
+    assert "stays public, although it is in" in said.err
     hidden = said.records[0]["link"]
     stranger.ok("pull", shown)
     assert stranger.run("pull", hidden).code == 3

@@ -35,7 +35,7 @@ def test_findings_list_the_machines_that_need_attention() -> None:
         fleet.put(NodeKey(bytes([number]) * 32), each, now=0.0 if each.name == "dead" else 300.0)
     seen = fleet.seen(now=301.0)
     found = {each.node: (each.level, each.text) for each in findings(seen)}
-    assert found["dead"] == ("bad", "not heard of for 5 min")
+    assert found["dead"] == ("bad", "no report for 5 min")
     assert found["broken"] == ("bad", "no space")
     assert found["slow"][0] == found["full"][0] == "slow"
     assert found["expired"] == ("slow", "the name has expired"), "the local version stays"

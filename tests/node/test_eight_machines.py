@@ -83,5 +83,5 @@ def test_fleet_reports_a_silent_and_a_slow_machine(lan: Lan) -> None:
     if shutil.which("chromium"):
         browser = "chromium --headless --no-sandbox --disable-gpu --virtual-time-budget=3000 --dump-dom"
         page = head.ok(f"{browser} http://localhost:7427/").out
-        assert "not heard of for" in page
+        assert "no report for" in page
         assert "MB/s, the others get" in page

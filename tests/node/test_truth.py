@@ -45,10 +45,10 @@ def test_a_foreign_directory_at_a_names_path_is_reported(tmp_path: Path) -> None
             async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
                 await until(lambda: states(gpu.keeping()) == {"m": "failed"})
                 (kept,) = gpu.keeping().kept
-                assert "is not ours" in kept.why
+                assert "is not a megalfs link" in kept.why
                 ready = await get(gpu, "/readyz?name=m")
-                assert (ready.status, b"is not ours" in ready.body) == (503, True)
-                await until(lambda: "is not ours" in str(gpu.services[1]._last))
+                assert (ready.status, b"is not a megalfs link" in ready.body) == (503, True)
+                await until(lambda: "is not a megalfs link" in str(gpu.services[1]._last))
                 fleet = (await get(gpu, "/v1/fleet")).json()
                 assert fleet["nodes"][0]["kept"][0]["state"] == "failed"
                 assert 'keep_stale_seconds{name="m"} 0' not in (await get(gpu, "/metrics")).body.decode()

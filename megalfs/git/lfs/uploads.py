@@ -141,7 +141,7 @@ class LfsUploads:
         if push.alone_files:
             what = f"{push.alone_files} of {push.files} objects ({push.alone_bytes} bytes)"
             notes.append(
-                f"nobody else has {what} of this push yet; this machine's node serves them from "
+                f"no other machine has {what} of this push yet; this machine's node serves them from "
                 f"{', '.join(map(str, self._node.own_addresses()))} until others have pulled"
             )
         return notes

@@ -304,7 +304,7 @@ def test_listed_keys_push_branches_tags_and_deletions(owner: P2pNode, member: P2
     assert shown[-1].endswith(f" refs/heads/topic deleted, was {head[:10]} by {member.key}")
     listed = owner.megalfs.ok("repo", "list").out
     assert listed.count(f"  last push {pushes[-1]['time']} to refs/heads/topic by {member.key}\n") == 1
-    assert "nobody has pushed to tiny" in owner.megalfs.ok("repo", "log", "--repo-id", "tiny").err
+    assert "there were no pushes to tiny" in owner.megalfs.ok("repo", "log", "--repo-id", "tiny").err
     # A refused push is not logged.
     refused = member.git("push", "origin", "HEAD:refs/hidden/x", cwd=target, ok=False)
     assert refused.code != 0

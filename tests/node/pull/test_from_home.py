@@ -14,8 +14,8 @@ LARGE_BYTES = 3_000_000
 SMALL = "a line that nobody else reads"
 
 
-def test_what_one_home_serves_others_pull_and_pass_on(lan: Lan) -> None:
-    """Two of them are of the tracker's cluster, for which it relays unasked; the third is a stranger."""
+def test_machines_behind_nat_pull_and_serve_through_a_relay(lan: Lan) -> None:
+    """Two machines are in the tracker's cluster, so it relays for them by default. The third is a stranger."""
     hub = lan["hub"]
     ann, bob, eve = (
         behind_gateway(lan, name, number) for number, name in enumerate(("ann", "bob", "eve"), 1)

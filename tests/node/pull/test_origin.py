@@ -306,7 +306,7 @@ def test_a_proxy_is_named_when_it_refuses(scene: Scene) -> None:
         (
             {"ALL_PROXY": "socks5h://127.0.0.1:9"},
             2,
-            "all_proxy names socks5h://127.0.0.1:9, which is no HTTP proxy",
+            "all_proxy names socks5h://127.0.0.1:9, which is not an HTTP proxy",
         ),
     ):
         leecher = scene.stage.node("proxy", NO_PROXY="", **environ)

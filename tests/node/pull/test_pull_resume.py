@@ -152,7 +152,7 @@ def test_the_last_source_is_lost(scene: Scene, loss: str, code: int) -> None:
         model.unlink()
     error = error_of(pulling.wait(), code)
     assert error["bytes_kept"] >= 0.9 * verified(pulling)
-    assert "are kept, the same command goes on" in pulling.err
+    assert "are kept, the same command resumes" in pulling.err
     summary = pulled(node, scene.oid, *scene.quick)
     assert summary["bytes_fetched"] <= len(scene.content) - 0.9 * error["bytes_kept"]
     assert is_right(scene, node)

@@ -337,14 +337,14 @@ def test_a_push_reports_objects_that_no_other_machine_has(new_person: NewPerson)
     work = ann.new_repository()
     ann.commit(work, {"a.bin": content(8, 90_000), "b.bin": content(9, 10_000)})
     said = ann.git("push", "origin", "main", cwd=work)
-    assert "megalfs: nobody else has 2 of 2 objects (100000 bytes)" in said
+    assert "megalfs: no other machine has 2 of 2 objects (100000 bytes)" in said
     bob.environ["MEGALFS_PEERS"] = ann.address
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     ann.environ["MEGALFS_PEERS"] = bob.address
     ann.kill_node(signal.SIGTERM)
     ann.git("init", "-q", "--bare", ann.directory / "second.git")
     said = ann.git("push", ann.directory / "second.git", "main", cwd=work)
-    assert "nobody else" not in said
+    assert "no other machine" not in said
 
 
 def test_a_second_version_transfers_only_its_changes(new_person: NewPerson) -> None:

@@ -37,7 +37,7 @@ def test_from_behind_nat_only_missing_chunks_travel(new_person: NewPerson) -> No
     home = node.serve("node", "start")
     work, data = with_home(ann, home), content(1, 6_000_000)
     ann.commit(work, {"a.bin": data, "small.bin": data[:100]})
-    assert "nobody else" not in ann.git("push", "origin", "main", cwd=work)
+    assert "no other machine" not in ann.git("push", "origin", "main", cwd=work)
     assert received(node) == len(data)
     changed = data[:3_000_000] + b"an edit" + data[3_000_000:]
     ann.commit(work, {"a.bin": changed})

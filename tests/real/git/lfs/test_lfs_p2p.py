@@ -128,7 +128,7 @@ def test_a_push_delivers_the_objects_to_the_owner(new: New, tmp_path: Path, reac
     bob.commit(clone, FILES)
     said = bob.git("push", "origin", "main", cwd=clone)
     assert "Uploading LFS objects: 100%" in said
-    assert "nobody else has" not in said
+    assert "no other machine has" not in said
     assert f"pushed by {bob.key}" in said
     assert ("cannot be pulled from 127.0.0.1:1" in ann.node_running.err) is not reachable
     bob.kill_node()
@@ -175,7 +175,7 @@ def test_a_clone_serves_the_large_files_while_the_owner_is_offline(new: New) -> 
     wait_until(lambda: knows_both(carol), "Carol knows both nodes")
     ann.node_running.kill()
     assert (
-        "2 large files are still to come"
+        "2 large files are still missing"
         in carol.ok("repo", "clone", "--repo-id", "work", "--output", "one").err
     )
     carol.ok("pull", "one", "--no-share")

@@ -32,7 +32,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     data = content(1, 20_000_000)
     files = {"a.bin": data, "small.bin": data[:1000]}
     ann.commit(work, files)
-    assert "nobody else" not in ann.git("push", "origin", "main", cwd=work)
+    assert "no other machine" not in ann.git("push", "origin", "main", cwd=work)
     ann.kill_node()
     with urllib.request.urlopen(f"{s3}/models/team/{oid_of(data)}", timeout=10) as reply:
         assert reply.read() == data

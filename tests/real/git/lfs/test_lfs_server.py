@@ -208,7 +208,7 @@ def test_hybrid_mode_moves_only_chunks_that_the_server_lacks(new_person: NewPers
     ann, bob, eve = new_person("ann").install(), new_person("bob").install(), new_person("eve")
     work, data = repository(ann, server), content(6, 6_000_000)
     ann.commit(work, {"a.bin": data})
-    assert "nobody else" not in ann.git("push", "origin", "main", cwd=work)
+    assert "no other machine" not in ann.git("push", "origin", "main", cwd=work)
     before = received(node)
     assert before >= len(data) - 1
     changed = data[:3_000_000] + b"an edit" + data[3_000_000:]
@@ -239,7 +239,7 @@ def test_a_home_has_everything_when_git_push_returns(new_person: NewPerson) -> N
     assert "megalfs lfs token" in refused.err
     log_in(ann, server, token)
     said = ann.git("push", "origin", "main", cwd=work)
-    assert "nobody else" not in said
+    assert "no other machine" not in said
     ann.kill_node()
     shutil.rmtree(ann.root)
     bob.git("clone", "-q", ann.directory / "work.git", "clone")

@@ -129,7 +129,7 @@ def test_prune_removes_only_objects_that_peers_prove_to_have(new_person: NewPers
     assert objects_in(work / ".git") == held - {oid_of(FILES["a.bin"])}
     assert not (ann.root / "lfs" / oid_of(FILES["a.bin"])).exists()
     assert done.err.count("kept ") == 2
-    assert "chunks drawn by lot, not read there as a whole" in done.err
+    assert "random chunks, not read in full" in done.err
     assert ann.run("lfs", "prune", cwd=work).code == 2
 
 

@@ -385,5 +385,8 @@ def test_keys_and_a_chain_without_blocks(servers: Servers, new_user: Callable[..
     path.write_text("0" * 64)
     assert "not an Ethereum private key" in refused(ann, "megalfs mango address")
     node = EthereumNode(f"http://{servers.machine.address}:8545", {}, fee_wei_max=10**18, say=print)
-    with servers.not_mining(), pytest.raises(TemporaryError, match=r"transaction 0x\w{64} is in no block"):
+    with (
+        servers.not_mining(),
+        pytest.raises(TemporaryError, match=r"transaction 0x\w{64} was not mined within"),
+    ):
         inside(ann, lambda: node.transact(bytes.fromhex(secret), address, b"", wait_s=0))
