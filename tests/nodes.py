@@ -1,4 +1,4 @@
-"""Nodes in the test's own process: no interpreter is started, and a test may look at what they know."""
+"""Nodes in the test's own process. No interpreter is started, and a test can inspect their state."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def running(
 
 
 def place(node: PeerNode, host: str = "127.0.0.1") -> HostPort:
-    """Where it listens."""
+    """The node's listening address."""
     return HostPort(host, node.port)
 
 
@@ -53,13 +53,13 @@ def url(node: PeerNode, host: str = "127.0.0.1") -> str:
     return f"http://{place(node, host)}"
 
 
-def keeper(cache: Path) -> ServiceFactory:
+def keeper(cache: Path, hub: str = "") -> ServiceFactory:
     """A factory for the service that keeps names. The cache is the one that the Hub's clients use."""
-    return lambda node: Keeper(node, HubNames(node, HfAccess(hub=Hub("", "", {}), cache=HfCache(cache))))
+    return lambda node: Keeper(node, HubNames(node, HfAccess(hub=Hub(hub, "", {}), cache=HfCache(cache))))
 
 
 def publish(node: PeerNode, path: Path, content: bytes, *, name: str | None = None) -> PublishedLink:
-    """Writes a file and publishes it; where the path ends with a slash, a directory with that file."""
+    """Writes a file and publishes it. If `name` ends with a slash, publishes the file's directory."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
     return publish_link(

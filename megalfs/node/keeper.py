@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from megalfs.core.fleet import Trouble
 from megalfs.core.keep import (
+    HUB_NAMES,
     ID_DIGITS,
     Disk,
     Keeping,
@@ -142,6 +143,7 @@ class Keeper:
         self._tasks = Tasks()
         self._disk: Disk | None = None
         node.last_answers.recall(self._notes.answered)
+        hub.last_answers.recall(self._notes.answered)
         node.keeping = lambda: Keeping(kept=tuple(self.kept()), disk=self._disk)
         node.guard.logins.append(lambda request: request.path in PATHS and uid_of(request) is not None)
 
@@ -338,8 +340,7 @@ class Keeper:
         key = wanted.key if is_followed else ""
         state = replace(state, seq=wanted.seq, version=wanted.oid[:ID_DIGITS], key=key, since=wanted.seq)
         if wanted.is_whole:
-            is_asked = is_followed and wanted.key != self._own_key
-            return _ready(state, wanted, unknown, self._node.last_answers.silent_since if is_asked else None)
+            return _ready(state, wanted, unknown, self._silent_since(wanted) if is_followed else None)
         if (fetch := self._fetches.get(wanted.path)) is not None:
             now = fetch.pulls.snapshot()
             rate = now.bytes_fetched / max(self._node.now() - fetch.since, 1.0)
@@ -349,6 +350,12 @@ class Keeper:
             return replace(state, bytes=now.bytes_total, done=now.bytes_verified, rate=round(rate), why=why)
         failure = self._failures.get(wanted.path)
         return state if failure is None else _failed(state, failure[0])
+
+    def _silent_since(self, version: Version) -> int | None:
+        """The time since which no source of newer versions has answered, or None."""
+        if version.name.startswith(HUB_NAMES):
+            return self._hub.last_answers.silent_since
+        return None if version.key == self._own_key else self._node.last_answers.silent_since
 
     def _own_subscriptions(self) -> list[Subscription]:
         return [Subscription(name=name, directory=self._directory) for name in self._settings.keep]
@@ -436,7 +443,7 @@ class Keeper:
         mine = self._changes
         async with self._writing:
             if self._written < mine:
-                self._notes.answered = self._node.last_answers.noted()
+                self._notes.answered = self._node.last_answers.noted() | self._hub.last_answers.noted()
                 changes, content = self._changes, self._notes.encode()
                 await asyncio.to_thread(KeepRecords.write, self._node.store.root, content)
                 self._written = changes
@@ -653,5 +660,6 @@ def _ready(state: Kept, version: Version, unknown: MegalfsError | None, silent: 
     if silent is None:
         return replace(state, since=0)
     at = datetime.fromtimestamp(silent, UTC).strftime("%Y-%m-%d %H:%M UTC")
-    why = f"no tracker or publisher has answered since {at}: there may be a newer version"
+    sources = "the Hub has not" if version.name.startswith(HUB_NAMES) else "no tracker or publisher has"
+    why = f"{sources} answered since {at}: there may be a newer version"
     return replace(state, why=why, since=silent)

@@ -12,6 +12,7 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 from nodes import get, keeper, place, publish, running, states, until, url
+from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
 from megalfs.core import fleet as fleet_table
@@ -21,10 +22,11 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.errors import SpaceError
-from megalfs.node import announcer, last_answers, twins
+from megalfs.node import announcer, following, last_answers, twins
 from megalfs.node.api import _key_after_move
 from megalfs.node.calls import Asker
 from megalfs.node.fleet import FleetService
+from megalfs.node.hf import answers
 from megalfs.node.reload import reload
 from megalfs.node.troubles import QUIET_S, Troubles
 from megalfs.store.blobs import Store
@@ -85,6 +87,35 @@ def test_a_version_is_unsure_while_no_source_answers(tmp_path: Path, monkeypatch
             assert told.text.startswith(f"{place(tracker)} has not answered since 20")
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("refusal", [None, 429, 503], ids=["silent", "rate limit", "unavailable"])
+def test_a_kept_hub_model_is_unsure_while_the_hub_does_not_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusal: int | None
+) -> None:
+    monkeypatch.setattr(last_answers, "SILENT_S", 0.0)
+    monkeypatch.setattr(following, "LOOK_S", 0.1)
+    for name in ("FRESH_S", "AWAY_S"):
+        monkeypatch.setattr(answers, name, 0.0)
+
+    async def run(hub: StandInHub) -> None:
+        settings = {"keep": ("hf/acme/m",), "keep_dir": str(tmp_path / "kept"), "hub_upstream": hub.url}
+        services = [keeper(tmp_path / "cache", hub.url)]
+        async with running(tmp_path / "gpu", services=services, **settings) as gpu:
+            await until(lambda: states(gpu.keeping()) == {"hf/acme/m": "ready"})
+            assert (await get(gpu, "/readyz?name=hf/acme/m")).body.startswith(b"newest")
+            hub.refuses, hub.refusal = 10**9, refusal
+            await until(lambda: bool(gpu.keeping().kept[0].since))
+            ready = await get(gpu, "/readyz?name=hf/acme/m")
+            assert (ready.status, ready.body[:9]) == (200, b"unsure 20")
+            assert b": the Hub has not answered since 20" in ready.body
+            hub.refuses = 0
+            await until(lambda: not gpu.keeping().kept[0].since)
+            assert (await get(gpu, "/readyz?name=hf/acme/m")).body.startswith(b"newest")
+
+    with StandInHub().running() as hub:
+        hub.add("acme/m", {"config.json": b"{}"})
+        asyncio.run(run(hub))
 
 
 def test_a_recurring_problem_is_logged_again(caplog: pytest.LogCaptureFixture) -> None:

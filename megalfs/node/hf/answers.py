@@ -90,6 +90,7 @@ class HubAnswers:
         self._asking: WeakValueDictionary[tuple[str, str], _WeakLock] = WeakValueDictionary()
         self._lock = threading.Lock()
         self._away_until = 0.0
+        self.failure: TemporaryError | None = None  # why the Hub did not answer the latest request
 
     def get(self, hub: Hub, path: str) -> Reply:
         """As `Hub.ask`. Returns the last answer while the Hub is away or limits the rate."""
@@ -129,8 +130,9 @@ class HubAnswers:
             self.check_here(hub)
             answer: Reply | HubRefusalError = hub.ask(path)
         except (HubLimitError, TemporaryError) as error:
+            self.failure = TemporaryError(str(error))
             if not isinstance(error, HubLimitError) and now >= self._away_until:
-                self._away_until = now + AWAY_S
+                self._away_until = time.monotonic() + AWAY_S  # a timeout may have taken as long
                 log.warning("%s; until the Hub is back, this node uses its cached answers", error)
             kept = last.answer if last is not None else None
             if kept is None and is_public:
@@ -141,6 +143,7 @@ class HubAnswers:
             return _CachedAnswer(kept, now)
         except HubRefusalError as error:
             answer = error
+        self.failure = None
         recent = _CachedAnswer(answer, now)
         if hub.token and isinstance(answer, Reply) and _is_masked(answer):
             return recent  # the user may get access at any moment

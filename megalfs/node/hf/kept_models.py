@@ -21,6 +21,7 @@ from megalfs.net import reach
 from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import Others, found_models
 from megalfs.node.hf.wanted import WantedFile
+from megalfs.node.last_answers import LastAnswers
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
 from megalfs.node.pull.hf_weights import loaded_files
 from megalfs.node.pull.request import Located
@@ -44,8 +45,11 @@ class HubNames:
         self._node = node
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
-        hub, answers = access.hub, HubAnswers(self._others.directory, self._others.answer)
-        self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=answers))
+        hub = access.hub
+        self._answers = HubAnswers(self._others.directory, self._others.answer)
+        self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=self._answers))
+        self.last_answers = LastAnswers([hub.url])
+        """When the Hub last answered. An answer from a cache does not count."""
         self._newest: dict[str, tuple[Commit, SignedName]] = {}
         if hub.url:
             reach.guide(hub.url)
@@ -56,6 +60,15 @@ class HubNames:
         Raises:
             MegalfsError: the Hub refuses, has no such model, or is away and the model is unknown here.
         """
+        try:
+            signed = self._resolve(name)
+        except TemporaryError as error:
+            self.last_answers.told(self._access.hub.url, error)
+            raise
+        self.last_answers.told(self._access.hub.url, self._answers.failure)
+        return signed
+
+    def _resolve(self, name: str) -> SignedName:
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
         known = self._newest.get(name)
         if known is not None and known[0] == self._access.hub.commit(target.repo, target.revision):
