@@ -58,7 +58,7 @@ def test_result_lines_are_whole_on_a_terminal(lan: Lan) -> None:
 def test_a_pull_shows_the_sources_that_it_asks(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
     model = give(ann, "model.bin", 30_000_000, beginning=os.urandom(30_000_000))
-    seeding = ann.start("megalfs seed model.bin", until="serving")
+    seeding = ann.start("megalfs seed model.bin", until="megalfs pull")
     link = seeding.out.splitlines()[0]
     screen = bob.tty(f"megalfs pull {'a' * 64} --peer bob --wait-peers 0.5", rows=0)
     assert re.search(rb"looking( for a+)? at bob:7427", screen.raw)  # no node listens there

@@ -141,4 +141,9 @@ def test_a_block_that_is_too_long_is_refused_by_its_head(size: int) -> None:
 def test_both_ends_rotate_keys_in_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sealed, "KEY_BLOCKS", 4)
     contents = [str(number).encode() for number in range(100)]
-    assert unseal(seal(*contents)) == contents
+    blocks = seal(*contents)
+    assert unseal(blocks) == contents
+    monkeypatch.undo()  # a reader that keeps the first key
+    assert unseal(blocks[:4]) == contents[:4]
+    with pytest.raises(RemoteProtocolError):
+        unseal(blocks[:5])

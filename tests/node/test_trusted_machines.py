@@ -76,11 +76,8 @@ def test_a_cluster_tracker_lists_private_files_only_to_members(
     assert ask(head.address, f"/v1/peers/{oid}").json()["peers"] == []
 
 
-def test_a_missing_or_malformed_cluster_secret_is_rejected(
-    secret: str, new_node: Callable[[str], Megalfs]
-) -> None:
+def test_a_missing_or_malformed_cluster_secret_is_rejected(new_node: Callable[[str], Megalfs]) -> None:
     head = new_node("head")
-    head.environ |= {"MEGALFS_CLUSTER_SECRET": secret}
     head.environ |= {"MEGALFS_CLUSTER_SECRET": str(head.directory / "none")}
     assert "cluster_secret: cannot read" in head.run("node", "start").err
     (head.directory / "none").write_text("secret\n")

@@ -57,8 +57,9 @@ def test_a_peer_that_holds_a_piece_gets_no_have_for_it() -> None:
     solo.deliver(seeder, Run(0, 1))
     solo.effects(Send)
     solo.wait(0.15)
-    assert [peer for peer, _ in solo.said(HaveRuns)] == []
-    assert leecher not in {send.peer for send in solo.effects(Send)}
+    sends = solo.effects(Send)
+    assert not [send for send in sends if isinstance(send.message, HaveRuns)]
+    assert leecher not in {send.peer for send in sends}
 
 
 def test_a_piece_that_another_leecher_holds_is_announced_later() -> None:
@@ -102,14 +103,14 @@ def test_all_haves_are_urgent_with_leechers_in_several_tiers() -> None:
     assert solo.said(HaveRuns) == [(near, HaveRuns(MANIFEST, (Run(0, 1),)))]
 
 
-def test_completion_is_announced_to_all_peers() -> None:
+def test_completion_is_announced_once_to_each_peer() -> None:
     solo = Solo("xxx ")
     seeder, leecher = solo.join(1, "all"), solo.join(2, "    ")
     solo.effects(Send)
     solo.deliver(seeder, Run(3, 1))
     effects = solo.swarm.effects()
     assert Completed() in effects
-    assert {Send(seeder, HaveAll(MANIFEST)), Send(leecher, HaveAll(MANIFEST))} <= set(effects)
+    assert [effects.count(Send(peer, HaveAll(MANIFEST))) for peer in (seeder, leecher)] == [1, 1]
     assert solo.swarm.missing_bytes == 0
 
 

@@ -223,15 +223,14 @@ def test_git_ignores_partials(scene: Scene) -> None:
         assert "megalfs-" not in listed.stdout
 
 
-def test_a_garbage_sidecar(scene: Scene) -> None:
-    """The sidecar is not trusted, so every piece of the partial is checked."""
+def test_a_garbage_sidecar_does_not_damage_the_file(scene: Scene) -> None:
+    """The partial may be left to `gc` instead of resumed, since its owner is unknown for 30 s."""
     node = scene.stage.node("garbage")
-    before = interrupted(scene, node, at=8 * MIB)
+    interrupted(scene, node, at=8 * MIB)
     _, state = partial_of(node)
     state.write_bytes(Random(SEED).randbytes(state.stat().st_size))
-    summary = pulled(node, scene.oid, *scene.quick)
+    pulled(node, scene.oid, *scene.quick)
     assert (node.directory / "got.bin").read_bytes() == scene.content
-    del summary, before  # the partial's owner is unknown for 30 s, so it may be left to `gc`
 
 
 def test_bytes_of_the_partial_that_changed(scene: Scene) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import itertools
 import re
+import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
-from adversaries import MIB, Stage, litter, make_model, pulled
+from adversaries import MIB, Stage, litter, make_model
 from processes import Done, Megalfs, Running, free_port, wait_until
 
 RATE = "1500K"  # slow enough that a second process starts while the first still pulls, on a busy machine too
@@ -158,6 +159,10 @@ def test_quiet_prints_nothing_to_stderr(scene: Scene) -> None:
     assert node.ok("pull", scene.quick.link, "-o", "got.bin", "--no-discover", "-q").err == ""
 
 
-def test_a_pull_succeeds_with_no_share(scene: Scene) -> None:
-    node = scene.stage.node("no share")
-    assert pulled(node, scene.quick.link, "--no-share")["bytes_fetched"] >= len(scene.content)
+def test_a_pull_with_no_share_does_not_listen(scene: Scene) -> None:
+    node, port = scene.stage.node("no share"), free_port()
+    pulling = start(scene, node, scene.link, "--no-share", "--listen", f"127.0.0.1:{port}")
+    wait_until(lambda: verified(pulling) > 0, "the pull has begun")
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", port)).close()
+    finished(scene, node, pulling)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from helpers_lfs import Person, content, new_person, objects_in, oid_of, received, requires_git_lfs
-from processes import REPOSITORY
+from processes import REPOSITORY, free_port
 from s3_server import KEYS, s3
 
 __all__ = ["new_person", "s3"]
@@ -62,7 +62,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     ann.git("lfs", "push", "--all", "origin", cwd=work)
 
 
-def test_a_bucket_that_refuses_and_one_that_is_not_there(new_person: NewPerson, s3: str) -> None:
+def test_a_push_to_a_missing_or_unreachable_bucket_fails(new_person: NewPerson, s3: str) -> None:
     ann = new_person("ann", AWS_ENDPOINT_URL=s3, **KEYS).install()
     work = ann.new_repository()
     ann.git("config", "megalfs.home", "s3://nothing/here", cwd=work)
@@ -70,8 +70,11 @@ def test_a_bucket_that_refuses_and_one_that_is_not_there(new_person: NewPerson, 
     refused = ann.try_git("push", "origin", "main", cwd=work)
     assert refused.code != 0
     assert "s3://nothing/here/" in refused.err
-    bob = new_person("bob", AWS_ENDPOINT_URL="http://127.0.0.1:9", **KEYS).install()
-    bob.git("clone", "-q", ann.directory / "work.git", "clone", environ={"GIT_LFS_SKIP_SMUDGE": "1"})
+    ann.kill_node()
+    ann.environ |= {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{free_port()}", "AWS_MAX_ATTEMPTS": "1"}
+    unanswered = ann.try_git("push", "origin", "main", cwd=work)
+    assert unanswered.code != 0
+    assert "s3://nothing/here/" in unanswered.err
 
 
 def test_a_missing_s3_extra_is_reported_with_what_to_install(new_person: NewPerson, tmp_path: Path) -> None:

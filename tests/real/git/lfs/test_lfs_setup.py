@@ -192,7 +192,7 @@ def test_git_keeps_working_after_megalfs_is_removed(new_person: NewPerson, tmp_p
     assert "megalfs is not installed here any more" in before.err
     ann.git("clone", "-q", ann.directory / "work.git", "again")
     assert (ann.directory / "again/a.bin").read_bytes() == content(1, 100_000)
-    assert ann.git("lfs", "fetch", "--all", cwd=work) is not None
+    ann.git("lfs", "fetch", "--all", cwd=work)
     assert "megalfs" not in (ann.directory / ".gitconfig").read_text()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -89,8 +90,8 @@ def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -
         assert (place / "model.safetensors").read_bytes() == WEIGHTS
         kept = (place / "model.safetensors").stat()
         assert upstream.bytes_sent - sent < 1000
-        # A hard link or a reflink.
-        assert kept.st_ino == blob.stat().st_ino or kept.st_dev == blob.stat().st_dev
+        has_reflinks = subprocess.run(["cp", "--reflink=always", blob, home], check=False).returncode == 0
+        assert (kept.st_ino == blob.stat().st_ino) is not has_reflinks
         assert blob.stat().st_mode == mode
         hf_client(home, upstream.url).ok("hf", "cache", "rm", "model/acme/minilm", "--yes")
         assert (place / "model.safetensors").read_bytes() == WEIGHTS
