@@ -13,8 +13,9 @@ from msgspec import Struct
 
 from megalfs.config import Settings
 from megalfs.core.sources import place_of
-from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats.hostport import HostPort
+from megalfs.node.calls import OwnNodeError
 
 SILENT_S = 60.0  # about 15 unanswered polls
 
@@ -65,11 +66,20 @@ class LastAnswers:
         return {place: at for place, at in self._at.items() if at}
 
     def told(self, place: HostPort | str, error: MegalfsError | None) -> None:
-        """Records the result of a request. A refusal counts as an answer; a temporary error does not."""
+        """Records the result of a request. "Not found" counts as an answer; a refusal or other error does not."""
         where = str(place)
-        if error is not None and error.is_retryable:
-            if where in self._at:
+        if isinstance(error, OwnNodeError):  # all machines share one list of peers
+            return
+        if error is not None and not isinstance(error, NotFoundError):
+            if where not in self._at:
+                return
+            # A bucket refuses a missing name too, so its refusal is no outage. It is asked only once a minute.
+            is_outage = error.is_retryable or isinstance(place, HostPort)
+            if is_outage:
                 self._why[where] = str(error)
+            else:
+                self._why.pop(where, None)
+            if is_outage or self._clock() > self._at[where] + 2 * SILENT_S:
                 self._answering.discard(where)
             return
         self._last = int(self._clock())

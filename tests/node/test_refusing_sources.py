@@ -1,0 +1,53 @@
+"""A source that refuses this machine does not confirm that its versions are the newest."""
+
+from __future__ import annotations
+
+import pytest
+
+from megalfs.errors import (
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    RemoteProtocolError,
+    TemporaryError,
+)
+from megalfs.formats.hostport import HostPort
+from megalfs.node.calls import OwnNodeError
+from megalfs.node.last_answers import LastAnswers
+
+HEAD, OWN, BUCKET = HostPort("head", 7427), HostPort("gpu1", 7427), "s3://weights"
+
+
+def after_ten_minutes(*results: tuple[HostPort | str, MegalfsError | None]) -> LastAnswers:
+    """The first source answers once. Then every poll has the given results."""
+    now = 1000.0
+    answers = LastAnswers([str(place) for place, _ in results], clock=lambda: now)
+    answers.told(results[0][0], None)
+    for _ in range(10):
+        now += 60
+        for place, error in results:
+            answers.told(place, error)
+    return answers
+
+
+@pytest.mark.parametrize("error", [NotAuthorisedError("only listed keys"), RemoteProtocolError("no node")])
+def test_a_tracker_that_refuses_is_silent(error: MegalfsError) -> None:
+    answers = after_ten_minutes((HEAD, error))
+    assert answers.silent_since == 1000
+    assert [each.why for each in answers.silent()] == [str(error)]
+
+
+def test_a_bucket_that_refuses_expired_keys_confirms_nothing() -> None:
+    assert after_ten_minutes((BUCKET, NotAuthorisedError("expired"))).silent_since == 1000
+
+
+def test_the_own_address_in_a_shared_list_confirms_nothing() -> None:
+    answers = after_ten_minutes((HEAD, TemporaryError("no route")), (OWN, OwnNodeError("own")))
+    assert answers.silent_since == 1000
+    assert [each.place for each in answers.silent()] == [str(HEAD)]
+
+
+def test_a_missing_name_is_no_outage() -> None:
+    for other in ((BUCKET, None), (HEAD, None), (HEAD, NotFoundError("no such service"))):
+        answers = after_ten_minutes(other, (BUCKET, NotAuthorisedError("no s3:ListBucket")))
+        assert (answers.silent_since, answers.silent()) == (None, [])
