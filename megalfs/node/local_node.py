@@ -99,6 +99,7 @@ def post_machine(
     Raises:
         NotFoundError: no such node runs.
         NotAuthorisedError: this user may not make the request.
+        TemporaryError: the node does not answer.
     """
     from megalfs.config import SYSTEM_FILE, load
 
@@ -119,11 +120,20 @@ def _ask_machine(
 ) -> dict[str, object]:
     from megalfs.node.http.callers import GROUP
 
-    place = HostPort("127.0.0.1", (settings.listen and settings.listen.port) or DEFAULT_PORT)
-    try:
-        status, answer = _exchange(place, method, path, timeout_s, {}, body)
-    except ConnectionRefusedError as error:
-        raise NotFoundError("no node runs on this machine", hint="megalfs node start") from error
+    listen = settings.listen or HostPort("127.0.0.1", DEFAULT_PORT)
+    for host in dict.fromkeys(["127.0.0.1", _ANY.get(listen.host, listen.host)]):
+        # The node identifies only users who call from loopback, even if it listens on another address.
+        place, source = HostPort(host, listen.port or DEFAULT_PORT), "::1" if ":" in host else "127.0.0.1"
+        try:
+            status, answer = _exchange(place, method, path, timeout_s, {}, body, source=source)
+            break
+        except OSError as error:
+            if isinstance(error, ConnectionError | TimeoutError) and not isinstance(
+                error, ConnectionRefusedError
+            ):
+                raise TemporaryError(f"the node of this machine does not answer: {error}") from error
+    else:
+        raise NotFoundError("no node runs on this machine", hint="megalfs node start")
     if status == HTTPStatus.UNAUTHORIZED:
         raise NotAuthorisedError(
             "another user runs this machine's node", hint=f"ask to be in the group {GROUP}, or use sudo"
@@ -149,12 +159,21 @@ def _request(
 
 
 def _exchange(
-    place: HostPort, method: str, path: str, timeout_s: float, headers: dict[str, str], body: bytes | None
+    place: HostPort,
+    method: str,
+    path: str,
+    timeout_s: float,
+    headers: dict[str, str],
+    body: bytes | None,
+    *,
+    source: str = "",
 ) -> tuple[int, bytes]:
     """Status and body of an answer; raises OSError."""
     import http.client  # loads ssl and email, which a command that finds no node does not need
 
-    connection = http.client.HTTPConnection(place.host, place.port, timeout=timeout_s)
+    connection = http.client.HTTPConnection(
+        place.host, place.port, timeout=timeout_s, source_address=(source, 0) if source else None
+    )
     try:
         connection.request(method, path, body=body, headers=headers)
         response = connection.getresponse()
