@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from megalfs.cli.arguments import add_command, add_many, http_url, kept_name, seconds
 from megalfs.errors import (
     BusyError,
+    ConfigError,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
@@ -173,6 +174,7 @@ def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:
     """Requests the document from the tracker over HTTP, as a browser would."""
     from pathlib import Path
 
+    from megalfs.formats.text import decode_text
     from megalfs.net import reach
     from megalfs.net.http import HttpClient, check_status
     from megalfs.store.files import map_os_errors
@@ -181,7 +183,11 @@ def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:
     headers, url = {}, f"{tracker.rstrip('/')}/v1/fleet"
     if read_token:
         with map_os_errors(f"cannot read {read_token!r}, which read_token names"):
-            headers["Authorization"] = f"Bearer {Path(read_token).read_text(encoding='utf-8').strip()}"
+            content = Path(read_token).read_bytes()
+        try:
+            headers["Authorization"] = f"Bearer {decode_text(content).strip()}"
+        except UnicodeDecodeError as error:
+            raise ConfigError(f"read_token: cannot read {read_token!r}: {error}") from error
     reply = HttpClient().get(url, headers=headers)
     if reply.status == HTTPStatus.UNAUTHORIZED:
         raise NotAuthorisedError(

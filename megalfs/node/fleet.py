@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -150,7 +151,7 @@ class FleetService:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
                     await self._report_to_all(replace(self._last, rate_in=0, rate_out=0, kept=tuple(gone)))
-        self._remembered = set()
+        self._remembered_at = -math.inf
         await self._remember()
 
     async def _remember(self) -> None:
@@ -158,7 +159,7 @@ class FleetService:
         now = self._node.now()
         told = self._fleet.told(now=now, date=time.time())  # noqa: TID251 - outlives this process
         keys = {each.key for each in told} - {self._node.key.public.raw}
-        if keys and (keys != self._remembered or now >= self._remembered_at + REMEMBER_S):
+        if keys != self._remembered or (keys and now >= self._remembered_at + REMEMBER_S):
             self._remembered, self._remembered_at = keys, now
             with suppress(MegalfsError), map_os_errors(f"cannot write {str(self._path)!r}"):
                 await asyncio.to_thread(write_atomic, self._path, msgspec.json.encode(told))
@@ -256,13 +257,18 @@ class FleetService:
             case _:
                 raise UsageError("not the name of a machine")
         answers = [(await self._forget(Asker(self._node.key.public, b"", "127.0.0.1"), retired)).is_gone]
+        failed: MegalfsError | None = None
         for tracker in self._node.settings.trackers:
-            with suppress(OwnNodeError):
-                answers.append(
-                    (
-                        await self._node.calls.ask(place_of(tracker), "fleet-forget", retired, _Forgotten)
-                    ).is_gone
-                )
+            try:
+                answer = await self._node.calls.ask(place_of(tracker), "fleet-forget", retired, _Forgotten)
+            except OwnNodeError:
+                continue
+            except MegalfsError as error:  # the next tracker shows the fleet while this one is down
+                failed = error
+            else:
+                answers.append(answer.is_gone)
+        if failed is not None:
+            raise failed
         return web.json_response(
             {"name": name, "known": any(each is not None for each in answers), "forgotten": any(answers)}
         )

@@ -1,0 +1,76 @@
+"""`megalfs fleet` with retired machines, a tracker that is down, and a token file from Windows."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+
+import pytest
+from nodes import place, running, url
+
+from megalfs.cli.fleet import _fetch_fleet
+from megalfs.config import Settings
+from megalfs.core.fleet import STOPPED, MachineState
+from megalfs.core.keep import Disk, Kept
+from megalfs.core.signing import SigningKey
+from megalfs.errors import TemporaryError
+from megalfs.node.fleet import FORGET_PATH, FleetService
+from megalfs.node.local_node import post_machine
+from megalfs.node.node import PeerNode
+from megalfs.node.threads import in_daemon_thread
+
+
+async def add_stopped_machine(tracker: PeerNode) -> FleetService:
+    (service,) = tracker.services
+    kept = Kept(name="m", path="/m", state="failed", why=STOPPED)
+    state = MachineState(name="gpu1", at="", kept=(kept,), disk=Disk(path="/", total=0, free=0, ours=0))
+    service._fleet.put(SigningKey(bytes(32)).public, state, now=tracker.now())
+    await service._remember()
+    return service
+
+
+async def forget(node: PeerNode) -> dict[str, object]:
+    return await in_daemon_thread(
+        post_machine, Settings(listen=place(node)), FORGET_PATH, body={"name": "gpu1"}
+    )
+
+
+def test_the_last_machine_stays_forgotten_after_a_restart(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            await add_stopped_machine(tracker)
+            assert (await forget(tracker))["forgotten"]
+        async with running(tmp_path, services=[FleetService], is_tracker=True) as tracker:
+            assert not (await forget(tracker))["known"]
+
+    asyncio.run(run())
+
+
+def test_the_second_tracker_forgets_while_the_first_is_down(tmp_path: Path) -> None:
+    async def run(down: str) -> None:
+        async with running(tmp_path / "t", services=[FleetService], is_tracker=True) as tracker:
+            service = await add_stopped_machine(tracker)
+            async with running(
+                tmp_path / "n", services=[FleetService], trackers=(down, url(tracker))
+            ) as node:
+                with pytest.raises(TemporaryError):
+                    await forget(node)
+            assert service._fleet.seen(now=tracker.now()) == []
+
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        asyncio.run(run(f"http://127.0.0.1:{closed.getsockname()[1]}"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_token_file_may_come_from_windows(tmp_path: Path, encoding: str) -> None:
+    token = tmp_path / "token"
+    token.write_bytes("word\r\n".encode(encoding))
+    only = {"read_token": str(token), "allow_keys": frozenset({SigningKey(bytes(32)).public})}
+
+    async def run() -> None:
+        async with running(tmp_path / "t", services=[FleetService], is_tracker=True, **only) as tracker:
+            assert (await in_daemon_thread(_fetch_fleet, url(tracker), str(token)))["nodes"] == []
+
+    asyncio.run(run())
