@@ -104,6 +104,11 @@ def publish_version(context: Context, name: str, version: str) -> int:
         records = [
             each.record for each in known_records(store, name) if str(each.record.oid) == found[0]["oid"]
         ]
+        if not records:
+            raise NotFoundError(
+                f"only another user's node has seen this version of '{name}'",
+                hint="run this as the user who publishes the name",
+            )
         signed = sign_name(store, records[-1], send=_sender(context))
     date = time.strftime("%Y-%m-%d", time.gmtime(found[0]["seq"]))
     fields = {"name": name, "oid": str(signed.record.oid), "seq": signed.record.seq, "key": str(signed.key)}
