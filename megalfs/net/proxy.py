@@ -7,7 +7,7 @@ import ipaddress
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
-from urllib.parse import SplitResult, unquote, urlsplit
+from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from msgspec import Struct
 
@@ -46,14 +46,17 @@ class Proxy(Struct, frozen=True):
         if variable is None or socks.server() or _is_exempt(parts, proxies.get("no", "")):
             return None
         text = proxies[variable]
-        found = urlsplit(text if "://" in text else f"http://{text}")
-        with suppress(ValueError):  # an invalid port
+        scheme, _, rest = (text if "://" in text else f"http://{text}").partition("://")
+        login, _, address = rest.rpartition("@")
+        with suppress(ValueError):  # an invalid port or IPv6 address
+            # A password may contain characters that end the host part of a URL.
+            found = urlsplit(f"{scheme}://{quote(login, safe=':%')}{'@' * bool(login)}{address}")
             if found.scheme in DEFAULT_PORTS and found.hostname:
                 port = found.port or DEFAULT_PORTS[found.scheme]
                 is_tls = found.scheme == "https"
                 return cls(found.hostname, port, f"{variable}_proxy", _login(found), is_tls)
         raise UsageError(
-            f"{variable}_proxy names {found.scheme}://{found.netloc.rpartition('@')[2]}, which is not an HTTP proxy",
+            f"{variable}_proxy names {scheme}://{address.partition('/')[0]}, which is not an HTTP proxy",
             hint=f"unset it, or add {parts.hostname} to no_proxy",
         )
 
