@@ -58,9 +58,11 @@ def _region_of(client: Client, bucket: str) -> str | None:
         told.append(headers.get("x-amz-bucket-region", told[-1]))
 
     client.meta.events.register("response-received.s3.HeadBucket", hear)
-    with suppress(ClientError):  # S3 names the region even if we may not list the bucket
-        client.head_bucket(Bucket=bucket)
-    client.meta.events.unregister("response-received.s3.HeadBucket", hear)
+    try:
+        with suppress(ClientError):  # S3 names the region even if we may not list the bucket
+            client.head_bucket(Bucket=bucket)
+    finally:
+        client.meta.events.unregister("response-received.s3.HeadBucket", hear)
     return None if told[-1] == told[0] else told[-1]
 
 

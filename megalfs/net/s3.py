@@ -118,7 +118,7 @@ class Bucket(Struct, frozen=True):
             IntegrityError: the file changed during the upload.
             MegalfsError: the bucket did not accept the upload.
         """
-        with self._asked(str(oid)) as client, path.open("rb") as file:
+        with path.open("rb") as file, self._asked(str(oid)) as client:
             # The manifest goes first, since an uploader that finds the blob sends nothing.
             client.put_object(**self._at(f"{oid}{MANIFEST_SUFFIX}"), Body=manifest)
             client.upload_fileobj(
@@ -251,8 +251,17 @@ def _mapped(shown: str) -> Iterator[None]:
         raise TemporaryError(f"{shown}: cannot reach {endpoint.scheme}://{endpoint.netloc}") from error
     except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
         raise TemporaryError(f"{shown}: {error}") from error
-    except exceptions.BotoCoreError as error:  # from the files and programs that supply the keys
+    except exceptions.IncompleteReadError as error:
+        raise TemporaryError(f"{shown}: {error}") from error
+    except (exceptions.BotoCoreError, ValueError, RuntimeError) as error:
+        # From the settings, files and programs that supply the keys and the endpoint.
         raise NotAuthorisedError(f"{shown}: {error}", hint=_REFUSED_HINT) from error
+    except OSError as error:
+        if error.filename is None:
+            raise
+        raise NotAuthorisedError(
+            f"{shown}: {error}", hint=_REFUSED_HINT
+        ) from error  # a token file or a program
 
 
 def _refusal(shown: str, answer: Mapping[str, Any]) -> MegalfsError:
