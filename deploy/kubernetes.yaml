@@ -1,5 +1,6 @@
 # kubectl apply -f kubernetes.yaml: a tracker, a node on every machine with GPUs, and a pod that reads a model.
 # First push the image of Containerfile to your registry, and put its name in place of each `image: megalfs`.
+# Where /srv is read-only (GKE's Container-Optimized OS, Talos), put /var/lib/models in place of each /srv/models.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -103,12 +104,12 @@ spec:
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   initContainers:
     - name: weights # waits until the node of this machine has a complete version
-      image: busybox:1.36
+      image: docker.io/library/busybox:1.36
       command: [sh, -c, 'until wget -qO- "http://$HOST_IP:7427/readyz?name=llama-4-scout"; do sleep 2; done']
       env: [{name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}]
   containers:
     - name: server
-      image: vllm/vllm-openai:latest
+      image: docker.io/vllm/vllm-openai:latest
       args: [--model, /models/llama-4-scout]
       resources: {limits: {nvidia.com/gpu: "8"}}
       volumeMounts: [{name: models, mountPath: /models, readOnly: true}]
