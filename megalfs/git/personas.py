@@ -29,6 +29,8 @@ ROOT_KEY = "megalfs-persona.root"  # in git's configuration; the agent of git-lf
 GIT_MIN = (2, 36)  # an older git ignores includeIf.hasconfig, and would commit under the user's own name
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_-]{0,62})")
 _OWN_KEY = re.compile(r"(?:megalfs::)?(?:(?:p2p|mega|megalfs|gittorrent)://)?([\w:]+)@[^/]+/")
+_SIGNED_COMMIT = re.compile(rb"^gpgsig", re.MULTILINE)  # rev-list indents the message
+_SIGNED_TAG = re.compile(rb"^-----BEGIN (?:PGP|SSH|SIGNED) ", re.MULTILINE)
 
 
 class Persona(Struct, frozen=True):
@@ -64,6 +66,8 @@ class Persona(Struct, frozen=True):
     def check_commits(self, git_dir: Path, tips: Iterable[str], public: Iterable[str] = ()) -> None:
         """Raises PolicyError if new commits or tags have another name, or a time zone other than +0000.
 
+        It also refuses signatures, unless the persona's gitconfig has a `user.signingKey`.
+
         Args:
             tips: ids of what is about to be published.
             public: ids of what is published already. Commits fetched from a p2p:// remote count as published too.
@@ -82,11 +86,8 @@ class Persona(Struct, frozen=True):
             git_dir, "cat-file", "--batch-check", stdin="".join(f"{oid}\n" for oid in tips - known).encode()
         )
         annotated = [line.split()[0] for line in kinds.decode().splitlines() if line.split()[1] == "tag"]
-        tags = [
-            oid
-            for oid in annotated
-            if not all(map(own.fullmatch, _signers(run_git(git_dir, "cat-file", "tag", oid))))
-        ]
+        raw_tags = [run_git(git_dir, "cat-file", "tag", oid) for oid in annotated]
+        tags = [each for each in raw_tags if not all(map(own.fullmatch, _signers(each)))]
         for found, noun, hint in (
             (
                 commits,
@@ -101,6 +102,13 @@ class Persona(Struct, frozen=True):
                 raise PolicyError(
                     f"{count} a name other than {name} <{email}>, or a time zone other than +0000", hint=hint
                 )
+        is_signed = any(map(_SIGNED_COMMIT.search, raw)) or any(map(_SIGNED_TAG.search, raw_tags))
+        if is_signed and not _config("--file", str(self.gitconfig), "user.signingKey"):
+            raise PolicyError(
+                f"a new commit or tag is signed, and {name} has no signing key of its own",
+                hint="TZ=UTC git rebase BASE --exec 'git commit --amend --no-edit --no-gpg-sign',"
+                " or TZ=UTC git tag --force --annotate --no-sign NAME NAME^{}",
+            )
 
 
 def _signers(raw: bytes) -> list[bytes]:

@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
+from megalfs.config import PERSONA_FILE
 from megalfs.core.repos.refs import object_format
 from megalfs.core.repos.server_urls import PREFIX, SHARED, ServerUrl, p2p_url, refs_digest, shared_in
 from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryError
@@ -161,6 +162,7 @@ class ServerRemote:
 
     def push(self, specs: Sequence[str]) -> list[str]:
         """Answers git's `push`. The git that called this helper has run the hooks."""
+        self._check_persona(specs)
         flags = self._flags(_PUSH, (*_PUSH_SWITCHES, "progress"))
         fixed = ("--porcelain", "--no-verify", "--no-follow-tags", "--recurse-submodules=no")
         out = self._git("push", *fixed, *flags, "--", self._url.text, *specs)
@@ -179,6 +181,22 @@ class ServerRemote:
                 case _:
                     pass
         return answers
+
+    def _check_persona(self, specs: Sequence[str]) -> None:
+        """Raises PolicyError if a persona pushes commits that identify its user and that the server lacks."""
+        if not (self._home / PERSONA_FILE).is_file():
+            return
+        from megalfs.git.personas import Persona
+
+        sources = filter(None, (spec.removeprefix("+").rpartition(":")[0] for spec in specs))
+        tips = [
+            git_as_user("rev-parse", "--verify", "--end-of-options", each).decode().strip()
+            for each in sources
+        ]
+        # The server's branches may have moved since the last fetch.
+        fetched = ("for-each-ref", "--format=%(objectname)", f"refs/remotes/{self._name}")
+        public = git_as_user(*fetched).decode().split() if self._name else []
+        Persona(self._home).check_commits(self._git_dir, tips, [*public, *(oid for oid, _ in self._listed)])
 
     def _from_server(self, oids: Collection[str], flags: Sequence[str] = ()) -> None:
         source, settings = self._url.text, list[Setting]()

@@ -12,21 +12,24 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from megalfs.config import PERSONA_FILE
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.refs import fit_in_state
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.sync import succession
-from megalfs.errors import BusyError, NotFoundError, StoreError, UsageError
+from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.repos.bundles import forget_past_bundles, make_bundle
+from megalfs.git.repos.push_log import read_pushes
 from megalfs.git.repos.shared import (
     SharedRefs,
     head_of,
     keep_head,
     not_copied,
     place_to_clone,
+    shared_refs,
     snapshot,
 )
 from megalfs.store.ingest import publish
@@ -34,6 +37,7 @@ from megalfs.store.repos import Repo, Repos
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
+    from megalfs.store.root import Root
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +52,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
 
     Raises:
         BusyError: its refs keep changing.
+        PolicyError: as `check_persona`.
         StoreError: git or the disk failed.
     """
     known = repos.states.newest(repo.id)
@@ -101,6 +106,34 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
     return signed
 
 
+def check_persona(root: Root, repos: Repos, repo: Repo, refs: dict[str, str] | None = None) -> None:
+    """Raises PolicyError if a persona's repository has new commits or tags that would identify its user. Blocks.
+
+    What a signed state, a patch or a push brought is public already.
+
+    Args:
+        refs: the refs to check; by default the shared refs of this moment.
+    """
+    if repo.is_external or not (root.path / PERSONA_FILE).is_file():
+        return
+    from megalfs.git.personas import Persona
+
+    git_dir = Path(repo.path)
+    tips = set((shared_refs(git_dir) if refs is None else refs).values()) - set(repos.refs(repo.id).values())
+    if not tips:
+        return
+    states = [signed.state for each in repos.all() for signed in repos.states.newest(each.id)]
+    public = [
+        *(oid for state in states for oid in state.refs.values()),
+        *(push.new for push in read_pushes(root)[repo.id] if push.new.strip("0")),
+        *run_git(git_dir, "for-each-ref", "--format=%(objectname)", "refs/patches").decode().split(),
+    ]
+    try:
+        Persona(root.path).check_commits(git_dir, tips, public)
+    except PolicyError as error:  # the node's log shows no hints
+        raise PolicyError(f"no new state is published: {error.line}") from error
+
+
 def _is_current(
     last: RepoState,
     repo: Repo,
@@ -120,6 +153,7 @@ def _bundle(
     """Returns the refs and the bundles that a new copy needs for them. Makes a new bundle if necessary."""
     git_dir = Path(repo.path)
     for _ in range(SNAPSHOTS_MAX):
+        check_persona(store.root, repos, repo, found.refs)
         bundles, basis = _still_shown(store, git_dir, last.bundles if last else (), found)
         if len(bundles) >= BUNDLES_MAX or _is_heavy(bundles):
             bundles, basis = (), []
