@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -23,12 +24,13 @@ from megalfs.core.repos.snapshots import (
     usable_refs,
 )
 from megalfs.errors import BusyError, ConfigError, NotAuthorisedError, PolicyError, StoreError, UsageError
-from megalfs.git.gitcmd import git_as_user
+from megalfs.git.gitcmd import git_as_user, run_git
 from megalfs.git.mango.contract import PUSH_REFS_MAX, REF_BYTES_MAX
 from megalfs.git.mango.history import OBJECT_BYTES_MAX, remember_packs
 from megalfs.git.personas import Persona
+from megalfs.git.repos.bundles import kinds_of
 from megalfs.net.ethereum_rpc import RevertedError
-from megalfs.store.repos import Repos
+from megalfs.store.repos import Repo, Repos
 
 if TYPE_CHECKING:
     from megalfs.git.mango.account import MangoAccount
@@ -144,8 +146,10 @@ class MangoPush:
         roots = self._local.lines("rev-list", "--max-parents=0", "--stdin", stdin=tips)
         with closing(Repos(self._account.root())) as repos:
             shared = repos.at(self._local.common_dir.resolve())
-            related = [shared] if shared else [repo for repo in repos.all() if repo.root in roots]
-            has_readers = any(repos.access.readers(repo.id) for repo in related)
+            private = [
+                repo for repo in ([shared] if shared else repos.all()) if repos.access.readers(repo.id)
+            ]
+        has_readers = any(shared or _has_history(repo, roots) for repo in private)
         is_invited = self._local.succeeds("config", "--get-regexp", r"^remote\..*\.url$", "[?&]invite=")
         if has_readers or (is_invited and not shared):
             raise PolicyError(
@@ -204,6 +208,20 @@ class MangoPush:
     def _count(self, stored: StorageName) -> StorageName:
         self._stored_bytes += stored.size
         return stored
+
+
+def _has_history(repo: Repo, roots: Sequence[str]) -> bool:
+    """Whether a branch or tag of a repository begins with one of these commits.
+
+    `repo.root` is not enough: it is random if the repository was shared while empty, and it omits orphan branches.
+    """
+    if repo.root in roots:
+        return True
+    with suppress(StoreError):  # the directory is gone
+        if repo.path and (here := kinds_of(Path(repo.path), roots)):
+            words = ("for-each-ref", "--count=1", *(f"--contains={oid}" for oid in here))
+            return bool(run_git(Path(repo.path), *words, "refs/heads", "refs/tags"))
+    return False
 
 
 def _git_choice(name: str, *choices: str) -> str:
