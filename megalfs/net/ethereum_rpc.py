@@ -94,13 +94,17 @@ class EthereumNode:
     def _send(self, secret: bytes, to: str, calldata: bytes, tries: int = NONCE_TRIES) -> str:
         """Returns the transaction's hash."""
         signed = self._prepare(address_of(secret), to, calldata).signed(secret)
+        name = f"0x{keccak256(signed).hex()}"
         try:
             self._rpc.call(str, "eth_sendRawTransaction", f"0x{signed.hex()}")
         except RpcError as error:
             if tries == 1 or not re.search(r"nonce too low|underpriced", error.reason):
                 raise
             return self._send(secret, to, calldata, tries - 1)  # another push with this key took the nonce
-        return f"0x{keccak256(signed).hex()}"
+        except TemporaryError as error:  # the node may have taken it, and only the answer is lost
+            error.hint = f"the transaction {name} may still be mined: look it up before you try again"
+            raise
+        return name
 
     def _prepare(self, sender: str, to: str, calldata: bytes) -> EthereumTransaction:
         call = {"from": sender, "data": f"0x{calldata.hex()}"} | ({"to": to} if to else {})

@@ -8,7 +8,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Raw, Struct
 
-from megalfs.errors import OriginRefusedError, RemoteProtocolError
+from megalfs.errors import OriginRefusedError, RemoteProtocolError, TemporaryError
 from megalfs.net import reach
 from megalfs.net.http import HttpClient, check_status, parse_url
 
@@ -78,7 +78,10 @@ class JsonRpc:
     def _post(self, calls: Sequence[object]) -> list[_RpcReply]:
         body = msgspec.json.encode(calls if len(calls) > 1 else calls[0])
         headers = {"Content-Type": "application/json", **self._headers()}
-        reply = self._http.send("POST", self._url, body, headers=headers, bytes_max=ANSWER_BYTES_MAX)
+        try:
+            reply = self._http.send("POST", self._url, body, headers=headers, bytes_max=ANSWER_BYTES_MAX)
+        except (TemporaryError, RemoteProtocolError) as error:
+            raise type(error)(str(error).replace(self._url, self.name), hint=error.hint) from None
         # Bitcoin Core sends errors with status 500.
         if reply.status == 401 or b'"code"' not in reply.body[:200]:
             check_status(reply.status, self.name)
