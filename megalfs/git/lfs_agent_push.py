@@ -8,6 +8,8 @@ process.
 
 from __future__ import annotations
 
+from pathlib import Path
+
 TYPE_CHECKING = False  # `typing` costs 8 ms
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,9 +23,14 @@ if TYPE_CHECKING:
         def __call__(self, *argv: str) -> str | None: ...
 
 
+if TYPE_CHECKING or __package__:
+    from megalfs.git.lfs import server_url
+else:  # the agent runs without the package
+    from lfs import server_url
+
 PARENTS_MAX = 8
 TIPS_MAX = 1000
-WITH_VALUE = {"-c", "-C", "--git-dir", "--work-tree", "--namespace", "-o", "--push-option", "--repo"}
+WITH_VALUE = {"-o", "--push-option", "--repo", "--receive-pack", "--exec", "--recurse-submodules"}
 EVERYTHING = {"--all", "--branches", "--mirror"}
 
 
@@ -88,33 +95,53 @@ class Push:
             return set()
         # List only a merge's own changes. The rest belong to commits that are listed too, or that the remote has.
         how = ("-c", "log.showRoot=true", "log", "-z", "--format=", "--name-only", "--no-renames", "-c")
-        listed = self._git(*how, *wanted, "--not", f"--remotes={self._remote}", "--") or ""
+        # Signature reports would join the first name. A word that is no revision must not hide the other refs.
+        more = ("--no-show-signature", "--ignore-missing")
+        listed = self._git(*how, *more, *wanted, "--not", f"--remotes={self._remote}", "--") or ""
         return set(filter(None, listed.replace("\n", "").split("\0")))
 
     def refusal(self, settings: LfsSettings) -> str:
         """A message that lists the pushed files locked by other users; empty if the push may proceed."""
-        servers = {settings.server(is_push=True), settings.remote_server(self._remote, is_push=True)}
-        if not any(map(settings.is_verifying_locks, servers)):
+        remote = settings.remote_url(self._remote, is_push=True)
+        named = [settings.server(is_push=True), settings.remote_server(self._remote, is_push=True)]
+        usual = server_url.server_of(remote, Path.cwd())  # a directory or a p2p:// remote has no locks
+        servers = [*filter(None, named)] or ([usual] if usual.startswith("http") else [])
+        if not any(settings.is_verifying_locks(each, *_aliases(each, remote)) for each in servers):
             return ""
         # With --json, git-lfs would hide that the server did not answer.
         command = ("lfs", "locks", "--verify", f"--remote={self._remote}")
         listing = self._git(*command)
         if listing is None:
             listing = self._git(*command)  # the first call configured the clone; see setup.py
+        own = server_url.server_beside(servers[0], remote)
+        if listing is None and own.startswith(("http", "ssh")) and own != servers[0]:
+            # A forge lists locks only to writers, so the owner of a fork can ask only the fork.
+            listing = self._git("-c", f"lfs.url={own}", *command)
         if listing is None:
-            return "the server did not list its locks; try: git lfs locks, or after a rename: megalfs lfs init-repo"
+            return (
+                "the server did not list its locks; try: git lfs locks, or after a rename: megalfs lfs init-repo, "
+                "or for a server without locks: git config lfs.locksverify false"
+            )
         theirs = [line[2:].split("\t") for line in listing.splitlines() if line[:2] == "  "]
         owners = {path.rstrip(): owner.rstrip() for path, owner, *_ in theirs}
         locked = sorted(self.paths() & owners.keys()) if owners else []
         return ", ".join(f"{path} is locked by {owners[path]}" for path in locked)
 
 
+def _aliases(server: str, remote: str) -> list[str]:
+    """The other URLs of a server. git-lfs reads the settings of an ssh server under its https URL."""
+    urls = (server, server_url.as_reached(server, remote))
+    return [server_url.server_of(url, Path()) if url.startswith("ssh:") else url for url in urls]
+
+
 def _given(words: Sequence[str]) -> list[str]:
     """Remote and refs of a command line: the words behind `push` that belong to no flag."""
-    found, is_value = [], False
+    found: list[str] = []
+    is_value = False
     for word in words[words.index("push") + 1 :]:
         if not is_value and not word.startswith("-"):
-            found.append(word)
+            is_tag = found[1:][-1:] == ["tag"]  # `git push origin tag v1`
+            found = [*found[:-1], f"refs/tags/{word}"] if is_tag else [*found, word]
         is_value = word in WITH_VALUE
     return found
 

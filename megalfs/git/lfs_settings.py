@@ -174,9 +174,11 @@ class LfsSettings:
         names = ("lfspushurl", "lfsurl") if is_push else ("lfsurl",)
         return next((url for name in names if (url := self.get(f"remote.{remote}.{name}"))), "")
 
-    def is_verifying_locks(self, url: str) -> bool:
-        """Whether a push to this LFS server must respect the locks of others."""
-        configured = self.get_for(url, "lfs", "locksverify")
+    def is_verifying_locks(self, url: str, *aliases: str) -> bool:
+        """Whether a push to this LFS server must respect the locks of others. `aliases` are its other URLs."""
+        general = self.get("lfs.locksverify")
+        values = (self.get_for(each, "lfs", "locksverify") for each in (url, *aliases))
+        configured = next((each for each in values if each != general), general)
         return is_true(configured) if configured is not None else _split(url).hostname in LOCKING_HOSTS
 
     @property

@@ -61,9 +61,9 @@ def refresh(index: Path, files: Mapping[bytes, Path], *, oid_bytes: int) -> int:
                 outlive(file.fileno(), newest_s)
             lock.chmod(index.stat().st_mode & 0o777)
             lock.replace(index)
-        finally:
-            with suppress(FileNotFoundError):
-                lock.unlink()
+        except BaseException:  # after the rename, a lock file belongs to another process
+            lock.unlink(missing_ok=True)
+            raise
     return count
 
 

@@ -37,7 +37,7 @@ from megalfs.git.lfs.objects import Intake, Objects
 from megalfs.git.lfs.prune import Elsewhere, Prune, PruneRequest
 from megalfs.git.lfs.remote import DirectLinks, Remotes
 from megalfs.git.lfs.server import LINES_TYPE, LfsServer, line_of, read_body
-from megalfs.git.lfs.setup import clone_settings, settle_clone
+from megalfs.git.lfs.setup import clone_settings, settle_clone, watch_locks
 from megalfs.git.lfs.shared_objects import SharedLfs
 from megalfs.git.lfs.trackers import RepositoryTrackers
 from megalfs.git.lfs.transfer import Transfer
@@ -233,6 +233,8 @@ class LfsService:
             url = transfer.remotes(self._node.settings).lock_server(server)
             if str(clone_settings(url, root)) not in transfer.git.get("include.path", ()):
                 settle_clone(config, url, root)
+            else:  # an older megalfs settled the clone, or git-lfs has written its hook again
+                watch_locks(config.parent)
         except MegalfsError as error:
             log.info("%s: %s", config, error)
 

@@ -208,7 +208,7 @@ def watch_locks(git_dir: Path) -> None:
     its own hook by the first 1024 bytes, and `git lfs install` fails if they differ. So our code comes after them.
     """
     hook = git_dir / "hooks" / "pre-push"
-    with suppress(OSError):
+    with suppress(OSError, UnicodeDecodeError, StoreError):  # the user's own hook may be any program
         text = hook.read_text("utf-8")
         own = text.rstrip()
         if own.endswith('git lfs pre-push "$@"') and len(own) < HOOK_BYTES_READ:
@@ -224,10 +224,13 @@ def _put_first(config: Path, text: str) -> None:
         fd = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, config.stat().st_mode & 0o777)
         try:
             with os.fdopen(fd, "wb") as file:
-                file.write(text.encode("utf-8", "surrogateescape") + config.read_bytes())
+                # git accepts a byte order mark only at the start.
+                rest = config.read_bytes().removeprefix(b"\xef\xbb\xbf")
+                file.write(text.encode("utf-8", "surrogateescape") + rest)
             lock.replace(config)
-        finally:
+        except BaseException:  # after the rename, a lock file belongs to another process
             lock.unlink(missing_ok=True)
+            raise
 
 
 def clone_settings(url: str, root: Path) -> Path:
