@@ -32,7 +32,15 @@ from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.logins import LogIn, Logins, log_in_here
 from megalfs.git.lfs.lookup import SSH_SCHEME
 from megalfs.git.lfs.renewal import Renewal
-from megalfs.git.lfs.requests import ANSWER_S_MAX, LATER_S_MAX, Reader, Requests, SilentError, merged
+from megalfs.git.lfs.requests import (
+    ANSWER_S_MAX,
+    LATER_S_MAX,
+    BadRequestError,
+    Reader,
+    Requests,
+    SilentError,
+    merged,
+)
 from megalfs.git.lfs.server_url import without_ssh
 from megalfs.git.lfs.transfer import Action
 from megalfs.net import reach
@@ -166,7 +174,7 @@ class LfsClient:
             try:
                 await self._put(upload.put, size, path, reached)
                 break
-            except (NotAuthorisedError, NotFoundError) as error:
+            except (NotAuthorisedError, NotFoundError, BadRequestError) as error:
                 if not upload.endpoint or number == LINKS_MAX - 1:
                     raise OriginRefusedError(str(error)) from error
                 again = await self.upload_to(upload.endpoint, oid, size)

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
+from megalfs.errors import ConfigError
 from megalfs.git.lfs_settings import LfsSettings, own_environ, without_login
 from megalfs.net import reach
 from megalfs.net.routes import Route
@@ -36,13 +37,12 @@ class GitUser(Struct, frozen=True):
         cookies = _cookies(settings.cookie_file(url), url)
         if cookies and "cookie" not in {name.lower() for name in headers}:
             headers["Cookie"] = cookies
-        return Route(
-            headers,
-            _context(settings.is_verified(url), settings.authorities(url), settings.certificate(url))
-            if urlsplit(url).scheme == "https"
-            else None,
-            {"http": proxy, "https": proxy, "no": settings.no_proxy},
-        )
+        context = None
+        if urlsplit(url).scheme == "https":
+            authorities, certificate = settings.authorities(url), settings.certificate(url)
+            stamps = tuple(map(_stamp, filter(None, (*authorities, *certificate))))
+            context = _context(settings.is_verified(url), authorities, certificate, stamps)
+        return Route(headers, context, {"http": proxy, "https": proxy, "no": settings.no_proxy})
 
 
 GIT_USER: ContextVar[GitUser] = ContextVar("git_user")
@@ -53,30 +53,49 @@ def git_user() -> GitUser:
     return GIT_USER.get(None) or GitUser(LfsSettings({}, environ=own_environ()))
 
 
+def _stamp(path: str) -> tuple[int, int]:
+    """A value that changes when a file is written or replaced."""
+    with suppress(OSError):
+        found = Path(path).stat()
+        return found.st_ino, found.st_ctime_ns
+    return 0, 0
+
+
 @lru_cache(maxsize=64)
 def _context(
     is_verified: bool,
     authorities: tuple[str, str],
     certificate: tuple[str, str],
+    _: object,
 ) -> ssl.SSLContext | None:
-    """The TLS context for the user's settings; None for the default."""
+    """The TLS context for the user's settings; None for the default. Raises ConfigError.
+
+    The last argument invalidates the cache when a file changes, since a node outlives a certificate.
+    """
     if is_verified and not any((*authorities, *certificate)):
         return None
     file, directory = authorities
     believed = [Path(file)] if file else sorted(Path(directory).iterdir()) if Path(directory).is_dir() else []
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for path in believed if directory or file else []:
-        with suppress(OSError, ssl.SSLError):
+        with suppress(OSError, ValueError):  # an empty file is a ValueError
             content = path.read_bytes()
+            # Bundles have comments in UTF-8, and Notepad adds a byte order mark.
             context.load_verify_locations(
-                cadata=content.decode("ascii") if b"-----BEGIN" in content else content
+                cadata=content.decode("ascii", "ignore") if b"-----BEGIN" in content else content
             )
     if not context.cert_store_stats()["x509"]:  # git-lfs also ignores a missing file silently
         context.load_default_certs()
     if not is_verified:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if all(certificate):
-        context.load_cert_chain(*certificate)
+        try:
+            context.load_cert_chain(*certificate, password="")  # else OpenSSL waits at a prompt
+        except OSError as error:
+            raise ConfigError(
+                f"cannot load http.sslCert {certificate[0]!r} with http.sslKey {certificate[1]!r}: {error}",
+                hint="megalfs needs both files in PEM format, and a key without a passphrase",
+            ) from error
     return context
 
 

@@ -59,6 +59,7 @@ class Logins:
         # one prompt serves all waiting requests
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._accepted: dict[str, str] = {}
+        self._given: set[str] = set()  # the servers whose accepted login is from this run
         self._refusals: dict[tuple[str, str], str] = {}  # the user is not asked again for these in this run
         self._by_ssh: dict[tuple[str, str], tuple[float, Login]] = {}
 
@@ -69,6 +70,7 @@ class Logins:
     def ended(self) -> None:
         """Forgets the refusals, since the user may have the right password in the next git-lfs run."""
         self._refusals.clear()
+        self._given.clear()
 
     async def header(self, server: str, operation: str) -> dict[str, str]:
         """The user's Authorization header; empty if the user gives no login."""
@@ -86,7 +88,9 @@ class Logins:
         try:
             return await send({"Authorization": login} if login else {})
         except NotAuthorisedError as error:
-            if login and isinstance(error, ForbiddenError):
+            # The user may have replaced a token of an earlier run with one that has more rights.
+            is_current = server in self._given and login == self._accepted.get(server)
+            if login and is_current and isinstance(error, ForbiddenError):
                 raise
             said = str(error)
         async with self._asking[server]:
@@ -124,6 +128,7 @@ class Logins:
             else:
                 await in_daemon_thread(_tell_git, "approve", found.credential)
                 self._accepted[server] = login
+                self._given.add(server)
                 return answer
         raise refusal
 

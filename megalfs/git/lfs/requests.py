@@ -60,6 +60,10 @@ class ForbiddenError(NotAuthorisedError):
     """The server answered 403: the client lacks permission, even if it has logged in."""
 
 
+class BadRequestError(OriginRefusedError):
+    """The server answered 400. S3 and Google Cloud Storage do so for a link whose token has expired."""
+
+
 class NoServerError(NotFoundError):
     """The URL is not an LFS server. An LFS server would report what is missing in JSON."""
 
@@ -273,6 +277,8 @@ def _refusal(url: str, response: aiohttp.ClientResponse, body: bytes) -> Megalfs
             if is_server
             else NoServerError(f"{url} does not exist")
         )
+    if status == 400:
+        return BadRequestError(text)
     return OriginRefusedError(text) if status < 500 or status in {507, 509} else TemporaryError(text)
 
 
