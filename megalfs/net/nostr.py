@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
@@ -26,10 +27,12 @@ HEARD_MAX = 100  # unread messages
 FILTERS_MAX = 10  # per subscription; relays refuse long requests
 # Relays accept events of 512 kB, some even more. A message above this limit ends the connection.
 MESSAGE_BYTES_MAX = 8 << 20
-SLOW_S = (1.0, 2.0, 4.0, 8.0, 16.0)  # pauses before a rate-limited event is sent again
+SLOW_S = (1.0, 2.0, 4.0, 8.0, 16.0)  # pauses before a rate-limited event or query is sent again
 LOGIN = ("auth-required", "restricted")  # prefixes of refusals (NIP-42)
+LATER = ("rate-limited:", "error:")  # prefixes of refusals that may pass (NIP-01)
 
 PARTS = {"EVENT": 3, "OK": 3, "EOSE": 2, "CLOSED": 2}
+_EVENT_START = re.compile(r'\s*\[\s*"EVENT"\s*,\s*"([^"]*)"\s*,\s*\{')
 
 Filter = dict[str, Any]
 
@@ -96,6 +99,7 @@ class RelayTalk:
 
         Raises:
             NotAuthorisedError: the relay requires a login.
+            TemporaryError: the relay limits the rate, or has an internal error.
         """
         self._asked += filters
         found: dict[str, Note] = {}
@@ -111,8 +115,21 @@ class RelayTalk:
 
     async def _ask(self, wanted: Filter) -> dict[str, tuple[int, Note | None]]:
         """Requests one page. Maps each event's id to its creation time and its note, if it is one."""
+        for pause_s in (*SLOW_S, None):
+            events, reason = await self._ask_once(wanted)
+            if not reason.startswith(LATER):
+                break
+            if pause_s is None:
+                raise TemporaryError(f"it answers no more queries for now: {reason}")
+            await asyncio.sleep(pause_s)
+        if reason:
+            log.info("a relay refuses a query: %s", reason)
+        return events
+
+    async def _ask_once(self, wanted: Filter) -> tuple[dict[str, tuple[int, Note | None]], str]:
+        """The events of one page, and the relay's reason if it closed the subscription."""
         events: dict[str, tuple[int, Note | None]] = {}
-        question = self._next_question()
+        question, reason = self._next_question(), ""
         async with asyncio.timeout(ANSWER_S_MAX):
             await self._socket.send_json(["REQ", question, wanted])
             while len(events) < EVENTS_MAX:
@@ -123,9 +140,10 @@ class RelayTalk:
                         events[event.id] = event.created_at, _note(answer[2])
                 elif answer[0] in {"EOSE", "CLOSED"} and answer[1] == question:
                     _check_login(answer[2:])
+                    reason = " ".join(map(str, answer[2:]))[:200] if answer[0] == "CLOSED" else ""
                     break
             await self._socket.send_json(["CLOSE", question])
-        return events
+        return events, reason
 
     def _next_question(self) -> str:
         """A new subscription id. Ids are not reused, since some relays continue the previous subscription."""
@@ -149,7 +167,7 @@ class RelayTalk:
             if answer[2] or reason.startswith("duplicate:"):
                 return ""
             _check_login(answer[3:])
-            if not reason.startswith(("rate-limited:", "error:")):
+            if not reason.startswith(LATER):
                 break
             if pause_s is None:
                 raise TemporaryError(f"it takes no more events for now: {reason}")
@@ -195,6 +213,9 @@ class RelayTalk:
             kind = message[0] if isinstance(message, list) and message else None
             if isinstance(kind, str) and len(message) >= PARTS.get(kind, 1):
                 return list(message)
+        # Relays pass on events with half a surrogate pair, which is invalid here. Any author can write one.
+        if found := _EVENT_START.match(text):
+            return ["EVENT", found[1], None]
         raise RemoteProtocolError(f"it sent {text[:80]!r}, which is not a relay message")
 
 
