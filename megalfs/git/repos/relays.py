@@ -89,10 +89,14 @@ class RelaySync:
         """Syncs now, because there are new notes, branches or relays."""
         self._wake.set()
 
+    def _relays(self) -> list[RepoRelay]:
+        """The relays to connect to. A removed repository keeps its relays, in case it is added again. Blocks."""
+        return [relay for relay in self._repos.relays() if self._repos.find(relay.repo) is not None]
+
     async def _look_for_ever(self) -> None:
         while True:
             self._wake.clear()
-            relays = await asyncio.to_thread(self._repos.relays)
+            relays = await asyncio.to_thread(self._relays)
             for relay in relays:
                 if relay not in self._news:
                     self._news[relay] = asyncio.Event()
@@ -103,7 +107,7 @@ class RelaySync:
 
     async def _stay_connected(self, relay: RepoRelay) -> None:
         """Stays connected to a relay until it is removed."""
-        while relay in await asyncio.to_thread(self._repos.relays):
+        while relay in await asyncio.to_thread(self._relays):
             try:
                 async with talk_with(relay.url) as connection:
                     await self._exchange(connection, relay)
@@ -120,7 +124,7 @@ class RelaySync:
     async def _exchange(self, connection: RelayTalk, relay: RepoRelay) -> None:
         there: set[str] = set()  # ids of the relay's events, and of notes that have a broadcast there
         since, end_s, refusal = 0, self._node.now() + STAY_S_MAX, ""
-        while self._node.now() < end_s and relay in await asyncio.to_thread(self._repos.relays):
+        while self._node.now() < end_s and relay in await asyncio.to_thread(self._relays):
             repo = await asyncio.to_thread(self._repos.find, relay.repo)
             if repo is None:
                 return

@@ -217,8 +217,8 @@ def _branch(git_dir: Path, refs: Iterable[str]) -> str:
 
 def head_of(git_dir: Path) -> str:
     """The branch that HEAD is on."""
-    with suppress(StoreError):  # HEAD is detached
-        return run_git(git_dir, "symbolic-ref", "HEAD").decode().strip()
+    with suppress(StoreError, UnicodeDecodeError):  # HEAD is detached, or on a branch that is not shared
+        return run_git(git_dir, "symbolic-ref", "HEAD").decode().removesuffix("\n")
     return DEFAULT_BRANCH
 
 
@@ -295,4 +295,4 @@ def _name_of(git_dir: Path) -> str:
 
 
 def _latest_commit_at(git_dir: Path) -> int:
-    return int(run_git(git_dir, "log", "--all", "-1", "--format=%ct") or b"0")
+    return int(run_git(git_dir, "log", "--all", "-1", "--no-show-signature", "--format=%ct").strip() or b"0")

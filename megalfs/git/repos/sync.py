@@ -353,7 +353,8 @@ class RepoSync:
             case Step.FETCH:
                 await self._fetch_and_apply(row, states[0].state, is_asked=is_asked)
                 row = await asyncio.to_thread(self._repos.find, repo)
-                assert row is not None
+                if row is None:
+                    raise NotFoundError(f"{repo} was removed during its sync", hint="megalfs repo list")
             case Step.NONE:
                 pass
         self._announce(row, states)
