@@ -19,10 +19,18 @@ from tempfile import TemporaryDirectory
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import place_for
 from megalfs.core.repos.refs import format_refs
-from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, NotFoundError, PolicyError
+from megalfs.errors import (
+    BusyError,
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    PolicyError,
+    TemporaryError,
+)
 from megalfs.git.gitcmd import Setting, check_git, end_git, run_git, start_git
 from megalfs.git.repos.mirrors import Mirrors
 from megalfs.git.repos.objects import SharedObjects
+from megalfs.git.repos.owner import check_persona
 from megalfs.git.repos.pipes import LinkPipe, Pipe, StreamPipe, splice
 from megalfs.git.repos.push_log import push_log
 from megalfs.git.repos.shared import place_to_clone, snapshot
@@ -108,6 +116,7 @@ class GitServing:
         *,
         pushed: Callable[[Repo], Awaitable[None]],
     ) -> None:
+        self._root = root
         self._repos = repos
         self._objects = objects
         self._own = own
@@ -163,11 +172,16 @@ class GitServing:
 
         Raises:
             NotFoundError: it is gone, or was replaced with a symlink.
+            TemporaryError: its newest commits would identify a persona's user.
         """
         check_git()
         path = Path(repo.path)
         if not (path / "HEAD").is_file() or path.resolve() != path:
             raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
+        try:
+            check_persona(self._root, self._repos, repo)
+        except PolicyError:  # the reason is for the owner, and the sync loop logs it
+            raise TemporaryError(f"the newest commits of {repo.name!r} are not published yet") from None
         return path
 
     def check_push(self, repo: Repo, peer: NodeKey) -> None:

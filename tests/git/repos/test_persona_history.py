@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from megalfs.errors import PolicyError
+from megalfs.errors import PolicyError, TemporaryError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.personas import Persona, create_persona
 from megalfs.git.repos import gittorrent_helper, remote_helper
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.push_log import push_log
+from megalfs.git.repos.server import GitServing
 from megalfs.git.repos.shared import add_repository
 from megalfs.store.blobs import Store
 from megalfs.store.repos import Repos
@@ -83,6 +85,17 @@ def test_the_node_publishes_the_patches_and_pushes_of_others(
         line = f"2026-01-01T00:00:00Z {repo.id} refs/heads/main {patch} {pushed} {ghost.key}\n"
         push_log(store.root).write_text(line)
         assert publish_repository(store, repos, repo)
+
+
+def test_the_node_serves_no_later_commit_of_the_user(ghost: Persona, git_dir: Path, store: Store) -> None:
+    first = commit(git_dir, GHOST)
+    with closing(Repos(store.root)) as repos:
+        repo = add_repository(repos, ghost.key, git_dir.parent)
+        serving = GitServing(store.root, repos, Mock(), ghost.key, pushed=Mock())
+        serving.check_place(repo)
+        commit(git_dir, BOB, first)
+        with pytest.raises(TemporaryError, match="not published yet"):
+            serving.check_place(repo)
 
 
 def test_a_signature_needs_a_key_of_the_persona(ghost: Persona, git_dir: Path) -> None:
