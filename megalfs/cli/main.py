@@ -53,6 +53,28 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT
 EXIT_PIPE = 141  # 128 + SIGPIPE: broken pipe on stdout
 EXIT_TERMINATED = 143  # 128 + SIGTERM
 
+# The modules that define commands, in the order of the help.
+FAMILIES = {
+    publish: ("publish",),
+    unpublish: ("unpublish",),
+    pull: ("pull",),
+    send: ("send", "receive"),
+    serve: ("seed", "tracker", "status", "node"),
+    keep: ("keep", "drop"),
+    versions: ("versions", "rollout"),
+    fleet: ("fleet",),
+    inspect: ("ls", "list", "info", "verify", "repair", "gc", "rm", "pin", "unpin", "doctor"),
+    auth: ("auth",),
+    persona: ("persona",),
+    config: ("config",),
+    lfs: ("lfs",),
+    repo: ("repo",),
+    issue: ("issue",),
+    patch: ("patch",),
+    petnames: ("name",),
+    mango: ("mango",),
+}
+
 EPILOG = """\
 exit codes: 0 ok, 1 unexpected, 2 usage, 3 not found, 4 integrity,
 5 temporary (no peers, time-out), 6 no space, 7 not authorised, 8 busy,
@@ -183,7 +205,7 @@ def _forget_stdout() -> None:
 
 
 def make_parser(command: str = "") -> argparse.ArgumentParser:
-    """The parser of all commands. For a frequent `command` it leaves out the others, which take 15 ms to add."""
+    """The parser of all commands. For a known `command` it leaves out the other families, which take 15 ms to add."""
     parser = _Parser(
         prog="megalfs",
         description="Distribute large files through a verified swarm. To begin: megalfs seed FILE",
@@ -195,10 +217,6 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     add_common(parser, is_main=True)
     parser.set_defaults(run=show_help, parser=parser)
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
-    families = (
-        *(publish, unpublish, pull, send, serve, keep, versions, fleet, inspect),
-        *(auth, persona, config, lfs, repo, issue, patch, petnames, mango),
-    )
-    for family in {"publish": [publish], "pull": [pull]}.get(command, families):
+    for family in [family for family, names in FAMILIES.items() if command in names] or FAMILIES:
         family.add_commands(commands)
     return parser

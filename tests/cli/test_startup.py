@@ -1,12 +1,13 @@
 """Frequent commands do no start-up work that they do not need."""
 
+import argparse
 import subprocess
 import sys
 
 import pytest
 from processes import environment
 
-from megalfs.cli.main import make_parser
+from megalfs.cli.main import FAMILIES, make_parser
 
 
 def test_publish_imports_neither_asyncio_nor_numpy(tmp_path):
@@ -29,3 +30,10 @@ def test_the_parser_of_one_command_agrees_with_the_full_parser(command):
     short, full = (vars(parser.parse_args(argv)) for parser in (make_parser(command), make_parser()))
     assert short.pop("parser").format_help() == full.pop("parser").format_help()
     assert short == full
+
+
+def test_each_family_lists_the_commands_that_it_adds():
+    for family, names in FAMILIES.items():
+        commands = argparse.ArgumentParser().add_subparsers()
+        family.add_commands(commands)
+        assert tuple(commands.choices) == names
