@@ -89,6 +89,12 @@ class HfCache(Struct, frozen=True):
                     return Path(os.path.realpath(place))
         return None
 
+    def has_bytes(self, repo: HfRepo, file: HfFile) -> bool:
+        """Whether a file's blob has any bytes, right or wrong. A power cut may leave an empty one."""
+        with suppress(OSError):
+            return self.blob(repo, file).stat().st_size > 0
+        return False
+
     def is_in_place(self, found: Path, repo: HfRepo, commit: str, file: HfFile) -> bool:
         """Whether the blob's path or the snapshot's path leads to `found`."""
         places = (self.blob(repo, file), self.snapshot(repo, commit) / file.path)

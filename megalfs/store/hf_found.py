@@ -215,6 +215,10 @@ class FoundModels:
             return True
         return oid in self._files and oid not in self._shared and self._store.find(oid) is None
 
+    def is_shared(self, oid: Oid) -> bool:
+        """Whether `share` has named a file."""
+        return oid in self._shared
+
     def is_unshared(self, oid: Oid) -> bool:
         """Whether a file was here before megalfs, and `share` has not named it."""
         is_theirs = any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
@@ -358,6 +362,18 @@ def note_found(root: Root, path: Path) -> None:
     with suppress(MegalfsError, OSError):
         note.parent.mkdir(mode=0o700, exist_ok=True)
         write_atomic(note, f"{found.st_dev}:{found.st_ino}\n".encode())
+
+
+def is_foreign(store: Store, path: Path) -> bool:
+    """Whether a file exists that megalfs did not write, whatever its content."""
+    if not os.path.lexists(path):
+        return False
+    return is_found(store.root, path) or store.index.place_at(path.absolute()) is None
+
+
+def is_local_download(directory: Path, path: str) -> bool:
+    """Whether `hf download --local-dir` has written this file of a directory."""
+    return os.path.lexists(directory / _NOTES / f"{path}.metadata")
 
 
 def check_ours(root: Root, paths: Iterable[Path]) -> None:

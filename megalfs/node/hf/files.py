@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from megalfs.core.topology import Tier
-from megalfs.errors import IntegrityError, MegalfsError, SpaceError, TemporaryError, UsageError
+from megalfs.errors import IntegrityError, MegalfsError, PolicyError, SpaceError, TemporaryError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import HubRefusalError
 from megalfs.net.tasks import Tasks
@@ -34,7 +34,7 @@ from megalfs.node.pull.reading import Reading
 from megalfs.node.pull.request import Located, PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import sync
-from megalfs.store.hf_found import KEPT_SUFFIX, is_in_cache
+from megalfs.store.hf_found import KEPT_SUFFIX, is_foreign, is_in_cache
 from megalfs.store.link_file import link_file
 
 if TYPE_CHECKING:
@@ -251,7 +251,7 @@ class HubFiles:
                         self._spoiled_at[oid] = self._node.now()
                     if self.is_spoiled(oid, since=began_at):
                         raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
-                    async with self.one_copy(wanted, is_last=offset == size):
+                    async with self.one_copy(wanted, reading.fileno(), is_last=offset == size):
                         yield block
                     if len(block) < BLOCK_BYTES and offset < stop - 1:
                         await asyncio.sleep(GATHER_S)
@@ -338,23 +338,30 @@ class HubFiles:
     async def _request(self, wanted: WantedFile, oid: Oid) -> PullRequest:
         node, settings, file = self._node, self._node.settings, wanted.file
         await asyncio.to_thread(node.restrict if wanted.commit.is_restricted else node.open_up, oid)
+        target = await asyncio.to_thread(self._cache.make_blob, wanted.repo, file)
+        if await asyncio.to_thread(is_foreign, node.store, target):
+            raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable")
         return PullRequest(
             oid=oid,
-            target=await asyncio.to_thread(self._cache.make_blob, wanted.repo, file),
+            target=target,
             name=file.path,
             size=file.size,
             sources=settings.sources,
             located=Located(origins={wanted.url: wanted.hub.headers}),
             uses_lan=settings.discover,
-            may_replace=lambda: True,  # a file at the target has failed its check
+            may_replace=lambda: True,  # megalfs wrote the file at the target, and it has failed its check
             syncs=False,  # see `_finish`
         )
 
     @contextlib.asynccontextmanager
-    async def one_copy(self, wanted: WantedFile, *, is_last: bool) -> AsyncIterator[None]:
-        """Wraps the sending of a block. After the last one, the node's file replaces the client's copy in the cache."""
+    async def one_copy(self, wanted: WantedFile, fd: int, *, is_last: bool) -> AsyncIterator[None]:
+        """Wraps the sending of a block. After the last one, the node's file replaces the client's copy in the cache.
+
+        Args:
+            fd: the proven file that is sent.
+        """
         blob = self._cache.blob(wanted.repo, wanted.file)
-        kept = await asyncio.to_thread(_keep, blob) if is_last else None
+        kept = await asyncio.to_thread(_keep, blob, fd) if is_last else None
         try:
             yield
         finally:
@@ -378,12 +385,14 @@ def _has_blocks(fd: int, blocks: list[tuple[int, int, bytes]]) -> bool:
     return all(hashlib.sha256(os.pread(fd, size, at)).digest() == digest for at, size, digest in blocks)
 
 
-def _keep(blob: Path) -> Path | None:
-    """Makes a second hard link to a file of the cache."""
+def _keep(blob: Path, fd: int) -> Path | None:
+    """Makes a second hard link to a file of the cache, if it is the open file."""
     kept = blob.with_name(f".{blob.name}{KEPT_SUFFIX}")
     if blob.is_symlink():
         return None  # clients do not overwrite shared blobs
     try:
+        if not os.path.samestat(blob.lstat(), os.fstat(fd)):
+            return None  # it may be damaged, and the client's copy repairs it
         kept.unlink(missing_ok=True)
         os.link(blob, kept, follow_symlinks=False)
     except OSError:

@@ -293,7 +293,7 @@ class HubGateway:
             held = await self._files.held(wanted)
         if held is not None:
             await for_asker(self._files.link_into_cache, wanted)
-            async with self._files.one_copy(wanted, is_last=stop == file.size):
+            async with self._files.one_copy(wanted, held.fileno(), is_last=stop == file.size):
                 with held:
                     return await send_range(
                         self._node, request, held, start, stop, status_code=status_code, headers=headers
@@ -318,11 +318,14 @@ class HubGateway:
             return response
 
     def _read_small(self, wanted: WantedFile) -> bytes:
-        """Reads a small file, and stores it in the cache for later clients. Blocks."""
+        """Reads a small file, and stores it in the cache for later clients. Blocks.
+
+        A file that is in the cache stays as it is: users edit files such as `config.json` there.
+        """
         content = self._others.read_small(wanted, prefers_nodes=True)
         cache, repo, commit, file = self._cache, wanted.repo, wanted.commit.id, wanted.file
         with suppress(MegalfsError, OSError):
-            if (found := cache.find(repo, commit, file)) is None or found.read_bytes() != content:
+            if cache.find(repo, commit, file) is None and not cache.has_bytes(repo, file):
                 write_atomic(cache.make_blob(repo, file), content, mode=0o644)
                 cache.show(repo, commit, file)
         return content
