@@ -143,6 +143,9 @@ class HubAnswers:
             return _CachedAnswer(kept, now)
         except HubRefusalError as error:
             answer = error
+            if is_public and error.reply.status == 401 and (place := self._place(path)) is not None:
+                with suppress(OSError):
+                    place.unlink()  # the repository is no longer public
         self.failure = None
         recent = _CachedAnswer(answer, now)
         if hub.token and isinstance(answer, Reply) and _is_masked(answer):

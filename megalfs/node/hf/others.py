@@ -4,9 +4,10 @@
 |---|---|---|
 | the Hub's answers about a public repository | all nodes | the cluster and trusted keys |
 | the list of a commit, from a cache | the cluster | the cluster |
-| small files | the cluster; all nodes if the repository is public | any node, since the git id proves them |
+| small files | the cluster; all nodes if a public list names them | any node, since the git id proves them |
 
-Nodes find each other through trackers, under ids made from the repository's name.
+Nodes find each other through trackers, under ids made from the repository's name. Only the cluster's trackers are asked
+about a repository that may be private.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from megalfs.core.hf import CachedCommit, is_commit
+from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import HubLimitError
+from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_found import FoundModels, cached_id, repo_of
@@ -136,7 +139,15 @@ class Others:
     def answer(self, folder: str, name: str) -> bytes | None:
         """An answer of the Hub that a trusted node has kept."""
         trusted, cluster = self._node.settings.trusted_keys, self._node.cluster
-        return self._fetch(_HubQuery(folder, name, 0), asks=lambda key: key in trusted or cluster.has(key))
+        if cluster.is_alone and not trusted:
+            return None
+        is_found = (repo := repo_of(folder)) is not None and self._found.has_model(repo)
+        is_only_found = is_found and not (self.directory / folder).exists()
+        return self._fetch(
+            _HubQuery(folder, name, 0),
+            asks=lambda key: key in trusted or cluster.has(key),
+            is_secret=is_only_found or (self.directory / folder / _CLOSED).exists(),
+        )
 
     def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
         """A revision, as a cache in the cluster lists it."""
@@ -190,13 +201,20 @@ class Others:
         *,
         asks: Callable[[NodeKey], bool],
         is_private: bool = False,
+        is_secret: bool = False,
         is_right: Callable[[bytes], bool] = lambda _: True,
         within_s: float | None = None,
     ) -> bytes | None:
-        """Dials all candidates at once, and asks those with a suitable key in the order in which they answer."""
+        """Dials all candidates at once, and asks those with a suitable key in the order in which they answer.
+
+        Args:
+            is_private: the candidates are nodes with the repository in a cache. It implies `is_secret`.
+            is_secret: only the cluster's trackers are asked.
+        """
 
         async def ask_all() -> bytes | None:
-            places = await self._candidates((cached_id if is_private else _id_of)(wanted.folder))
+            marker = (cached_id if is_private else _id_of)(wanted.folder)
+            places = await self._candidates(marker, is_secret=is_private or is_secret)
             dials = [asyncio.create_task(self._dial(place)) for place in places]
             try:
                 for dial in asyncio.as_completed(dials):
@@ -243,7 +261,7 @@ class Others:
             size = part.size
         return bytes(content)
 
-    async def _candidates(self, marker: Oid) -> list[HostPort]:
+    async def _candidates(self, marker: Oid, *, is_secret: bool) -> list[HostPort]:
         """The nodes that may know a repository: from trackers, the settings and the LAN."""
         node = self._node
         at, from_trackers = self._places.get(marker, (0.0, []))
@@ -252,10 +270,19 @@ class Others:
             for tracker in node.settings.trackers:
                 with suppress(MegalfsError, TimeoutError):
                     async with asyncio.timeout(DIAL_S):
-                        from_trackers += await node.announcer.ask(tracker, marker)
+                        if not is_secret or await self._is_ours(tracker):
+                            from_trackers += await node.announcer.ask(tracker, marker)
             self._places[marker] = node.now(), from_trackers
         places = [*self._more, *node.settings.peers, *from_trackers, *node.neighbours.places()]
         return list(dict.fromkeys(places))[:ASKED_MAX]
+
+    async def _is_ours(self, tracker: str) -> bool:
+        """Whether a tracker is this node or a member of its cluster."""
+        place = place_of(tracker)
+        try:
+            return self._node.cluster.has((await self._node.hub.connect(place.host, place.port)).key)
+        except OwnNodeError:
+            return True
 
     async def _tell(self, asker: Asker, wanted: _HubQuery) -> _Part:
         return await for_asker(self._part, wanted, is_ours=self._node.cluster.has(asker.key))
@@ -263,6 +290,8 @@ class Others:
     def _part(self, wanted: _HubQuery, *, is_ours: bool) -> _Part:
         repo, is_open = repo_of(wanted.folder), (self.directory / wanted.folder / _OPEN).exists()
         may_read = is_ours if wanted.revision else is_open or (is_ours and is_commit(wanted.name))
+        if may_read and not is_ours and is_commit(wanted.name):
+            may_read = self._is_listed(wanted)
         whole, last, content = replace(wanted, offset=0), self._last, None
         if repo is not None and may_read:
             content = last[1] if wanted.offset and last and last[0] == whole else self._content(repo, wanted)
@@ -272,6 +301,15 @@ class Others:
         if stop < len(content):
             self._last = whole, content
         return _Part(content[wanted.offset : stop], len(content))
+
+    def _is_listed(self, wanted: _HubQuery) -> bool:
+        """Whether a kept answer names a small file. A cache may mix in files of another endpoint."""
+        quoted = f'"{wanted.name}"'.encode()
+        for path in (self.directory / wanted.folder).glob("?" * 64):
+            with suppress(OSError):
+                if quoted in path.read_bytes():
+                    return True
+        return False
 
     def _content(self, repo: HfRepo, wanted: _HubQuery) -> bytes | None:
         if wanted.revision:
