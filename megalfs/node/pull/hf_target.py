@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from megalfs.core.hf import Commit, HfFile, HfRepo, is_provisional
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError, UsageError
 from megalfs.net import reach
-from megalfs.net.hf import Hub, HubRefusalError
+from megalfs.net.hf import Hub, HubLimitError, HubRefusalError
 from megalfs.store.hf_cache import HfCache, hf_token, is_offline
 
 log = logging.getLogger(__name__)
@@ -126,8 +126,12 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         reach.guide(self.hub.url)
         try:
             return self._listing(target)
-        except HubRefusalError as error:
+        except (HubRefusalError, NotFoundError, TemporaryError) as error:
             if (shorter := target.shorter()) is None:
+                raise
+            if not isinstance(error, HubRefusalError) and not self.cache.commit(
+                shorter.repo, shorter.revision
+            ):
                 raise
             try:
                 return self._listing(shorter)
@@ -145,7 +149,10 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         if commit.is_restricted and commit.is_current:
             try:
                 self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
-            except TemporaryError:  # the commit came from a kept answer; the files may be on this disk
+            except (
+                TemporaryError,
+                HubLimitError,
+            ):  # the commit came from a kept answer; the files may be on this disk
                 commit = replace(commit, is_current=False)
         return HfListing(target, commit, found, all_files)
 
@@ -170,8 +177,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
             if is_provisional(files) and (stored := self.cache.files(repo, commit.id)):
                 return commit, stored
             return commit, files
-        except (NotFoundError, TemporaryError) as error:
-            if isinstance(error, HubRefusalError):
+        except (NotFoundError, TemporaryError, HubLimitError) as error:
+            if isinstance(error, HubRefusalError) and not isinstance(error, HubLimitError):
                 raise
             if (known := self.cache.listing(repo, target.revision)) is None:
                 raise
