@@ -52,14 +52,16 @@ MAIN = "main"
 
 
 class HubOptions(TypedDict, total=False):
-    """Arguments of the Hub's own functions that are accepted and ignored, so that calls need no change."""
+    """Further arguments of the Hub's own functions. All but `force_download` are ignored."""
 
     library_name: str | None
     library_version: str | None
     user_agent: dict[str, str] | str | None
     headers: dict[str, str] | None
     etag_timeout: float
-    force_download: bool  # cached files are verified, and downloaded again if they are wrong
+    force_download: (
+        bool  # cached files are always verified; this also replaces those that the user has edited
+    )
     max_workers: int
     resume_download: bool | None  # huggingface_hub 0.x; downloads always resume
     local_dir_use_symlinks: bool | str  # huggingface_hub 0.x, which ignores it too
@@ -119,7 +121,9 @@ async def snapshot_download_async(
     if dry_run:
         return await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False))
     with _bar(tqdm_class, repo_id, on_progress) as tell:
-        return await wanted.download(is_local=local_files_only, on_progress=tell)
+        return await wanted.download(
+            is_local=local_files_only, is_forced=others.get("force_download", False), on_progress=tell
+        )
 
 
 async def hf_hub_download_async(
@@ -153,7 +157,9 @@ async def hf_hub_download_async(
     if dry_run:
         return (await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
     with _bar(tqdm_class, filename, on_progress) as tell:
-        return await wanted.download(is_local=local_files_only, on_progress=tell)
+        return await wanted.download(
+            is_local=local_files_only, is_forced=others.get("force_download", False), on_progress=tell
+        )
 
 
 snapshot_download = blocking(snapshot_download_async)
@@ -228,12 +234,12 @@ class _RevisionFile(Struct, frozen=True):
             found.append(DryRunFileInfo(commit, file.size, file.path, str(place), is_here, will_come))
         return found
 
-    async def download(self, *, is_local: bool, on_progress: Progress | None) -> str:
+    async def download(self, *, is_local: bool, is_forced: bool, on_progress: Progress | None) -> str:
         """The path of the file, or of the directory that the files are in."""
         directory, hub, failure = self.directory, self.access.hub, None
         if not is_local and not self.access.is_offline:
             options = PullOptions(
-                dest=directory, force=directory is not None, proxies=hub.proxies, hf=self.access
+                dest=directory, force=is_forced or directory is not None, proxies=hub.proxies, hf=self.access
             )
             try:
                 await pull_here([self.target], options, settings_with(), on_progress=on_progress)

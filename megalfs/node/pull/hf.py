@@ -8,6 +8,7 @@ cache already stay untouched, also behind symlinks.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -29,6 +30,7 @@ from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
+from megalfs.store.hf_found import is_foreign, is_found, is_local_download, note_found
 from megalfs.store.ingest import publish_many
 from megalfs.store.target import make_parent
 
@@ -69,6 +71,8 @@ class HfPull:
         self._directory = directory
         self._listing: HfListing | None = None
         self._jobs: list[tuple[HfFile, Job]] = []
+        self._may_give_out = self._is_upstream or self._is_own_node()
+        self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
         self.notes: list[str] = []
 
     def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
@@ -102,7 +106,7 @@ class HfPull:
         self._jobs = list(
             zip(files, each_in_daemon_thread(self._job_or_fault, files, at_once=READ_AT_ONCE), strict=True)
         )
-        if not commit.is_restricted and (self._is_upstream or self._is_own_node()):
+        if not commit.is_restricted and self._may_give_out:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
         for job in jobs:
@@ -147,13 +151,13 @@ class HfPull:
 
     def _set_readers(self, commit: Commit, oid: Oid) -> None:
         """Sets a file's readers as the Hub says. While the Hub is away, a public file stays public."""
-        if not commit.is_restricted and self._found.is_unshared(oid):
+        if not commit.is_restricted and (oid in self._small_found or self._found.is_unshared(oid)):
             # Another endpoint cannot make it public.
             if self._node.store.find(oid) is None:
                 self._node.restrict(oid)
         elif not commit.is_restricted:
             self._node.open_up(oid)
-        elif commit.is_current or self._node.store.find(oid) is None:
+        elif commit.is_current or (self._node.store.find(oid) is None and not self._found.is_shared(oid)):
             self._node.restrict(oid)
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
@@ -178,11 +182,34 @@ class HfPull:
         elif self._access.is_offline and not self._is_here(file):
             text = f"'{shown}' of {self._target.repo.path} is not on this disk"
             error = NotFoundError(text, hint="HF_HUB_OFFLINE is set, so only this disk is used")
+        elif not self._options.force and (place := self._in_the_way(file)) is not None:
+            text = f"{str(place)!r} differs from '{shown}' of {self._target.repo.path}, and megalfs did not write it"
+            error = PolicyError(text, hint="--force replaces it; in Python, force_download=True")
         else:
             return self._job(file)
         job = Job(Wanted(oid=file.oid or Oid(bytes(32)), name=shown), Path(shown), is_pointer=False)
         job.error = error
         return job
+
+    def _in_the_way(self, file: HfFile) -> Path | None:
+        """A found file that the pull would overwrite: another version, or a small file that its user has edited."""
+        store, cache, repo = self._node.store, self._access.cache, self._target.repo
+        if self._directory is not None:
+            place = self._directory / file.path
+            if not is_found(store.root, place):
+                return None
+        elif file.oid is None and cache.has_bytes(repo, file):
+            place = Path(os.path.realpath(cache.blob(repo, file)))
+            if not is_foreign(store, place):
+                return None
+        else:
+            return None
+        if file.oid is not None:  # a file that the index does not know is hashed by its job
+            return None if store.oid_at(place) in {None, file.oid} else place
+        with suppress(OSError):
+            if place.stat().st_size == file.size and file.has_content(place.read_bytes()):
+                return None
+        return place
 
     def _is_here(self, file: HfFile) -> bool:
         assert self._listing is not None
@@ -196,6 +223,7 @@ class HfPull:
         found = cache.find(repo, commit, file)
         if self._directory is None:
             shown = cache.snapshot(repo, commit) / file.path
+            is_of_client = file.oid is None  # a large file is noted when it is hashed
             if found is None or not cache.is_in_place(found, repo, commit, file):
                 target = cache.make_blob(repo, file)
             elif file.oid is not None:
@@ -205,7 +233,11 @@ class HfPull:
                 target = found if is_right else cache.make_blob(repo, file)
         else:
             target, shown = make_parent(self._directory, file.path), None
+            is_of_client = is_local_download(self._directory, file.path)
+        if is_of_client and target.is_file() and self._node.store.index.place_at(target.absolute()) is None:
+            note_found(self._node.store.root, target)
         if file.oid is None:
+            was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
             job = small_job(
                 target,
                 lambda: self._read_small(file),
@@ -216,6 +248,8 @@ class HfPull:
                 source=self._access.hub.url,
             )
             job.shown = shown
+            if was_cached:
+                self._small_found.add(job.wanted.oid)
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
         located = Located() if self._access.is_offline else Located(origins={url: self._access.hub.headers})

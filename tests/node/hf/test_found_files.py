@@ -1,0 +1,246 @@
+"""Files that the Hub's clients wrote stay as they are, and stay private until the Hub says otherwise."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from hub_nodes import fill_cache, get, hub_node, oid_of, state_of
+from stand_in_hub import StandInHub
+
+from megalfs.config import Settings
+from megalfs.errors import NotFoundError, PartialError, PolicyError
+from megalfs.formats.hostport import HostPort
+from megalfs.formats.ids import Oid
+from megalfs.node.announcer import Announcer
+from megalfs.node.api import run_pull
+from megalfs.node.hf import files, others
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.request import PullOptions, PullSummary
+from megalfs.store.blobs import Store
+from megalfs.store.holdings import remove
+from megalfs.store.root import Root
+
+WEIGHTS, CONFIG = Random(7).randbytes(100_000), b'{"layers": 4}'
+FILES = {"config.json": CONFIG, "model.safetensors": WEIGHTS}
+FILE = "/acme/minilm/resolve/main/"
+
+
+@pytest.fixture
+def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    with StandInHub().running() as stand_in:
+        yield stand_in
+
+
+@pytest.fixture
+def snapshot(tmp_path: Path, hub: StandInHub) -> Path:
+    """A public model in the user's cache."""
+    return fill_cache(tmp_path / "hub", "acme/minilm", hub.add("acme/minilm", FILES))
+
+
+def pull(
+    home: Path,
+    hub: StandInHub,
+    target: str = "hf://acme/minilm",
+    *,
+    is_upstream: bool = True,
+    is_offline: bool = False,
+    **options: Any,
+) -> PullSummary:
+    """Runs a pull in this process, with the root and the cache of `hub_node`."""
+    environ = {"HF_HOME": str(home), "HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": str(int(is_offline))}
+
+    async def work(store: Store) -> PullSummary:
+        return await run_pull(
+            [target],
+            PullOptions(hf=HfAccess.of(environ, None, proxies={}), **options),
+            store=store,
+            settings=Settings(discover=False, share=False, hub_upstream=hub.url if is_upstream else None),
+            cwd=home,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+
+    with Store(Root.open(home / "root", create=True)) as store:
+        return asyncio.run(work(store))
+
+
+def is_public(home: Path, content: bytes) -> bool:
+    async def run() -> bool:
+        async with hub_node(home) as node:
+            assert node.found is not None
+            await asyncio.to_thread(node.found.scan)
+            return node.may_read(None, oid_of(content))
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_node_leaves_an_edited_file_and_sends_the_hubs(
+    tmp_path: Path, hub: StandInHub, snapshot: Path, name: str
+) -> None:
+    (snapshot / name).write_bytes(FILES[name][::-1])
+    before = state_of(tmp_path / "hub")
+
+    async def run() -> None:
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + name)).body == FILES[name]
+
+    asyncio.run(run())
+    assert state_of(tmp_path / "hub") == before
+
+
+def test_a_node_does_not_restore_a_damaged_file_over_its_repair(
+    tmp_path: Path, hub: StandInHub, snapshot: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The right bytes come from a second cache, as for `hf download --force-download`."""
+    fill_cache(tmp_path / "srv", "acme/minilm", hub.repositories["models/acme/minilm"])
+    (snapshot / "model.safetensors").write_bytes(WEIGHTS[::-1])
+    kept, keep = [], files._keep
+    monkeypatch.setattr(files, "_keep", lambda *args: kept.append(keep(*args)))
+
+    async def run() -> None:
+        async with hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "srv"),)) as node:
+            assert (await get(node, FILE + "model.safetensors")).body == WEIGHTS
+
+    asyncio.run(run())
+    assert (kept, hub.bytes_sent) == ([None], 0)
+
+
+def test_a_pull_replaces_an_edited_small_file_only_by_force(
+    tmp_path: Path, hub: StandInHub, snapshot: Path
+) -> None:
+    (snapshot / "config.json").write_bytes(b"edited")
+    with pytest.raises(PartialError, match=r"config\.json"):
+        pull(tmp_path, hub)
+    assert (snapshot / "config.json").read_bytes() == b"edited"
+    pull(tmp_path, hub, force=True)
+    assert (snapshot / "config.json").read_bytes() == CONFIG
+
+
+def test_rm_refuses_a_small_found_file(tmp_path: Path, hub: StandInHub, snapshot: Path) -> None:
+    pull(tmp_path, hub)
+    with Store(Root.open(tmp_path / "root", create=False)) as store:
+        for what in (oid_of(CONFIG), snapshot / "config.json"):
+            with pytest.raises(PolicyError, match="before megalfs"):
+                remove(store, what, is_forced=True)
+
+
+def test_a_local_dir_survives_rm_and_a_new_version(tmp_path: Path, hub: StandInHub) -> None:
+    repository, place = hub.add("acme/minilm", FILES), tmp_path / "minilm"
+    notes = place / ".cache/huggingface/download"
+    notes.mkdir(parents=True)
+    for name, file in repository.files.items():
+        (place / name).write_bytes(file.content)
+        (notes / f"{name}.metadata").write_text(f"{repository.commit}\n{file.etag}\n1.0\n")
+    before = state_of(place)
+    pull(tmp_path, hub, dest=place)
+    with Store(Root.open(tmp_path / "root", create=False)) as store, pytest.raises(PolicyError):
+        remove(store, place / "model.safetensors")
+    hub.add("acme/minilm", {name: content[::-1] for name, content in FILES.items()})
+    with pytest.raises(PolicyError):
+        pull(tmp_path, hub, dest=place)
+    assert state_of(place) == before
+
+
+@pytest.mark.usefixtures("snapshot")
+@pytest.mark.parametrize("is_upstream", [True, False])
+def test_only_the_upstream_hub_makes_a_small_found_file_public(
+    tmp_path: Path, hub: StandInHub, *, is_upstream: bool
+) -> None:
+    pull(tmp_path, hub, is_upstream=is_upstream)
+    assert is_public(tmp_path, CONFIG) == is_upstream
+
+
+@pytest.mark.usefixtures("snapshot")
+def test_a_loaded_model_stays_public_after_an_offline_pull(tmp_path: Path, hub: StandInHub) -> None:
+    async def load() -> None:
+        async with hub_node(tmp_path, hub.url) as node:
+            await get(node, FILE + "model.safetensors", method="HEAD")
+
+    asyncio.run(load())
+    pull(tmp_path, hub, is_offline=True)
+    assert is_public(tmp_path, WEIGHTS)
+
+
+@pytest.mark.usefixtures("snapshot")
+def test_strangers_get_only_small_files_of_a_public_list(tmp_path: Path, hub: StandInHub) -> None:
+    """A model of the same name came from another endpoint into the same cache."""
+    inner = StandInHub().add("acme/minilm", {"config.json": b"secret"})
+    fill_cache(tmp_path / "hub", "acme/minilm", inner)
+
+    async def run() -> None:
+        async with hub_node(tmp_path, hub.url) as node, hub_node(tmp_path / "stranger") as stranger:
+
+            async def read(content: bytes) -> bytes:
+                git_id = hashlib.sha1(b"blob %d\0" % len(content) + content).hexdigest()
+                query = others._HubQuery("models--acme--minilm", git_id, 0)
+                return (
+                    await stranger.calls.ask(HostPort("127.0.0.1", node.port), "hub", query, others._Part)
+                ).octets
+
+            await get(node, FILE + "config.json")
+            assert await read(CONFIG) == CONFIG
+            with pytest.raises(NotFoundError):
+                await read(b"secret")
+
+    asyncio.run(run())
+
+
+def test_a_model_that_became_private_is_not_public_while_the_hub_is_away(
+    tmp_path: Path, hub: StandInHub
+) -> None:
+    repository = hub.add("acme/minilm", FILES)
+
+    async def status() -> int:
+        async with hub_node(tmp_path, hub.url) as node:
+            return (await get(node, FILE + "config.json")).status
+
+    assert asyncio.run(status()) == 200
+    repository.is_private = True
+    assert asyncio.run(status()) == 401
+    hub.is_down = True
+    assert asyncio.run(status()) == 523
+
+
+@pytest.mark.usefixtures("snapshot")
+@pytest.mark.parametrize("is_ours", [True, False])
+def test_only_the_clusters_tracker_is_asked_about_a_found_model(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, *, is_ours: bool
+) -> None:
+    (secret := tmp_path / "secret").write_text("ab" * 32)
+    secret.chmod(0o600)
+    asked: list[Oid] = []
+
+    async def ask(_self: Announcer, _tracker: str, oid: Oid) -> list[HostPort]:
+        asked.append(oid)
+        return []
+
+    monkeypatch.setattr(Announcer, "ask", ask)
+    hub.is_down = True
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "head", cluster_secret=str(secret) if is_ours else None) as head:
+            trackers = (f"http://127.0.0.1:{head.port}",)
+            async with hub_node(tmp_path, hub.url, cluster_secret=str(secret), trackers=trackers) as node:
+                await get(node, FILE + "config.json")
+
+    asyncio.run(run())
+    assert bool(asked) == is_ours
+
+
+@pytest.mark.parametrize("why", ["offline", "away", "limited"])
+def test_a_cached_file_is_pulled_without_an_answer_of_the_hub(
+    tmp_path: Path, hub: StandInHub, why: str
+) -> None:
+    """The oldest models have no owner, so the target looks like `org/name`."""
+    shown = fill_cache(tmp_path / "hub", "gpt2", hub.add("gpt2", FILES)) / "config.json"
+    hub.is_down, hub.refuses = why == "away", 1000 if why == "limited" else 0
+    done = pull(tmp_path, hub, "hf://gpt2/config.json", is_offline=why == "offline")
+    assert [file.path for file in done.files] == [shown]
