@@ -116,7 +116,7 @@ def _publish(context: Context) -> int:
 
 
 def _dry_run(context: Context) -> int:
-    from megalfs.store.publishing import left_out_note, size_of
+    from megalfs.store.publishing import excluded_file_notes, left_out_note, size_of
     from megalfs.store.scan import Scan, scan
 
     if STDIN in context.args.paths:
@@ -126,6 +126,8 @@ def _dry_run(context: Context) -> int:
         found = scan(path, exclude, unpublished) if path.is_dir() else Scan(path)
         if left_out := found.count_left_out():
             context.ui.note(left_out_note(found, left_out))
+        for line in found.warnings() if path.is_dir() else excluded_file_notes(path, exclude):
+            context.ui.warn(line)
         facts = {"path": str(path), "bytes": size, "left_out": left_out, "dry_run": True}
         context.ui.answer(facts, f"{path} {size_text(size)}")
     return 0

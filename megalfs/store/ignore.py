@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.errors import UsageError
 from megalfs.formats.text import decode_text
@@ -15,6 +16,8 @@ from megalfs.store.files import check_regular
 IGNORE_NAME = ".megalfsignore"
 IGNORE_BYTES_MAX = 1 << 20
 _TRAILING_SPACES = re.compile(r"(?<!\\) +\Z")
+_MANY_STARS = re.compile(r"(?<!\\)\*{3,}")
+_WINDOWS_SEPARATOR = re.compile(r"\\(?=[\w.*]|\Z)")
 
 
 class IgnoreRule(Struct, frozen=True):
@@ -24,21 +27,48 @@ class IgnoreRule(Struct, frozen=True):
     matches: Callable[[str], bool]
     is_negated: bool
     is_for_directories: bool
+    warning: str = ""  # such a rule leaves nothing out: it matches what a mistyped pattern was meant for
 
 
-def parse_rules(lines: Iterable[str], prefix: str = "") -> list[IgnoreRule]:
-    """Skips empty lines and comments."""
+def parse_rules(lines: Iterable[str], prefix: str = "", starts: Sequence[str] = ()) -> list[IgnoreRule]:
+    """Skips empty lines and comments.
+
+    Args:
+        starts: the directory's own path as a user may type it before a pattern, with a slash at the end.
+    """
     rules = []
-    for line in lines:
-        from wcmatch import glob
-
-        line = _TRAILING_SPACES.sub("", line)
-        pattern = line.removeprefix("!").removesuffix("/")
-        if pattern and not line.startswith("#"):
-            pattern = pattern.removeprefix("/") if "/" in pattern else f"**/{pattern}"
-            matcher = glob.compile(pattern, flags=glob.GLOBSTAR | glob.DOTGLOB)
-            rules.append(IgnoreRule(prefix, matcher.match, line.startswith("!"), line.endswith("/")))
+    for text in lines:
+        line = _TRAILING_SPACES.sub("", text)
+        if line.removeprefix("!").removesuffix("/") and not line.startswith("#"):
+            rules.append(_rule(line, prefix))
+            if (meant := _as_meant(line, starts)) != line:
+                warning = f"the pattern '{line}' does not match it; write '{meant}'"
+                rules.append(replace(_rule(meant, prefix), warning=warning))
     return rules
+
+
+def exclude_rules(patterns: Iterable[str], directory: Path) -> list[IgnoreRule]:
+    """The rules of `--exclude` for a directory. No pattern is a comment, and `./x` means `/x`."""
+    lines = (re.sub(r"\A#", r"\\#", re.sub(r"\A(!?)\./", r"\1/", each)) for each in patterns)
+    return parse_rules(lines, starts=(f"{directory.absolute()}/", f"{directory}/", f"/{directory}/"))
+
+
+def _rule(line: str, prefix: str) -> IgnoreRule:
+    from wcmatch import glob
+
+    pattern = _MANY_STARS.sub("**", line.removeprefix("!").removesuffix("/"))
+    pattern = pattern.removeprefix("/") if "/" in pattern else f"**/{pattern}"
+    matcher = glob.compile(pattern, flags=glob.GLOBSTAR | glob.DOTGLOB)
+    return IgnoreRule(prefix, matcher.match, line.startswith("!"), line.endswith("/"))
+
+
+def _as_meant(line: str, starts: Sequence[str]) -> str:
+    """The pattern for a line that is written as a path of a shell or of Windows."""
+    if line.startswith("!"):
+        return line
+    line = line[0] + _WINDOWS_SEPARATOR.sub("/", line[1:])
+    start = next((each for each in ("./", *starts) if line.startswith(each) and line != each), None)
+    return line if start is None else line[len(start) - 1 :]
 
 
 def read_rules(path: Path, prefix: str) -> list[IgnoreRule]:
@@ -57,6 +87,17 @@ def read_rules(path: Path, prefix: str) -> list[IgnoreRule]:
 def is_ignored(rules: Sequence[IgnoreRule], name: str, *, is_directory: bool) -> bool:
     """The last matching rule decides. The caller does not enter ignored directories."""
     for rule in reversed(rules):
-        if (is_directory or not rule.is_for_directories) and rule.matches(name[len(rule.prefix) :]):
+        if not rule.warning and _matches(rule, name, is_directory=is_directory):
             return not rule.is_negated
     return False
+
+
+def near_misses(rules: Sequence[IgnoreRule], name: str, *, is_directory: bool) -> Iterator[str]:
+    """The warnings of the mistyped patterns that were meant for this name."""
+    return (
+        rule.warning for rule in rules if rule.warning and _matches(rule, name, is_directory=is_directory)
+    )
+
+
+def _matches(rule: IgnoreRule, name: str, *, is_directory: bool) -> bool:
+    return (is_directory or not rule.is_for_directories) and rule.matches(name[len(rule.prefix) :])

@@ -20,6 +20,7 @@ from megalfs.core.link import Link
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
+from megalfs.store.ignore import exclude_rules, is_ignored
 from megalfs.store.ingest import Published, publish
 from megalfs.store.path_marks import clear_unpublished, spellings, unpublished_paths
 from megalfs.store.root import is_root
@@ -158,13 +159,20 @@ def publish_path(
                 blob = publish(
                     store, path, is_signed=True, profile=profile, progress=progress, coming=audience.coming
                 )
-                entry = PublishedPath(path, blob, "blob", 1, blob.size)
+                entry = PublishedPath(path, blob, "blob", 1, blob.size, excluded_file_notes(path, exclude))
         except ChangedError as error:
             raise StillWrittenError(str(error), hint=error.hint) from error
         if not unpublished.isdisjoint(map(str, spellings(path))):
             clear_unpublished(store.root, path)
         notes = (*entry.notes, *_audience_notes(audience, entry, is_new=readers is not None))
         return replace(entry, notes=notes, readers=audience.readers)
+
+
+def excluded_file_notes(path: Path, exclude: Sequence[str]) -> tuple[str, ...]:
+    """Warns about a PATH that matches `--exclude`, as after `publish * --exclude '*.log'`."""
+    if not is_ignored(exclude_rules(exclude, path.parent), path.name, is_directory=False):
+        return ()
+    return (f"{escape_for_terminal(str(path))} is not left out: --exclude applies only inside a directory",)
 
 
 @contextmanager
@@ -249,7 +257,7 @@ def _publish_directory(
     names = [file.path for file in found.files]
     size = sum(file.size for file in found.files)
     left_out = scanned.count_left_out()
-    notes = (*shard_notes(directory, names), *_hidden_notes(directory, names))
+    notes = (*shard_notes(directory, names), *_hidden_notes(directory, names), *scanned.warnings())
     if left_out:
         notes += (left_out_note(scanned, left_out), *_still_served_notes(store, scanned))
     return PublishedPath(directory, found.tree, "tree", len(names), size, notes, left_out=left_out)

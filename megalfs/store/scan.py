@@ -19,7 +19,7 @@ from megalfs.core.pathrules import escape_for_terminal, path_fault, paths_faults
 from megalfs.errors import PolicyError, UsageError
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import kind_of, map_os_errors
-from megalfs.store.ignore import IGNORE_NAME, IgnoreRule, is_ignored, parse_rules, read_rules
+from megalfs.store.ignore import IGNORE_NAME, IgnoreRule, exclude_rules, is_ignored, near_misses, read_rules
 from megalfs.store.root import is_root
 from megalfs.store.stamp import Stamp
 
@@ -53,6 +53,13 @@ class Scan(Struct, frozen=True):
     directory: Path
     files: list[FileFound] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
+    missed: dict[str, str] = field(
+        default_factory=dict
+    )  # why a rule has no effect, and a name that it misses
+
+    def warnings(self) -> list[str]:
+        """One line for each rule that does not leave out what it was meant for."""
+        return [escape_for_terminal(f"{name} is not left out: {why}") for why, name in self.missed.items()]
 
     def count_left_out(self) -> int:
         """Counts files. This reads the directories that are left out."""
@@ -73,7 +80,7 @@ def scan(directory: Path, exclude: Sequence[str] = (), unpublished: Set[str] = f
         PolicyError: names that a pull would refuse, or that differ only in case.
         UsageError: FIFOs, sockets or devices.
     """
-    rules = parse_rules(each[1:] if each.startswith("./") else each for each in exclude)
+    rules = exclude_rules(exclude, directory)
     scanner = _Scanner(Scan(directory), os.path.realpath(directory), rules, unpublished)
     with map_os_errors(f"cannot read {str(directory)!r}"):
         scanner.read(scanner.top, "", [])
@@ -103,6 +110,11 @@ class _Scanner(Struct):
         entries = {entry.name: entry for entry in os.scandir(directory)}
         if IGNORE_NAME in entries:
             inherited = inherited + read_rules(Path(directory, IGNORE_NAME), prefix)
+        elif f"{IGNORE_NAME}.txt" in entries:  # Notepad adds the suffix, and Explorer hides it
+            raise UsageError(
+                f"{directory!r} has {IGNORE_NAME}.txt, but no {IGNORE_NAME}",
+                hint=f"rename it to {IGNORE_NAME}; otherwise its rules leave nothing out",
+            )
         rules = inherited + self.exclude
         for last, entry in sorted(entries.items()):
             name, is_directory = prefix + last, entry.is_dir(follow_symlinks=False)
@@ -114,10 +126,13 @@ class _Scanner(Struct):
                 self.result.left_out[name + "/" * is_directory] = "unpublished"
             elif (fault := path_fault(name)) is not None:
                 self.bad_names.append(f"'{escape_for_terminal(name)}': {fault}")
-            elif not is_directory:
-                self._add(entry, name)
-            elif not is_root(Path(entry)):
-                self.read(entry.path, f"{name}/", inherited)
+            else:
+                for why in near_misses(rules, name, is_directory=is_directory) if rules else ():
+                    self.result.missed.setdefault(why, name)
+                if not is_directory:
+                    self._add(entry, name)
+                elif not is_root(Path(entry)):
+                    self.read(entry.path, f"{name}/", inherited)
 
     def _is_unpublished(self, entry: os.DirEntry[str]) -> bool:
         """A symlink does not bring back an unpublished file. Marks above the directory itself do not count."""
