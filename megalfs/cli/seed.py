@@ -11,17 +11,18 @@ from typing import TYPE_CHECKING
 from megalfs.cli.publish import publish_paths, record_of, show_link, unpublished_here
 from megalfs.cli.running import run_until_signal
 from megalfs.cli.ui import count_text, list_text, size_text
-from megalfs.errors import CancelledByUserError
+from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.net.tasks import wait_at_most
 from megalfs.node.control import SeedOptions, hand_over
 from megalfs.node.local_node import own_addresses
 from megalfs.store.files import one_spelling
-from megalfs.store.publishing import PublishedLink, link_of, size_of
+from megalfs.store.publishing import PublishedLink, PublishedPath, link_of, size_of
 from megalfs.store.republishing import STILL_S, Republisher
 from megalfs.store.unpublishing import served_besides
 
 if TYPE_CHECKING:
     from megalfs.cli.context import Context
+    from megalfs.core.link import Link
     from megalfs.store.blobs import Store
     from megalfs.store.root import RunningNode
 
@@ -86,13 +87,21 @@ async def watch(context: Context, store: Store, watched: Sequence[Republisher], 
 
 
 def _poll(context: Context, store: Store, watched: Republisher, progress: Callable[[int], None]) -> None:
-    entry = watched.poll(time.monotonic, progress)
+    ui, name = context.ui, context.args.name
+    links: list[Link] = []
+
+    def finish(entry: PublishedPath) -> None:
+        links.append(link_of(store, entry, name=name, peers=own_addresses(store.root, context.settings())))
+
+    entry = watched.poll(time.monotonic, progress, finish)
     if entry is None:
         return
-    ui, name = context.ui, context.args.name
-    link = link_of(store, entry, name=name, peers=own_addresses(store.root, context.settings()))
+    [link] = links
     if name is None:  # a name's history needs the old versions
-        watched.forget_old_versions()
+        try:
+            watched.forget_old_versions()
+        except MegalfsError as error:
+            ui.warn(f"old versions of {entry.path} stay in the index: {error}")
     for note in entry.notes:
         ui.warn(note)
     ui.note(

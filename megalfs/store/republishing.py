@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from megalfs.errors import CancelledByUserError, MegalfsError, NotFoundError, PolicyError
-from megalfs.store.files import is_network_file_system, map_os_errors
+from megalfs.store.files import is_network_file_system, map_os_errors, one_spelling
 from megalfs.store.path_marks import unpublished_paths
 from megalfs.store.publishing import PublishedPath, publish_path
 from megalfs.store.scan import scan
@@ -52,9 +52,16 @@ class Republisher:
         self._versions: list[Oid] = []  # the trees that this object published, oldest first
 
     def poll(
-        self, clock: Callable[[], float], progress: Callable[[int], None] | None = None
+        self,
+        clock: Callable[[], float],
+        progress: Callable[[int], None] | None = None,
+        finish: Callable[[PublishedPath], object] = lambda _: None,
     ) -> PublishedPath | None:
-        """Publishes a new version if one is due, and returns it. Each reason against it is logged once."""
+        """Publishes a new version if one is due, and returns it. Each reason against it is logged once.
+
+        Args:
+            finish: the last step of a publication, such as moving a name. If it fails, a later poll tries again.
+        """
         started = clock()
         view = self._look()
         if view != self._seen:
@@ -70,6 +77,7 @@ class Republisher:
             entry = publish_path(
                 self._store, self._path, exclude=self._exclude, progress=progress, confirm=self._confirm
             )
+            finish(entry)
         except CancelledByUserError:
             raise
         except (MegalfsError, OSError) as error:
@@ -116,13 +124,23 @@ class Republisher:
 
     def _look(self) -> _View:
         try:
-            if os.path.realpath(self._path) in unpublished_paths(self._store.root):
+            if self._is_unpublished():
                 return _View(fault="it was unpublished")
             return self._read()
         except NotFoundError as error:
             return _View(fault=str(error) if self._path.exists() else "it is gone")
         except MegalfsError as error:
             return _View(fault=str(error))
+
+    def _is_unpublished(self) -> bool:
+        """A mark above the path counts only if the path is forgotten: the user may have published it since."""
+        marks, real = unpublished_paths(self._store.root), Path(os.path.realpath(self._path))
+        if str(real) in marks:
+            return True
+        own, index = one_spelling(self._path), self._store.index
+        if marks.isdisjoint(map(str, (own, *own.parents, *real.parents))):
+            return False
+        return index.directory_at(own) is None and index.place_at(real) is None
 
     def _read(self) -> _View:
         with map_os_errors(f"cannot read {str(self._path)!r}"):

@@ -33,7 +33,7 @@ def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> No
             continue
         path = directory / name
         while _has_writer(path):
-            if not stamp.is_untouched(Stamp.of(path.stat())):
+            if _has_changed(path, stamp):
                 raise StillWrittenError(
                     f"cannot publish {str(path)!r}: a program is still writing it",
                     hint="publish it when it is complete; --exclude leaves it out of a directory",
@@ -41,6 +41,13 @@ def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> No
             if time.time_ns() > min(now_ns, stamp.mtime_ns) + PAUSE_NS:
                 break
             time.sleep(POLL_S)
+
+
+def _has_changed(path: Path, stamp: Stamp) -> bool:
+    try:
+        return not stamp.is_untouched(Stamp.of(path.stat()))
+    except OSError:  # the writer has renamed its temporary file
+        return True
 
 
 def _has_writer(path: Path) -> bool:
