@@ -43,6 +43,11 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 0.25
 REPORT_S_MAX = 5.0
+_SENDER_ERRORS = (
+    TemporaryError,
+    IntegrityError,
+    NotFoundError,
+)  # another attempt with this code would fail too
 
 
 async def receive(
@@ -169,7 +174,7 @@ async def _pull(
         await pulls.run([str(link)], Names(node.calls, node.record_questions, sources))
         state = "done"
     except BaseException as error:
-        is_local = isinstance(error, MegalfsError) and not isinstance(error, TemporaryError | IntegrityError)
+        is_local = isinstance(error, MegalfsError) and not isinstance(error, _SENDER_ERRORS)
         state = "declined" if is_local and not pulls.snapshot().bytes_fetched else "failed"
         raise
     finally:
