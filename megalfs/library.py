@@ -25,7 +25,7 @@ from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.link import Link
 from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot
-from megalfs.errors import CancelledByUserError, ConfigError, UsageError
+from megalfs.errors import CancelledByUserError, ConfigError, NotFoundError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.profile import Profile
 from megalfs.node.control import SeedOptions, close_unpublished, hand_over
@@ -35,6 +35,7 @@ from megalfs.node.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, Pul
 from megalfs.store import unpublishing
 from megalfs.store.blobs import Store, store_for_pull
 from megalfs.store.files import one_spelling
+from megalfs.store.path_marks import unpublished_paths
 from megalfs.store.publishing import PublishedLink, publish_link, size_of
 from megalfs.store.root import Root
 
@@ -67,7 +68,9 @@ logging.getLogger("megalfs").addHandler(logging.NullHandler())
 
 
 def listed(*given: Texts) -> tuple[str, ...]:
-    return tuple(text for texts in given for text in ([texts] if isinstance(texts, str) else texts))
+    """Also accepts objects that stand for their text, such as a Path, or the key and the peers of a link."""
+    lists = ([each] if isinstance(each, str) or not isinstance(each, Iterable) else each for each in given)
+    return tuple(str(text) for texts in lists for text in texts)
 
 
 def settings_with(**given: object) -> Settings:
@@ -346,7 +349,7 @@ def publish(
         MegalfsError: there is nothing to publish, or it cannot be read.
     """
     place = Path(path)
-    total, hashed, current = size_of(place, listed(exclude)), 0, place.name
+    total, hashed, current = _size_of(place, listed(exclude), root), 0, place.name
 
     def begin(file: str) -> None:
         nonlocal current
@@ -372,14 +375,28 @@ def publish(
         )
 
 
-def unpublish(path: str | os.PathLike[str], *, root: str | os.PathLike[str] | None = None) -> list[Path]:
+def _size_of(path: Path, exclude: Sequence[str], root: str | os.PathLike[str] | None) -> int:
+    """As `size_of`, without the paths that were unpublished. Creates no root."""
+    unpublished: frozenset[str] = frozenset()
+    with suppress(NotFoundError):
+        unpublished = unpublished_paths(Root.open(_root_path(root), create=False))
+    return size_of(path, exclude, unpublished)
+
+
+def unpublish(
+    path: str | os.PathLike[str] | PublishedLink, *, root: str | os.PathLike[str] | None = None
+) -> list[Path]:
     """Stops serving a file or directory and deletes nothing; as `megalfs unpublish`. Returns the files.
+
+    Args:
+        path: the path, or the result of `publish`.
 
     Raises:
         NotFoundError: nothing is published there.
     """
+    place = path.path if isinstance(path, PublishedLink) else Path(path)
     with _store(root) as store:
-        result = unpublishing.unpublish(store, one_spelling(Path(path)))
+        result = unpublishing.unpublish(store, one_spelling(place))
         close_unpublished(store.root)
     for copy in result.copies:
         log.warning("the same bytes are still served from %s", copy)
@@ -492,6 +509,8 @@ class Node:
         if running is None or running.owner == root.owner() or "listen" in self._given:
             published = self._start_own()
         else:
+            for path in self._paths:
+                _size_of(path, self._exclude, self._root)  # a bad path must not change the node
             for line in hand_over(root, running, SeedOptions.of(self._settings, self._given)):
                 log.warning("%s", line)
             published = [publish(path, exclude=self._exclude, root=self._root) for path in self._paths]

@@ -1,0 +1,34 @@
+"""The library accepts its own results as arguments."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import megalfs
+from megalfs.library import listed
+
+
+@pytest.fixture(autouse=True)
+def own_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("MEGALFS_ROOT", str(tmp_path / "root"))
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "w").write_text("w")
+
+
+def test_the_parts_of_a_link_are_arguments(tmp_path: Path) -> None:
+    published = megalfs.publish(tmp_path / "run", name="run")
+    link = published.link
+    assert listed(link.key, link.peers, Path("logs")) == (str(link.key), *map(str, link.peers), "logs")
+    assert megalfs.unpublish(published) == [tmp_path / "run" / "w"]
+
+
+def test_an_unpublished_path_does_not_refuse_its_directory(tmp_path: Path) -> None:
+    megalfs.publish(tmp_path / "run")
+    (tmp_path / "run" / "sockets").mkdir()
+    os.mkfifo(tmp_path / "run" / "sockets" / "fifo")
+    megalfs.unpublish(tmp_path / "run" / "sockets")
+    assert megalfs.publish(tmp_path / "run").files == 1
