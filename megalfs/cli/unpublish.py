@@ -36,17 +36,22 @@ def add_commands(commands: Commands) -> None:
 
 def _unpublish(context: Context) -> int:
     from megalfs.cli.versions import withdraw_published
-    from megalfs.store.naming import is_published
+    from megalfs.store.naming import is_published, published_record
 
     with context.store(create=False) as store:
         for target in context.args.targets:
             if not (context.args.name or is_published(store, target)):
                 _unpublish_files(context, store, target)
                 continue
+            oid = None if context.args.name else published_record(store, target).oid
             withdraw_published(context, store, target)
-            if not context.args.name and Path(target).exists():  # both a name and a path
+            if oid is not None and Path(target).exists():  # both a name and a path
                 with suppress(NotFoundError):
                     _unpublish_files(context, store, f"./{target}")
+            if oid is not None and not context.args.dry_run and store.holds(oid):
+                context.ui.warn(
+                    f"its files are still served here; megalfs unpublish {str(oid)[:12]} stops that"
+                )
     if not context.args.name:
         context.ui.note("copies on other machines remain, and those machines may still serve them")
     return 0
@@ -64,6 +69,11 @@ def _unpublish_files(context: Context, store: Store, target: str) -> None:
     gone = {file for result in results for file in result.files}
     for result in results:
         _show(context, result, [copy for copy in result.copies if copy not in gone])
+    if any(path.parent == store.root.blobs for path in paths):  # a tree that no directory holds any more
+        context.ui.warn(
+            "this link is an earlier version of a directory, and only its list of files is unpublished;"
+            " megalfs unpublish DIRECTORY stops serving the files"
+        )
 
 
 def _paths_of(store: Store, target: str) -> list[Path]:
