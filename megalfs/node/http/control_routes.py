@@ -38,6 +38,7 @@ def control_routes(node: PeerNode) -> list[web.RouteDef]:
 
     async def close_unpublished(request: web.Request) -> web.Response:
         check(request)
+        node.unpublish_count += 1
         for driver in node.swarms.drivers():
             source = node.swarms.source(driver.manifest.id)
             is_settled = source is not None and source.stamp is not None  # a running pull has no stamp

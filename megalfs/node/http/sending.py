@@ -122,11 +122,16 @@ async def _send_file(
 ) -> None:
     loop = asyncio.get_running_loop()
     is_tls = transport.get_extra_info("sslcontext") is not None
-    offset = start
+    offset, unpublish_count = start, node.unpublish_count
     with os.fdopen(os.dup(source.fileno()), "rb") as file:
         while offset < stop:
             size = min(TLS_BLOCK_BYTES if is_tls else SEND_BLOCK_BYTES, stop - offset)
             await asyncio.sleep(node.limits.all_up.debt_s(size))
+            if unpublish_count != node.unpublish_count:
+                unpublish_count = node.unpublish_count
+                # A running pull has no stamp, and the index does not know its blob yet.
+                if source.stamp is not None and await for_asker(node.store.find, source.oid) is None:
+                    raise StoreError(f"{source.oid} was unpublished")
             if is_tls:
                 # Under TLS, asyncio's fallback for sendfile reads 16 KiB at a time and reaches only 0.1 GB/s.
                 block = await for_asker(os.pread, file.fileno(), size, offset)
