@@ -199,7 +199,6 @@ class Announcer:
 
     def _note_result(self, tracker: str, error: MegalfsError | None) -> None:
         """Warns once per outage of a tracker, and reports when it answers again."""
-        self.last_answers.told(place_of(tracker), error)
         topic = "silent", tracker
         if error is not None:
             log.info("tracker %s: %s", tracker, error)
@@ -327,9 +326,18 @@ class Announcer:
         """Asks a tracker. Calls `answer` if this node is the tracker, as when all machines share one list."""
         place = place_of(tracker)
         try:
-            return await self._hub.calls.ask(place, service, question, shape)
-        except OwnNodeError:
+            found = await self._hub.calls.ask(place, service, question, shape)
+        except MegalfsError as error:
+            self._note_answer(tracker, error)
+            if not isinstance(error, OwnNodeError):
+                raise
             return await answer(Asker(self._hub.key.public, self._hub.instance, place.host), question)
+        self._note_answer(tracker, None)
+        return found
+
+    def _note_answer(self, tracker: str, error: MegalfsError | None) -> None:
+        if tracker in self._settings.trackers:  # a repository's tracker knows no names
+            self.last_answers.told(place_of(tracker), error)
 
     # --- as a tracker ----------------------------------------------------------------------------------------
 

@@ -68,7 +68,9 @@ class LastAnswers:
     def told(self, place: HostPort | str, error: MegalfsError | None) -> None:
         """Records the result of a request. "Not found" counts as an answer; a refusal or other error does not."""
         where = str(place)
-        if isinstance(error, OwnNodeError):  # all machines share one list of peers
+        if isinstance(error, OwnNodeError):  # all machines share one list of peers or trackers
+            self._why.pop(where, None)
+            self._answering.discard(where)
             return
         if error is not None and not isinstance(error, NotFoundError):
             if where not in self._at:
