@@ -5,7 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +25,7 @@ from megalfs.errors import (
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.store.root import Root, RunningNode
 
 LOOK_S = 2.0
 
@@ -40,11 +43,53 @@ def add_commands(commands: Commands) -> None:
     add_many(parser, "--tracker", http_url, "URL", "the tracker to ask")
 
 
-def _forget(context: Context) -> int:
-    from megalfs.cli.keep import find_node
+def _lone_tracker(context: Context) -> tuple[Root, RunningNode] | None:
+    """The tracker of this root, if no node runs beside it."""
+    with suppress(NotFoundError):
+        root = context.root(create=False)
+        if root.read_node() is None and (trackers := root.read_trackers()):
+            return root, trackers[0]
+    return None
 
+
+def _ask_to_forget(context: Context, name: str) -> dict[str, object]:
+    """Asks through this machine's node or tracker, or else directly."""
+    from megalfs.cli.keep import find_node
+    from megalfs.node.local_node import post_node
+
+    if not context.args.tracker:
+        try:
+            lone = _lone_tracker(context)
+            post = find_node(context) if lone is None else partial(post_node, *lone)
+            return post("/v1/local/fleet/forget", body={"name": name})
+        except NotFoundError:  # no node runs here
+            if not context.settings().trackers:
+                raise
+    return _forget_directly(context, name)
+
+
+def _forget_directly(context: Context, name: str) -> dict[str, object]:
+    """Calls the trackers as a node that does not listen. `read_token` allows no changes."""
+    import asyncio
+
+    from megalfs.node.fleet import forget_at_trackers
+    from megalfs.node.node import PeerNode
+    from megalfs.store.blobs import store_for_pull
+
+    async def forget() -> dict[str, object]:
+        node = PeerNode(store, context.settings(), store.root.load_or_create_key())
+        try:
+            return await forget_at_trackers(node, name)
+        finally:
+            await node.close()
+
+    with store_for_pull(lambda: context.root_path, lambda _: None) as store:
+        return asyncio.run(forget())
+
+
+def _forget(context: Context) -> int:
     name = context.args.forget
-    answer = find_node(context)("/v1/local/fleet/forget", body={"name": name})
+    answer = _ask_to_forget(context, name)
     if not answer["known"]:
         raise NotFoundError(f"no tracker knows a machine called '{name}'", hint="megalfs fleet shows all")
     if not answer["forgotten"]:
@@ -149,10 +194,13 @@ def _model_line(model: dict[str, Any], states: list[str]) -> str:
 
 def _ask(context: Context) -> dict[str, Any]:
     """Gets a tracker's fleet document: through this machine's node, or directly with `read_token`."""
+    from megalfs.node.local_node import ask_node
+
     settings, error = context.settings(), None
     if not context.args.tracker:
         try:
-            return context.ask_node("/v1/fleet")
+            lone = _lone_tracker(context)
+            return context.ask_node("/v1/fleet") if lone is None else ask_node(*lone, "/v1/fleet")
         except NotFoundError:  # no node runs here
             pass
         except MegalfsError as failed:

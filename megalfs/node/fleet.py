@@ -113,7 +113,8 @@ class FleetService:
         self._node = node
         self._fleet = Fleet()
         self._tasks = Tasks()
-        self._path = node.store.root.host / "fleet.json"
+        # A tracker may run beside the node of its root.
+        self._path = node.store.root.host / ("fleet.json" if node.is_tracker else "fleet-node.json")
         self._remembered: set[bytes] = set()
         self._remembered_at = self._look_s = 0.0
         self._last: MachineState | None = None  # the latest report to the trackers
@@ -134,7 +135,7 @@ class FleetService:
     async def start(self) -> None:
         """Loads the saved machines and starts reporting."""
         try:
-            told = msgspec.json.decode(await asyncio.to_thread(self._path.read_bytes), type=list[Told])
+            told = await asyncio.to_thread(self._read)
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError) as error:
@@ -142,6 +143,13 @@ class FleetService:
         else:
             self._fleet.recall(told, now=self._node.now(), date=time.time())  # noqa: TID251 - outlives this process
         self._tasks.start(self._tell())
+
+    def _read(self) -> list[Told]:
+        """Nodes up to b3f75ce saved their machines in the tracker's file."""
+        root = self._node.store.root
+        is_own = self._path.exists() or root.read_trackers()
+        path = self._path if is_own else root.host / "fleet.json"
+        return msgspec.json.decode(path.read_bytes(), type=list[Told])
 
     async def close(self) -> None:
         """Reports this node as stopped. Clients that wait for all machines then keep waiting for it."""
@@ -256,22 +264,8 @@ class FleetService:
                 retired = _Retired(name)
             case _:
                 raise UsageError("not the name of a machine")
-        answers = [(await self._forget(Asker(self._node.key.public, b"", "127.0.0.1"), retired)).is_gone]
-        failed: MegalfsError | None = None
-        for tracker in self._node.settings.trackers:
-            try:
-                answer = await self._node.calls.ask(place_of(tracker), "fleet-forget", retired, _Forgotten)
-            except OwnNodeError:
-                continue
-            except MegalfsError as error:  # the next tracker shows the fleet while this one is down
-                failed = error
-            else:
-                answers.append(answer.is_gone)
-        if failed is not None:
-            raise failed
-        return web.json_response(
-            {"name": name, "known": any(each is not None for each in answers), "forgotten": any(answers)}
-        )
+        here = await self._forget(Asker(self._node.key.public, b"", "127.0.0.1"), retired)
+        return web.json_response(await forget_at_trackers(self._node, name, here=here.is_gone))
 
     def _check(self, asker: Asker) -> None:
         if not (self._node.cluster.has(asker.key) or is_loopback(asker.host)):
@@ -346,6 +340,28 @@ class FleetService:
     async def _document(self, _: web.Request) -> web.Response:
         body = msgspec.json.encode(await asyncio.to_thread(_as_document, await self._ask()))
         return web.Response(body=body, content_type="application/json", charset="utf-8", headers=_HEADERS)
+
+
+async def forget_at_trackers(node: PeerNode, name: str, *, here: bool | None = None) -> dict[str, object]:
+    """Removes a retired machine from all trackers of a node, and returns the result as a JSON object.
+
+    Args:
+        here: the result of `Fleet.forget` in this process.
+    """
+    answers = [here]
+    failed: MegalfsError | None = None
+    for tracker in node.settings.trackers:
+        try:
+            answer = await node.calls.ask(place_of(tracker), "fleet-forget", _Retired(name), _Forgotten)
+        except OwnNodeError:
+            continue
+        except MegalfsError as error:  # the next tracker shows the fleet while this one is down
+            failed = error
+        else:
+            answers.append(answer.is_gone)
+    if failed is not None:
+        raise failed
+    return {"name": name, "known": any(each is not None for each in answers), "forgotten": any(answers)}
 
 
 def _as_document(known: _Known) -> dict[str, object]:

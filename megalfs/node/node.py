@@ -111,6 +111,7 @@ class PeerNode:
         self.store = store
         self.settings = settings
         self.key = key
+        self.is_tracker = is_tracker
         self.proxies: Mapping[str, str] = proxies or {}
         reach.name(settings.sources.places)
         self.cluster = _cluster_of(key.public, settings)
