@@ -136,6 +136,7 @@ class Keeper:
         self._linked: dict[Spot, str] | None = None
         self._hooks = HookRunner(node.settings, self._notes, save=self._try_write)
         self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
+        self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
         self._writing = asyncio.Lock()
         self._changes = self._written = 0  # changes to the notes: made, and saved to disk
         self._wake = asyncio.Event()
@@ -390,6 +391,10 @@ class Keeper:
 
     async def _arrange(self) -> None:
         """Makes a plan from the subscriptions and the local versions, and carries it out."""
+        async with self._planning:
+            await self._carry_out()
+
+    async def _carry_out(self) -> None:
         now = time.time()  # noqa: TID251 - compared with dates of publishers and of subscriptions
         before = self._notes.subscriptions, self._notes.versions
         newest = self._follower.newest
@@ -610,10 +615,11 @@ class Keeper:
 
     async def _let_one_go(self, directory: str) -> bool:
         """Removes one version to free space. Returns False if none can be removed."""
-        plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
-        for each in (*plan.drop, *plan.spare):
-            if each.directory == directory and await self._let_go(each):
-                return True
+        async with self._planning:
+            plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
+            for each in (*plan.drop, *plan.spare):
+                if each.directory == directory and await self._let_go(each):
+                    return True
         return False
 
     async def _let_go(self, version: Version) -> bool:

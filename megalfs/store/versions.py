@@ -259,6 +259,8 @@ def remove_version(store: Store, version: Version) -> None:
     with map_os_errors(f"cannot remove {str(path)!r}"):
         if path.is_dir():
             shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)  # the store may have no record of the file
         for folder in path.parents:
             if folder.name == VERSIONS:
                 break
