@@ -507,7 +507,9 @@ class Node:
         root = Root.open(_root_path(self._root), create=True)
         running = root.read_node()
         if running is None or running.owner == root.owner() or "listen" in self._given:
-            published = self._start_own()
+            info = self._start_own()
+            published, listen = list(info.blobs), str(HostPort(info.host, info.port))
+            running = next((each for each in root.read_nodes() if each.listen == listen), None)
         else:
             for path in self._paths:
                 _size_of(path, self._exclude, self._root)  # a bad path must not change the node
@@ -515,16 +517,16 @@ class Node:
                 log.warning("%s", line)
             published = [publish(path, exclude=self._exclude, root=self._root) for path in self._paths]
         self.links = [str(each.link) for each in published]
-        self.address, self.key = str(own_addresses(root, self._settings)[0]), str(root.public_key())
+        self.address, self.key = str(own_addresses(root, self._settings, running)[0]), str(root.public_key())
         return self
 
-    def _start_own(self) -> Sequence[PublishedLink]:
+    def _start_own(self) -> NodeInfo:
         ready: Future[NodeInfo] = Future()
         self._thread = threading.Thread(target=self._serve, args=(ready,), name="megalfs-node", daemon=True)
         self._thread.start()
         atexit.register(self.close)
         try:
-            return ready.result().blobs
+            return ready.result()
         except BaseException:
             self.close()
             raise

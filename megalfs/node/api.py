@@ -270,7 +270,7 @@ async def run_node(
     finally:
         await beside.close()
         await node.close()
-        store.root.clear_node()
+        store.root.clear_node(str(HostPort(node.host, node.port)))
         if record is not None:
             record.unlink(missing_ok=True)
 

@@ -81,11 +81,11 @@ def close_unpublished(root: Root) -> None:
     Raises:
         TemporaryError: one of them still runs and did not confirm it.
     """
-    for running in filter(None, [root.read_node(), *root.read_pulls()]):
+    for running in [*root.read_nodes(), *root.read_pulls()]:
         try:
             post_node(root, running, UNPUBLISHED_PATH)
         except TemporaryError as error:
-            if running in [root.read_node(), *root.read_pulls()]:
+            if running in [*root.read_nodes(), *root.read_pulls()]:
                 raise TemporaryError(
                     f"unpublished, but process {running.owner.pid} may still serve files that it has open: {error}",
                     hint="restart that process",

@@ -38,13 +38,13 @@ def running_server(root: Root) -> RunningNode:
     return root.read_node() or next(iter(root.read_trackers()), None) or running_node(root)
 
 
-def own_addresses(root: Root, settings: Settings) -> tuple[HostPort, ...]:
-    """The addresses of this root's node, nearest first. If no node runs, they come from the settings."""
+def own_addresses(root: Root, settings: Settings, running: RunningNode | None = None) -> tuple[HostPort, ...]:
+    """The addresses of `running` or of this root's node, nearest first. Without a node, the settings give them."""
     from megalfs.net.sockets import reachable_host
 
     if settings.advertise is not None:
         return (settings.advertise,)
-    running = root.read_node()
+    running = running or root.read_node()
     listen = settings.listen or HostPort("0.0.0.0", DEFAULT_PORT)  # noqa: S104 - as `node start` listens
     if running is not None:
         listen = HostPort(HostPort.parse(running.listen).host, running.http_port)

@@ -11,6 +11,7 @@ machine that created the root, so that process records stay comparable.
     manifests/<oid>/<manifest id> from `publish` and `pull`; `.sig` beside it; shared by all hosts
     blobs/<oid>                   small blobs that have no file of their own (trees); shared by all hosts
     key.pem token node.json       per host; also pull-PID.json and tracker-PID.json for running processes
+    node-PID-ADDRESS.json         per host: a further node of the process in node.json
     places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
     places/small-1.log            per host: files and manifests of all small blobs
     index.sqlite                  per host, local; may be deleted and rebuilt at any time
@@ -24,6 +25,7 @@ import fcntl
 import os
 import re
 import stat
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -331,14 +333,18 @@ class Root(Struct, frozen=True):
         Raises:
             BusyError: another live process runs a node on this root.
         """
-        running = self.read_node()
-        if running is not None and running.owner != self.owner():
-            raise BusyError(
-                f"a node runs on this root already (pid {running.owner.pid})", hint="megalfs node stop"
-            )
-        if not self.is_shared and not _hold(self.host):
-            raise BusyError("a node of another container runs on this root already", hint="stop that first")
-        self._write_running(self._node, listen, http_port, quic_port, reached)
+        with _recording:
+            running = self.read_node()
+            if running is not None and running.owner != self.owner():
+                raise BusyError(
+                    f"a node runs on this root already (pid {running.owner.pid})", hint="megalfs node stop"
+                )
+            if not self.is_shared and not _hold(self.host):
+                raise BusyError(
+                    "a node of another container runs on this root already", hint="stop that first"
+                )
+            path = self._node if running is None or running.listen == listen else self._further_node(listen)
+            self._write_running(path, listen, http_port, quic_port, reached)
 
     def _write_running(
         self, path: Path, listen: str, http_port: int, quic_port: int = 0, reached: tuple[str, ...] = ()
@@ -381,6 +387,11 @@ class Root(Struct, frozen=True):
         """The node that runs on this root, or None. The record of a killed node is ignored."""
         return self._read_running(self._node)
 
+    def read_nodes(self) -> list[RunningNode]:
+        """As `read_node`, followed by the further nodes that its process runs on this root."""
+        with _recording:
+            return list(filter(None, [self.read_node(), *self._read_all("node-*.json")]))
+
     def _read_running(self, path: Path) -> RunningNode | None:
         document = read_json(path)
         if document is None:
@@ -393,13 +404,22 @@ class Root(Struct, frozen=True):
         elsewhere = tuple(map(str, reached)) if isinstance(reached, list) else ()
         return RunningNode(owner, http, quic, listen, elsewhere) if owner.is_alive(self.owner()) else None
 
-    def clear_node(self) -> None:
-        """Forgets the running node when it is this process."""
-        running = self.read_node()
-        if running is not None and running.owner == self.owner():
-            self._node.unlink(missing_ok=True)
-        if (lock := _held.pop(self.host, None)) is not None:
-            os.close(lock)
+    def clear_node(self, listen: str | None = None) -> None:
+        """Forgets this process's node at `listen`, or the one in `node.json`. A further node takes its place."""
+        with _recording:
+            own = [each.listen for each in self.read_nodes() if each.owner == self.owner()]
+            if own and listen not in {None, own[0]}:
+                self._further_node(str(listen)).unlink(missing_ok=True)
+            elif len(own) > 1:
+                self._further_node(own[1]).replace(self._node)
+            else:
+                if own:
+                    self._node.unlink(missing_ok=True)
+                if (lock := _held.pop(self.host, None)) is not None:
+                    os.close(lock)
+
+    def _further_node(self, listen: str) -> Path:
+        return self.host / f"node-{os.getpid()}-{listen.encode().hex()}.json"
 
     @property
     def _node(self) -> Path:
@@ -457,6 +477,7 @@ def _is_in_use(path: Path) -> bool:
     return not lock.exists() or not _hold(path, tries=True)
 
 
+_recording = threading.RLock()  # the nodes of one process run in separate threads
 _held: dict[Path, int] = {}  # the locks that this process holds
 
 
