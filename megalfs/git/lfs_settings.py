@@ -94,16 +94,19 @@ class LfsSettings:
         git: Mapping[str, Sequence[str]],
         committed: Mapping[str, Sequence[str]] | None = None,
         environ: Mapping[str, str] | None = None,
+        directory: str = "",
     ) -> None:
         """
         Args:
             git: keys and values of git's configuration, as `git config` lists them.
             committed: keys and values of `.lfsconfig`.
             environ: the environment of the shell in which the user ran git.
+            directory: the working directory of git-lfs, where relative paths begin.
         """
         self.git = git
         self.committed = {key: values for key, values in (committed or {}).items() if is_committed(key)}
         self.environ = environ or {}
+        self._directory = directory
 
     def all(self, key: str) -> list[str]:
         """Every value of a key. For a single-valued key, the last one counts."""
@@ -228,21 +231,20 @@ class LfsSettings:
         """The file and directory of the trusted CAs for a host. If both are empty, the system's CAs apply."""
         file = self.environ.get("GIT_SSL_CAINFO") or self.get_for(_host_url(url), "http", "sslcainfo") or ""
         directory = self.environ.get("GIT_SSL_CAPATH") or self.get("http.sslcapath") or ""
-        return expanded(file), "" if file else expanded(directory)
+        return self._path(file), "" if file else self._path(directory)
 
     def certificate(self, url: str) -> tuple[str, str]:
         """The files of the client certificate and its key for a host; both empty if there is none."""
         found = [self.get_for(_host_url(url), "http", name) or "" for name in ("sslcert", "sslkey")]
-        return (expanded(found[0]), expanded(found[1])) if all(found) else ("", "")
+        return (self._path(found[0]), self._path(found[1])) if all(found) else ("", "")
 
     def cookie_file(self, url: str) -> str:
         """The file with the cookies that a host gets; empty when there is none."""
-        return expanded(self.get_for(_host_url(url), "http", "cookiefile") or "")
+        return self._path(self.get_for(_host_url(url), "http", "cookiefile") or "")
 
-
-def expanded(path: str) -> str:
-    """A path of the configuration, as git reads it."""
-    return os.path.expanduser(path)
+    def _path(self, path: str) -> str:
+        """A path of the configuration, as git-lfs reads it. An empty path stays empty."""
+        return path and os.path.join(self._directory, os.path.expanduser(path))
 
 
 def storage_at(common: str, settings: Iterable[str]) -> str:

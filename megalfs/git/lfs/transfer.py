@@ -157,7 +157,7 @@ class Transfer(Struct, frozen=True):
             mode=found.mode,
             commits=found.commits,
             locked=found.locked,
-            user=GitUser(LfsSettings(found.git, found.committed, found.environ), found.ref),
+            user=GitUser(LfsSettings(found.git, found.committed, found.environ, found.top or ""), found.ref),
         )
         return replace(
             transfer, server=as_reached(transfer.server, transfer.remote_url(is_push=False))

@@ -83,7 +83,10 @@ class WorkTree(Struct, frozen=True):
             committed = git_as_user("config", "--null", "--file", "-", "--list", stdin=text).decode(
                 "utf-8", "replace"
             )
-        return LfsSettings(parse_listed(listed), parse_listed(committed), own_environ())
+        directory = self.top  # git-lfs changes to it only from outside
+        with suppress(OSError):
+            directory = Path.cwd() if Path.cwd().is_relative_to(self.top) else self.top
+        return LfsSettings(parse_listed(listed), parse_listed(committed), own_environ(), str(directory))
 
     def remotes(self, settings: Settings) -> LfsServers:
         """The repository's sources, as the agent finds them. Raises UsageError."""
