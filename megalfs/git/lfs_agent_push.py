@@ -12,7 +12,7 @@ from pathlib import Path
 
 TYPE_CHECKING = False  # `typing` costs 8 ms
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from typing import Protocol
 
     from megalfs.git.lfs_settings import LfsSettings
@@ -31,7 +31,11 @@ else:  # the agent runs without the package
 PARENTS_MAX = 8
 TIPS_MAX = 1000
 WITH_VALUE = {"-o", "--push-option", "--repo", "--receive-pack", "--exec", "--recurse-submodules"}
-EVERYTHING = {"--all", "--branches", "--mirror"}
+EVERYTHING = {"--all", "--branches"}
+REMOTE_TIPS_MAX = 10_000  # these fit on a command line
+MATCHING = ("", ":", "")  # this refspec pushes each branch that the remote has too
+# This alias runs git with its trace on stdout. git-lfs shows the status of an HTTP response nowhere else.
+TRACED = 'alias.megalfs-traced=!f() { GIT_TRACE=1 git "$@" 2>&1; true; }; f'
 
 
 class Push:
@@ -54,7 +58,7 @@ class Push:
                 specs = _given(words)[1:] + (["refs/tags/*"] if "--tags" in words else [])
                 if {"-d", "--delete"} & set(words):
                     specs = [f":{spec}" for spec in specs]
-                specs = specs or (git("config", "--get-all", f"remote.{remote}.push") or "").split()
+                specs = specs or _configured(git, remote, is_mirror="--mirror" in words)
                 return cls(git, remote, specs, is_everything=bool(EVERYTHING & set(words)))
             fields = _read(f"/proc/{pid}/stat").rpartition(")")[2].split()
             if len(fields) < 2 or fields[1] in {"0", "1"}:
@@ -65,7 +69,7 @@ class Push:
     @property
     def ref(self) -> str:
         """The target branch; empty if it is unknown, as when several are pushed."""
-        if self._is_everything or len(self._specs) > 1:
+        if self._is_everything or len(self._specs) > 1 or MATCHING in self._specs:
             return ""
         source, _, target = self._specs[0] if self._specs else ("HEAD", "", "")
         if "*" in source:
@@ -74,10 +78,14 @@ class Push:
             return target if target.startswith("refs/") else f"refs/heads/{target}"
         return (self._git("rev-parse", "--symbolic-full-name", source) or "").strip()
 
-    def _sources(self) -> list[str]:
+    def _sources(self, tips: Mapping[str, str] | None = None) -> list[str]:
         if self._is_everything:
             return ["--branches"]
         named = [f"--glob={source}" if "*" in source else source for source, _, _ in self._specs if source]
+        if MATCHING in self._specs:
+            named += (
+                ["--branches"] if tips is None else [ref for ref in tips if ref.startswith("refs/heads/")]
+            )
         return named if self._specs else ["HEAD"]
 
     def commits(self) -> list[str]:
@@ -88,15 +96,15 @@ class Push:
         ).split()
         return found if len(found) <= TIPS_MAX else []
 
-    def paths(self) -> set[str]:
-        """The files that the push changes."""
-        wanted = self._sources()
+    def paths(self, tips: Mapping[str, str] | None = None) -> set[str]:
+        """The files that the push changes. Without the remote's `tips`, the result may have too many."""
+        wanted = self._sources(tips)
         if not wanted:
             return set()
         # List only a merge's own changes. The rest belong to commits that are listed too, or that the remote has.
         how = ("-c", "log.showRoot=true", "log", "-z", "--format=", "--name-only", "--no-renames", "-c")
         # Signature reports would join the first name. A word that is no revision must not hide the other refs.
-        more = ("--no-show-signature", "--ignore-missing")
+        more = ("--no-show-signature", "--ignore-missing", *(f"^{tip}" for tip in (tips or {}).values()))
         listed = self._git(*how, *more, *wanted, "--not", f"--remotes={self._remote}", "--") or ""
         return set(filter(None, listed.replace("\n", "").split("\0")))
 
@@ -109,23 +117,57 @@ class Push:
         if not any(settings.is_verifying_locks(each, *_aliases(each, remote)) for each in servers):
             return ""
         # With --json, git-lfs would hide that the server did not answer.
-        command = ("lfs", "locks", "--verify", f"--remote={self._remote}")
+        command: tuple[str, ...] = ("lfs", "locks", "--verify", f"--remote={self._remote}")
         listing = self._git(*command)
         if listing is None:
             listing = self._git(*command)  # the first call configured the clone; see setup.py
         own = server_url.server_beside(servers[0], remote)
         if listing is None and own.startswith(("http", "ssh")) and own != servers[0]:
             # A forge lists locks only to writers, so the owner of a fork can ask only the fork.
-            listing = self._git("-c", f"lfs.url={own}", *command)
-        if listing is None:
+            command = ("-c", f"lfs.url={own}", *command)
+            listing = self._git(*command)
+        if listing is None and not self._lacks_locks(command, remote if own else ""):
             return (
                 "the server did not list its locks; try: git lfs locks, or after a rename: megalfs lfs init-repo, "
                 "or for a server without locks: git config lfs.locksverify false"
             )
-        theirs = [line[2:].split("\t") for line in listing.splitlines() if line[:2] == "  "]
+        theirs = [line[2:].split("\t") for line in (listing or "").splitlines() if line[:2] == "  "]
         owners = {path.rstrip(): owner.rstrip() for path, owner, *_ in theirs}
         locked = sorted(self.paths() & owners.keys()) if owners else []
+        if locked:  # a URL, a mirror and a new remote have no remote-tracking branches
+            locked = sorted(self.paths(self._tips(remote)) & owners.keys())
         return ", ".join(f"{path} is locked by {owners[path]}" for path in locked)
+
+    def _tips(self, url: str) -> dict[str, str] | None:
+        """The commit of each branch and tag at the remote; None if the remote does not answer."""
+        listed = self._git("ls-remote", "--heads", "--tags", "--refs", "--", url)
+        if listed is None:
+            return None
+        lines = (line.partition("\t") for line in listed.splitlines()[:REMOTE_TIPS_MAX])
+        return {ref: tip for tip, _, ref in lines if ref}
+
+    def _lacks_locks(self, command: Sequence[str], remote: str) -> bool:
+        """Whether the server has no locking API. git-lfs concludes that from the status 404 or 501.
+
+        Args:
+            remote: the URL of the git remote, if it is on the server's host.
+        """
+        trace = (self._git("-c", TRACED, "megalfs-traced", *command) or "").splitlines()
+        ends = (line.partition("trace git-lfs: HTTP: ")[2] for line in reversed(trace))
+        status = next(filter(str.isdecimal, ends), "")
+        if status == "404" and remote.startswith("http"):
+            # The old name of a renamed repository may give 404 too, but the forge redirects git from there.
+            return self._git("-c", "http.followRedirects=false", "ls-remote", remote, "HEAD") is not None
+        return status in {"404", "501"}
+
+
+def _configured(git: Git, remote: str, *, is_mirror: bool) -> list[str]:
+    """The refspecs of a push that names none. An empty list means the current branch."""
+    if specs := (git("config", "--get-all", f"remote.{remote}.push") or "").split():
+        return specs
+    if is_mirror or git("config", "--bool", f"remote.{remote}.mirror") == "true\n":
+        return ["refs/*"]
+    return [":"] if git("config", "push.default") == "matching\n" else []
 
 
 def _aliases(server: str, remote: str) -> list[str]:
