@@ -27,7 +27,7 @@ _CLASSES = {
 _TOKENS = re.compile(
     r"\\(?P<escaped>.)|\[(?P<not>[!^]?)(?P<set>(?:\[:\w+:\]|\\.|[^\]\\])*)\]?|(?P<any>\*+)|\?|[^\\\[*?]+"
 )
-_IN_SET = re.compile(r"\[:(?P<name>\w+):\]|\\(?P<escaped>.)|(?P<plain>.)")
+_IN_SET = re.compile(r"\[:(?P<name>\w+):\]|\\?(?P<first>.)(?:-\\?(?P<last>.))?")
 
 
 class Filter(Struct, frozen=True):
@@ -58,7 +58,7 @@ def _regex(pattern: str) -> str:
     parts = pattern.removesuffix("/").split("/")
     if len(parts) == 1:
         return f"(?:.*/)?{_component(parts[0])}(?:/.*)?"
-    *folders, last = filter(None, parts)
+    *folders, last = [*filter(None, parts)] or [""]
     above = "".join("(?:.*/)?" if each == "**" else f"{_component(each)}/" for each in folders)
     return above + (".+" if last == "**" else f"{_component(last)}(?:/.*)?")
 
@@ -85,7 +85,7 @@ def _set(text: str, *, is_negated: bool) -> str:
     for item in _IN_SET.finditer(text):
         if item["name"]:
             classes.append(f"[{_CLASSES.get(item['name'], '')}]" if item["name"] in _CLASSES else "(?!)")
-        else:
-            plain += "-" if item["plain"] == "-" else re.escape(item["escaped"] or item["plain"])
+        else:  # git-lfs also takes a range whose ends are reversed
+            plain += "-".join(map(re.escape, sorted(filter(None, (item["first"], item["last"])))))
     options = "|".join([*([f"[{plain}]"] if plain else []), *classes]) or "(?!)"
     return rf"(?!{options})[^/]\x00*+" if is_negated else rf"(?:{options})\x00*+"
