@@ -119,7 +119,7 @@ class SmartHttp:
             raise web.HTTPForbidden(text="megalfs: read only over http; push over p2p://\n")
         repo = await for_asker(self._repo, request)
         place = str(place_to_clone(Path(repo.path)))
-        words = ("upload-pack", "--strict", "--stateless-rpc", "--http-backend-info-refs", place)
+        words = ("upload-pack", "--strict", "--stateless-rpc", "--advertise-refs", place)
         kind = f"application/x-{_SERVICE}-advertisement"
         version = request.headers.get("Git-Protocol", "")
         head = b"" if "version=2" in version else b"001e# service=git-upload-pack\n0000"
