@@ -27,6 +27,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.files import map_os_errors, one_spelling, pread_into
 from megalfs.store.index import Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
+from megalfs.store.path_marks import is_found
 from megalfs.store.sidecars import Sidecars
 from megalfs.store.stamp import ChangedError, Stamp, open_regular
 from megalfs.store.state import FileState, best_states, place_state
@@ -344,12 +345,17 @@ class Store:
     def may_replace(self, path: Path) -> bool:
         """Whether replacing `path` loses no data: it does not exist, or was published or pulled.
 
-        A file that was touched since is hashed, so this may take as long as reading it.
+        A file that was touched since is hashed, so this may take as long as reading it. A file that was only found
+        in a cache of the Hub's clients is the user's, even after it was hashed.
 
         Raises:
             PolicyError: the path is a symlink, directory, FIFO or device. These are never replaced.
         """
-        if not check_target(path) or self.oid_at(path) is not None:
+        if not check_target(path):
+            return True
+        if is_found(self.root, path):
+            return False
+        if self.oid_at(path) is not None:
             return True
         found = self.index.place_at(path.absolute())
         blob = self.index.blob(found[0]) if found is not None else None

@@ -27,6 +27,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.ingest import take_up
+from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.repos import REPOS_NAME, Repos
 from megalfs.store.stamp import Stamp
 
@@ -143,9 +144,10 @@ class FoundModels:
                     self._located[file.oid] = found = FoundFile(path, cache.directory / repo.folder)
                     self._files.setdefault(file.oid, []).append(found)
 
-    def listing(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision, as the first cache that has it lists it."""
-        return next(filter(None, (cache.listing(repo, revision) for cache in self._caches)), None)
+    def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
+        """A revision, as the first cache that has it lists it. The cache `besides` is skipped."""
+        caches = (cache for cache in self._caches if cache != besides)
+        return next(filter(None, (cache.listing(repo, revision) for cache in caches)), None)
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:
         """The verified content of a small file, if a cache has it."""
@@ -187,6 +189,11 @@ class FoundModels:
     def has(self, oid: Oid) -> bool:
         """Whether a file from the last scan may hold the blob."""
         return any(self._candidates(oid))
+
+    def foreign_files(self, oid: Oid) -> list[Path]:
+        """The files that may hold a blob and that megalfs did not write, hashed or not."""
+        self._scan_once()
+        return [path for path, _ in self._candidates(oid) if is_foreign(self._store, path)]
 
     def take_up(self, oid: Oid, progress: Callable[[int], None] | None = None) -> bool:
         """Hashes the file of a blob and starts serving it. False if no file holds the blob. Blocks.
@@ -234,6 +241,11 @@ class FoundModels:
                 with suppress(MegalfsError, OSError):
                     write_atomic(self._list, "".join(sorted(f"{oid}\n" for oid in self._shared)).encode())
         return fresh
+
+    def shared_models(self) -> list[tuple[Model, bool]]:
+        """Each model, and whether `share` has named any of its files. Needs no scan."""
+        shared = self._read_shared()
+        return [(model, not shared.isdisjoint(model.files)) for model in self.models()]
 
     @property
     def _list(self) -> Path:
@@ -355,15 +367,6 @@ def is_in_cache(path: Path) -> bool:
 # --- ownership ------------------------------------------------------------------------------------------------------
 
 
-def note_found(root: Root, path: Path) -> None:
-    """Notes that a file was there before megalfs."""
-    found = path.stat()
-    note = _note_of(root, path)
-    with suppress(MegalfsError, OSError):
-        note.parent.mkdir(mode=0o700, exist_ok=True)
-        write_atomic(note, f"{found.st_dev}:{found.st_ino}\n".encode())
-
-
 def is_foreign(store: Store, path: Path) -> bool:
     """Whether a file exists that megalfs did not write, whatever its content."""
     if not os.path.lexists(path):
@@ -389,16 +392,3 @@ def how_to_remove(path: Path) -> str:
     if (repo := repo_of(folder)) is None:
         return "hf cache rm removes models" if is_in_cache(path) else "rm removes it"
     return f"hf cache rm {repo.kind.removesuffix('s')}/{repo.name} removes it"
-
-
-def is_found(root: Root, path: Path) -> bool:
-    """Whether a file was there before megalfs, and is still the same."""
-    with suppress(OSError):
-        noted, found = _note_of(root, path).read_text("ascii"), path.stat()
-        return noted.partition(":")[2].strip() == str(found.st_ino)
-    return False
-
-
-def _note_of(root: Root, path: Path) -> Path:
-    real = os.fsencode(os.path.realpath(path))
-    return root.host / "found" / hashlib.sha256(real).hexdigest()

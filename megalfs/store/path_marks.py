@@ -1,4 +1,4 @@
-"""Facts about paths that the index does not hold: the user unpublished a path, or a pull created it.
+"""Facts about paths that the index does not hold: the user unpublished a path, a pull created it, or it was found.
 
 Each mark is one small file in the root, so marks survive `repair` and need no lock.
 """
@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.errors import UsageError
+from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors, one_spelling, read_json, write_atomic, write_json
 
@@ -71,6 +71,28 @@ def sweep_pulled(root: Root) -> None:
     for mark in (root.host / _PULLED).glob("[!.]*"):
         if not os.path.lexists(str((read_json(mark) or {}).get("path", ""))):
             mark.unlink(missing_ok=True)
+
+
+def note_found(root: Root, path: Path) -> None:
+    """Notes that a file was there before megalfs."""
+    found = path.stat()
+    note = _note_of(root, path)
+    with suppress(MegalfsError, OSError):
+        note.parent.mkdir(mode=0o700, exist_ok=True)
+        write_atomic(note, f"{found.st_dev}:{found.st_ino}\n".encode())
+
+
+def is_found(root: Root, path: Path) -> bool:
+    """Whether a file was there before megalfs, and is still the same."""
+    with suppress(OSError):
+        noted, found = _note_of(root, path).read_text("ascii"), path.stat()
+        return noted.partition(":")[2].strip() == str(found.st_ino)
+    return False
+
+
+def _note_of(root: Root, path: Path) -> Path:
+    real = os.fsencode(os.path.realpath(path))
+    return root.host / "found" / hashlib.sha256(real).hexdigest()
 
 
 def _mark(root: Root, kind: str, path: Path) -> Path:

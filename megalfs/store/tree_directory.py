@@ -19,6 +19,7 @@ from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, read_json, write_json
+from megalfs.store.path_marks import is_found
 from megalfs.store.target import Directory, make_parent
 
 if TYPE_CHECKING:
@@ -182,7 +183,7 @@ class TreeDirectory:
         """Removes an earlier version's file if it is unchanged, and the directories that become empty."""
         file = self.path / path
         blob = self._store.at(file)
-        if blob is None or blob.oid not in oids:
+        if blob is None or blob.oid not in oids or is_found(self._store.root, file):
             return
         assert self.directory is not None
         with suppress(OSError, MegalfsError):

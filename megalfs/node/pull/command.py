@@ -31,11 +31,11 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.files import map_os_errors, mode_with_x, one_spelling
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_found import is_found, is_in_cache, take_up_found
+from megalfs.store.hf_found import is_in_cache, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
-from megalfs.store.path_marks import mark_pulled
+from megalfs.store.path_marks import is_found, mark_pulled
 from megalfs.store.publish_tree import shard_notes
 from megalfs.store.stamp import ChangedError, Stamp
 from megalfs.store.target import check_target, held_target, in_the_way
@@ -448,7 +448,7 @@ class PullSet:
             )
             is_ours = target.is_relative_to(unedited) and is_unedited
         # `link = "hard"` would make the source read-only.
-        keeps_mode = self._node.settings.link == "hard" and is_found(store.root, source)
+        keeps_mode = self._node.settings.link == "hard" and self._has_found_inode(oid, source)
         mode = "auto" if unedited is not None or keeps_mode else self._node.settings.link
         if group is not None:
             is_copy = mode == "copy" or (mode == "auto" and not (is_ours or is_cached))
@@ -470,6 +470,24 @@ class PullSet:
             with map_os_errors(f"cannot add {str(target)!r} to the index"):
                 store.add_place(Place(target.absolute(), Stamp.of(target.lstat())), oid)
         return self._found_here(job, size)
+
+    def _has_found_inode(self, oid: Oid, source: Path) -> bool:
+        """Whether a file is a found file, or a hard link to one, such as a kept copy."""
+        store, models = self._node.store, self._node.found
+        if is_found(store.root, source):
+            return True
+        try:
+            own = source.stat()
+        except OSError:
+            return False
+        if own.st_nlink == 1:
+            return False
+        paths = [place.path for place in store.index.each_place(oid) if is_found(store.root, place.path)]
+        for path in paths + ([] if models is None else models.foreign_files(oid)):
+            with suppress(OSError):
+                if os.path.samestat(own, path.stat()):
+                    return True
+        return False
 
     def _lies_there(self, job: Job, found: Path) -> bool:
         """Whether a file in a Hub client's cache is the wanted blob at the wanted path. The client still owns it."""
@@ -498,6 +516,8 @@ class PullSet:
             is_wrong = job.is_executable != bool(found.st_mode & stat.S_IXUSR)
             if not is_wrong or found.st_nlink > 1 or not stat.S_ISREG(found.st_mode):
                 return  # an inode with other hard links keeps its mode
+            if is_found(self._node.store.root, target):
+                return
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
         self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
 

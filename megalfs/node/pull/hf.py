@@ -30,8 +30,9 @@ from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
-from megalfs.store.hf_found import is_foreign, is_found, is_local_download, note_found
+from megalfs.store.hf_found import is_foreign, is_local_download
 from megalfs.store.ingest import publish_many
+from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:
