@@ -35,7 +35,7 @@ from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
-from megalfs.node.http.callers import is_from_here, may_steer
+from megalfs.node.http.callers import is_from_here, may_steer, uid_of
 from megalfs.node.http.requests import status_of
 from megalfs.node.http.sending import range_of, send_range
 from megalfs.node.threads import for_asker, in_daemon_thread
@@ -73,7 +73,7 @@ class HubGateway:
         self._proxies = proxies
         self._networks = [ip_network(each) for each in node.settings.hub_clients]
         self._cache = cache
-        found = found_models(node, cache)
+        self._found = found = found_models(node, cache)
         self._others = Others(node, found)
         self._others.serve()
         self._answers = HubAnswers(self._others.directory, self._others.answer)
@@ -156,14 +156,18 @@ class HubGateway:
         return KnownHub(self._url, token, self._proxies, answers=self._answers, cached=cached)
 
     def _cached(self, request: web.Request, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision from a cache in the cluster, while the Hub is away. Blocks.
+        """A revision from a cache in the cluster or in `hub_caches`, while the Hub is away. Blocks.
 
         No token can be checked then. So only users who control the node get it, and never if it is known to be gated.
+        `hub_caches` may belong to other users, so it serves only users who can read it as the node does.
         """
         if self._others.is_closed(repo) or not may_steer(request):
             return None
         own = self._cache.listing(repo, revision)  # the client must not get less than its own cache has
-        found = self._others.cached(repo, revision if own is None else own.id)
+        revision = revision if own is None else own.id
+        found = self._others.cached(repo, revision)
+        if found is None and uid_of(request) in {0, os.getuid()}:
+            found = self._found.listing(repo, revision, besides=self._cache)
         if found is None or found.is_closed:
             return None
         files = {file.path: file for file in (*found.files, *(own.files if own else ()))}
