@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,9 @@ from megalfs.net.tasks import wait_at_most
 from megalfs.node.control import SeedOptions, hand_over
 from megalfs.node.local_node import own_addresses
 from megalfs.store.files import one_spelling
+from megalfs.store.hf_found import FoundModels
 from megalfs.store.publishing import PublishedLink, PublishedPath, link_of, size_of
+from megalfs.store.repos import REPOS_NAME, Repos
 from megalfs.store.republishing import STILL_S, Republisher
 from megalfs.store.unpublishing import served_besides
 
@@ -56,9 +59,35 @@ def seed_by_node(context: Context, store: Store, running: RunningNode, paths: Se
 
 def show_others(context: Context, store: Store, paths: Sequence[Path]) -> None:
     """Lists what is served besides `paths`, since a node serves its whole root."""
-    if not context.ui.is_quiet and (others := served_besides(store, list(map(one_spelling, paths)))):
-        context.ui.note(f"also served: {list_text(others)}")
-        context.ui.note("megalfs ls lists everything; megalfs unpublish PATH stops serving one")
+    ui, paths = context.ui, list(map(one_spelling, paths))
+    if ui.is_quiet:
+        return
+    has_cluster = bool(context.settings().cluster_secret)
+    models = [
+        (model, is_public)
+        for model, is_public in FoundModels(store, context.hub_caches()).shared_models()
+        if (is_public or has_cluster) and not any(map(model.path.is_relative_to, paths))
+    ]
+    folders = tuple(f"{model.path.resolve()}/" for model, _ in models)
+    if others := [each for each in served_besides(store, paths) if not each.startswith(folders)]:
+        ui.note(f"also served: {list_text(others)}")
+        ui.note("megalfs ls lists everything; megalfs unpublish PATH stops serving one")
+    for words, is_wanted in (("also served", True), ("also served to the cluster", False)):
+        if names := sorted({model.name for model, is_public in models if is_public == is_wanted}):
+            ui.note(f"{words}: {list_text(names)}")
+    if models:
+        ui.note("megalfs ls lists these models; a node serves one until hf cache rm or rm removes it")
+    if names := _shared_repositories(store):
+        ui.note(f"also shared: the {'repository' if len(names) == 1 else 'repositories'} {list_text(names)}")
+        ui.note("megalfs repo list shows them; megalfs repo remove NAME stops sharing one")
+
+
+def _shared_repositories(store: Store) -> list[str]:
+    """The names of our repositories, and of our copies of others."""
+    if not (store.root.host / REPOS_NAME).exists():
+        return []
+    with closing(Repos(store.root)) as repos:
+        return [repo.name for repo in repos.all() if repo.path]
 
 
 def watchers(context: Context, store: Store, paths: Sequence[Path]) -> list[Republisher]:
