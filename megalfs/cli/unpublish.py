@@ -68,7 +68,7 @@ def _unpublish_files(context: Context, store: Store, target: str) -> None:
         close_unpublished(store.root)
     gone = {file for result in results for file in result.files}
     for result in results:
-        _show(context, result, [copy for copy in result.copies if copy not in gone])
+        _show(context, result, [copy for copy in result.copies if copy.resolve() not in gone])
     if any(path.parent == store.root.blobs for path in paths):  # a tree that no directory holds any more
         context.ui.warn(
             "this link is an earlier version of a directory, and only its list of files is unpublished;"
@@ -91,12 +91,16 @@ def _paths_of(store: Store, target: str) -> list[Path]:
 
 def _show(context: Context, result: Unpublished, copies: list[Path]) -> None:
     from megalfs.store.hf_found import how_to_remove, is_in_cache
+    from megalfs.store.path_marks import spellings
 
     ui, is_dry = context.ui, context.args.dry_run
     facts = {"path": str(result.path), "files": len(result.files), "copies": list(map(str, copies))}
     ui.answer({**facts, "dry_run": is_dry}, str(result.path))
     verb = "would stop" if is_dry else "stopped"
     ui.note(f"{verb} serving {count_text(len(result.files), 'file')}; nothing is deleted")
+    names = spellings(result.path)
+    if outside := [str(file) for file in result.files if not any(map(file.is_relative_to, names))]:
+        ui.note(f"this includes the targets of symlinks: {list_text(outside)}")
     if copies:
         ui.warn(f"the same bytes are still served from {list_text(list(map(str, copies)))}")
     if cached := next(filter(is_in_cache, result.files), None):

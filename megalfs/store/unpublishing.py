@@ -15,7 +15,7 @@ from megalfs.store.holdings import REMOVED_AT_ONCE, tree_of
 from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
     from megalfs.store.blobs import Store
 
@@ -25,7 +25,8 @@ class Unpublished(Struct, frozen=True):
 
     Attributes:
         files: the files that are no longer served.
-        copies: other files on this machine that have the same bytes and are still served.
+        copies: other files on this machine that have the same bytes and are still served, and symlinks in
+            other published directories whose targets are still served.
         parents: published directories whose links still list some of `files`.
     """
 
@@ -47,8 +48,8 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
         files.update(store.index.below(name))
         if (found := store.index.place_at(name)) is not None:
             files[name] = found[0]
-    trees, parents = {}, []
-    for directory, oid in _directories(store).items():
+    trees, parents, inside, directories = {}, [], set(files), _directories(store)
+    for directory, oid in directories.items():
         real = Path(os.path.realpath(directory))
         if any(each.is_relative_to(name) for name in names for each in (directory, real)):
             trees[directory] = oid
@@ -58,6 +59,11 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
             continue
         listed = [each for each in _files_of(store, oid, real) if each not in files]
         files |= _link_targets(store, (each for each in listed if any(map(each.is_relative_to, names))))
+    others = {directory: oid for directory, oid in directories.items() if directory not in trees}
+    users = list(_users_of(store, others, files, names))
+    kept = {target for _, _, target in users} - inside  # another directory needs these link targets
+    files = {file: oid for file, oid in files.items() if file not in kept}
+    parents += [directory for directory, _, target in users if target in inside]
     is_known = files or trees or (parents and os.path.lexists(path))
     if not is_known and str(path) not in unpublished_paths(store.root):
         raise NotFoundError(f"nothing at {str(path)!r} was published or pulled", hint="megalfs ls")
@@ -67,6 +73,7 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
         for place in store.index.places(oid)
         if place.path not in files and place.stamp.size and store.holds(oid, at=place.path)
     }
+    copies = copies - kept | {link for _, link, target in users if target in kept}
     if not is_dry:
         mark_unpublished(store.root, path)
         earlier = _earlier_versions(store, list(trees), files) if trees else []
@@ -75,7 +82,8 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
             store.drop_directory(oid, directory)
         for oid in {*trees.values(), *earlier} - set(store.trees()):
             store.forget(oid)
-    return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), tuple(parents) if files else ())
+    listing = tuple(dict.fromkeys(parents)) if files or kept else ()
+    return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), listing)
 
 
 def forget_files(store: Store, files: Mapping[Path, Oid]) -> None:
@@ -105,6 +113,23 @@ def _link_targets(store: Store, paths: Iterable[Path]) -> dict[Path, Oid]:
     """The index knows a symlinked file by its target, which may be outside of the directory."""
     found = (store.index.place_at(Path(os.path.realpath(path))) for path in paths)
     return {place.path: oid for oid, place in filter(None, found)}
+
+
+def _users_of(
+    store: Store, directories: Mapping[Path, Oid], files: Mapping[Path, Oid], names: Set[Path]
+) -> Iterator[tuple[Path, Path, Path]]:
+    """Each entry of these directories that leads to one of `files`, as directory, entry and file.
+
+    Entries below `names` do not count, nor do those that were unpublished earlier.
+    """
+    oids, marks = set(files.values()), list(map(Path, unpublished_paths(store.root)))
+    for directory, tree in directories.items() if files else ():
+        real = Path(os.path.realpath(directory))
+        stopped = {*names, *(mark for mark in marks if real in mark.parents)}
+        for entry, oid in _files_of(store, tree, real).items():
+            is_candidate = oid in oids and stopped.isdisjoint((entry, *entry.parents))
+            if is_candidate and (target := Path(os.path.realpath(entry))) in files:
+                yield directory, entry, target
 
 
 def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path, Oid]) -> list[Oid]:
