@@ -33,14 +33,17 @@ def save_stdin(context: Context, directory: Path) -> Path:
     """Copies stdin to a file below the directory. Equal input gets the same path."""
     import hashlib
 
-    from megalfs.store.files import map_os_errors, nonce
+    from megalfs.store.files import map_os_errors, nonce, write_json
+    from megalfs.store.owner import Owner, machine_id
 
     if sys.stdin.isatty():
         context.ui.note("reading stdin; ctrl-d ends it")
     digest, temporary = hashlib.sha256(), directory / f".stdin.{nonce()}.part"
+    owner = temporary.with_suffix(".owner")  # for `gc`: a pipe may be silent for a long time
     with map_os_errors(f"cannot save stdin in {str(directory)!r}"):
         directory.mkdir(mode=0o700, exist_ok=True)
         try:
+            write_json(owner, Owner.here(machine_id()).to_json())
             with temporary.open("xb") as file:
                 while block := sys.stdin.buffer.read(BLOCK_BYTES):
                     digest.update(block)
@@ -50,6 +53,7 @@ def save_stdin(context: Context, directory: Path) -> Path:
             return temporary.replace(path)
         finally:
             temporary.unlink(missing_ok=True)
+            owner.unlink(missing_ok=True)
 
 
 def with_stdin_saved(context: Context, paths: Sequence[Path]) -> list[Path]:

@@ -16,6 +16,8 @@ from msgspec import Struct, field
 
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
+from megalfs.store.files import read_json
+from megalfs.store.owner import Owner, machine_id
 from megalfs.store.partial_state import read_state
 from megalfs.store.state import FileState, place_state
 from megalfs.store.write_group import remove_left_behind
@@ -67,6 +69,7 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
         store.root.read_pulls()
     for path in temporaries(store.root):
         report.remove(path)
+    _remove_unfinished_stdin(store.root, report)
     blobs = store.blobs()
     for start in range(0, len(blobs), FORGOTTEN_AT_ONCE):
         some = blobs[start : start + FORGOTTEN_AT_ONCE]
@@ -81,6 +84,21 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
         begun |= _remove_partials(store, directory, report)
     _remove_orphans(store, report, begun)
     return report
+
+
+def _remove_unfinished_stdin(root: Root, report: GcReport) -> None:
+    """Removes what killed `publish -` commands had read. A reader on another machine may be silent for a week."""
+    here = Owner.here(machine_id())
+    for path in sorted(root.path.glob("*/.stdin.????????.owner")):
+        part, owner = path.with_suffix(".part"), Owner.from_json(read_json(path))
+        is_alive = None if owner is None else owner.is_alive(here)
+        with suppress(OSError):
+            if is_alive is None:
+                is_alive = silence_s(part if part.exists() else path) < PARTIAL_AGE_S
+            if not is_alive:
+                report.partials += [part] if part.exists() else []
+                report.remove(part)
+                report.remove(path)
 
 
 def _forget_gone_files(store: Store, blob: Blob, gone: list[Path], report: GcReport) -> None:
