@@ -818,6 +818,9 @@ def _read_file(path: Path, warn: Callable[[str], None]) -> dict[str, object]:
             raise ConfigError(f"{path}: larger than {CONFIG_BYTES_MAX} bytes")
         content = decode_text(path.read_bytes())
     except (FileNotFoundError, NotADirectoryError):
+        with suppress(OSError):
+            if Path(f"{path}.txt").exists():  # as Notepad names a new file
+                warn(f"{path}.txt is not read; rename it to {path.name}")
         return {}
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: cannot be read: it is not UTF-8", hint="save it as UTF-8") from error
