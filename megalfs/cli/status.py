@@ -169,7 +169,18 @@ def _pull_lines(pull: Fields) -> list[str]:
 def _names(state: Fields) -> dict[str, str]:
     """Maps each oid to a file name for display."""
     files = [(str(file["oid"]), cast("list[str]", file["paths"])) for file in _each(state, "files")]
-    return {oid: paths[0].rpartition("/")[2] for oid, paths in files if paths}
+    return {oid: _shown_name(paths[0]) for oid, paths in files if paths}
+
+
+def _shown_name(path: str) -> str:
+    """A file's name. A blob of the Hub's cache has only a hash as its name, so it is named after its model."""
+    *folders, name = path.split("/")
+    if len(folders) > 1 and folders[-1] == "blobs":
+        from megalfs.store.hf_found import repo_of
+
+        if (repo := repo_of(folders[-2])) is not None:
+            return f"hf://{repo.path} ({name[:12]})"
+    return name
 
 
 def _address(state: Fields) -> str:
