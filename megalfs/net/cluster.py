@@ -17,6 +17,7 @@ from pathlib import Path
 
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import ConfigError, NotAuthorisedError
+from megalfs.formats.text import decode_text
 from megalfs.net.sealed import SECRET_BYTES, derive
 
 _SECRET = re.compile(r"[0-9a-fA-F]{64}\Z")
@@ -74,11 +75,11 @@ def read_secrets(path: str) -> tuple[bytes, ...]:
     if not path:
         return ()
     try:
-        lines = Path(path).read_text(encoding="ascii").split()
+        lines = decode_text(Path(path).read_bytes()).split()
     except PermissionError as error:
         raise NotAuthorisedError(f"cluster_secret: {path!r} is not readable by this user") from error
     except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is not ASCII text"
+        reason = getattr(error, "strerror", None) or "it is not text"
         raise ConfigError(f"cluster_secret: cannot read {path!r}: {reason}") from error
     if not lines or not all(_SECRET.match(line) for line in lines):
         raise ConfigError(
