@@ -152,9 +152,7 @@ class PeerNode:
             last_answers=self.last_answers,
         )
         self.neighbours = Neighbours(self.hub.instance.hex())
-        self.relay = Relay(key, is_open=settings.relay)
-        self.relay.knows.append(self.cluster.has)
-        self.hub.streams.handlers[WAIT] = self.relay.wait
+        self.relay = self._make_relay()
         self.door = self._make_door()
         self.hub.streams.handlers[MEET] = partial(
             answer_meeting, take=self.door.take, port=lambda: self.link_port or self.port
@@ -169,6 +167,12 @@ class PeerNode:
         self._secure: ssl.SSLContext | None = None
         self._tasks = Tasks()
         self.started_at = self._loop.time()
+
+    def _make_relay(self) -> Relay:
+        relay = Relay(self.key, is_open=self.settings.relay)
+        relay.knows.append(self.cluster.has)
+        self.hub.streams.handlers[WAIT] = relay.wait
+        return relay
 
     def _serve_answers(self) -> None:
         answers = Answers(
