@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-from collections.abc import Awaitable, Callable
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from processes import Done, Megalfs, Running, wait_until
+from processes import READY_S_MAX, Done, Megalfs, Running, wait_until
 
 from megalfs.cli.repo import repo_fields
+from megalfs.config import load
 from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.push_log import read_pushes
+from megalfs.git.repos.service import repo_layer
 from megalfs.net import reach
 from megalfs.net.p2p.certificates import contexts_of
 from megalfs.net.p2p.connection import Connection
@@ -25,6 +28,9 @@ from megalfs.net.p2p.quic import QuicCarrier
 from megalfs.net.p2p.stream import Handler, IsAllowed, PeerLink, Reception
 from megalfs.net.p2p.tls import TlsCarrier
 from megalfs.net.sockets import cannot_listen
+from megalfs.node.api import NodeInfo, run_node
+from megalfs.node.p2p import P2pOptions
+from megalfs.store.blobs import Store
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
@@ -92,7 +98,8 @@ class QuicPeer(QuicCarrier):
         return Listener(listener.address, reception, listener.close)
 
 
-FAST = {"MEGALFS_GOSSIP_INTERVAL_S": "0.5", "MEGALFS_SYNC_INTERVAL_S": "0.5", "MEGALFS_DURABLE": "false"}
+# Each sync interval costs a TLS handshake for every repository and peer.
+FAST = {"MEGALFS_GOSSIP_INTERVAL_S": "0.5", "MEGALFS_SYNC_INTERVAL_S": "1.5", "MEGALFS_DURABLE": "false"}
 AUTHOR = {
     "GIT_AUTHOR_NAME": "A", "GIT_AUTHOR_EMAIL": "a@example.org", "GIT_AUTHOR_DATE": "1700000000 +0000",
     "GIT_COMMITTER_NAME": "A", "GIT_COMMITTER_EMAIL": "a@example.org", "GIT_COMMITTER_DATE": "1700000000 +0000",
@@ -107,6 +114,7 @@ class P2pNode:
         self.megalfs = Megalfs(directory, environ=FAST | environ)
         self.directory = directory
         self.running: Running | None = None
+        self._ports = (0, 0)  # of HTTP and of links
         self.git_environ = self.megalfs.environ | AUTHOR | {
             "MEGALFS_ROOT": str(self.megalfs.root),
         }  # fmt: skip
@@ -115,17 +123,40 @@ class P2pNode:
     def start(self, *argv: object, addr: str = "127.0.0.1:0") -> P2pNode:
         """Runs `node start`."""
         self.running = self.megalfs.serve("node", "start", "--addr", addr, *argv)
+        self._ports = self.running.ready["port"], self.running.ready["link_port"]
         return self
+
+    @contextmanager
+    def in_process(self) -> Iterator[P2pNode]:
+        """Runs the node in a thread of this process, so that a test can lower its limits."""
+        ready, stopped = Future[NodeInfo](), Future[None]()
+
+        async def run() -> None:
+            stop, anywhere = asyncio.Event(), HostPort("127.0.0.1", 0)
+            asyncio.wrap_future(stopped).add_done_callback(lambda _: stop.set())
+            with Store(Root.open(self.megalfs.root, create=True)) as store:
+                await run_node(
+                    store=store, settings=load(flags={}, environ=self.megalfs.environ), paths=(), listen=anywhere,
+                    on_ready=ready.set_result, stop=stop, services=[repo_layer(P2pOptions(addr=anywhere))],
+                )  # fmt: skip
+
+        with ThreadPoolExecutor(1) as pool:
+            node = pool.submit(asyncio.run, run())
+            try:
+                info = next(as_completed([ready, node], READY_S_MAX)).result()
+                self._ports = info.port, info.link_port
+                yield self
+            finally:
+                stopped.set_result(None)
+            node.result()
 
     @property
     def addr(self) -> str:
-        assert self.running is not None
-        return f"127.0.0.1:{self.running.ready['link_port']}"
+        return f"127.0.0.1:{self._ports[1]}"
 
     @property
     def http(self) -> str:
-        assert self.running is not None
-        return f"http://{self.running.address}"
+        return f"http://127.0.0.1:{self._ports[0]}"
 
     @property
     def bootstrap(self) -> str:
@@ -203,6 +234,12 @@ class P2pNode:
             error.add_note(f"it is {record}")
             raise
         return record
+
+    def until_commit(self, name: str, commit: str) -> dict[str, object]:
+        """Waits until the copy of a repository has `commit` on main, however many states that takes."""
+        copy = Path(str(self.until(name, here=True)["path"]))
+        wait_until(lambda: self.head(copy, "main") == commit, f"{name} is at {commit}")
+        return self.until(name, here=True)
 
     def stop(self) -> None:
         if self.running is not None:

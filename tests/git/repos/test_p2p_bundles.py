@@ -32,14 +32,20 @@ class Trio:
         return target, done.err
 
 
+def big_repository(owner: P2pNode) -> Path:
+    path = owner.repository("big")
+    owner.git("config", "core.compression", "0", cwd=path)  # random bytes do not shrink
+    (path / "big.bin").write_bytes(Random(1).randbytes(BIG_BYTES))
+    owner.commit(path, "some.txt", "x")
+    return path
+
+
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[Trio]:
     owner = P2pNode(tmp_path / "owner", MEGALFS_SYNC_INTERVAL_S="3600").start()
     keeper, client = P2pNode(tmp_path / "keeper"), P2pNode(tmp_path / "client")
     try:
-        path = owner.repository("big")
-        (path / "big.bin").write_bytes(Random(1).randbytes(BIG_BYTES))
-        owner.commit(path, "some.txt", "x")
+        path = big_repository(owner)
         owner.share(path)
         keeper.start("--bootstrap-node", owner.bootstrap)
         keeper.until("big", here=True)
@@ -124,10 +130,7 @@ def test_a_bundle_transfer_resumes_after_a_cut_link(tmp_path: Path) -> None:
     try:
         with proxy(owner.addr) as path:
             path.cut_after = BIG_BYTES // 2
-            repository = owner.repository("big")
-            (repository / "big.bin").write_bytes(Random(1).randbytes(BIG_BYTES))
-            owner.commit(repository, "some.txt", "x")
-            repo_id = owner.share(repository)
+            repo_id = owner.share(big_repository(owner))
             client.start("--bootstrap-node", f"{owner.key}@{path.address}", "--no-discover")
             bundles = client.megalfs.root / "repos" / "bundles"
             wait_until(lambda: any(bundles.glob(".*.partial")), "the transfer begins")

@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -17,9 +18,9 @@ from msgspec.structs import replace
 from processes import wait_until
 
 from megalfs.core.node_key import NodeKey
+from megalfs.core.repos import gossip
 from megalfs.core.repos.announcements import FileBody, NodeBody, announce, announce_state, parse_announcement
 from megalfs.core.repos.bundle_protocol import CHUNK_BYTES, BundleRequest, Chunk, Done, Start, decode, encode
-from megalfs.core.repos.gossip import ORIGINS_MAX
 from megalfs.core.repos.gossip_frames import Announce, DigestFrame
 from megalfs.core.repos.gossip_frames import decode as decode_frame
 from megalfs.core.repos.gossip_frames import encode as encode_frame
@@ -417,21 +418,22 @@ def test_gossip_cannot_make_a_node_dial_other_loopback_services(
 
 
 def test_a_flood_of_keys_does_not_block_a_new_node(
-    victim: P2pNode, make_peer: Callable[[str], FakePeer], tmp_path: Path
+    victim: P2pNode, make_peer: Callable[[str], FakePeer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = make_peer("peer")
-    victim.start("--no-discover")
-    peer.join(victim)
-    body = NodeBody("", (), (), "full", "0", "0" * 64)
-    for number in range(ORIGINS_MAX + 100):
-        private = SigningKey(number.to_bytes(32, "big"))
-        peer.say(announce(private, int(time.time() * 1000), body))
-    newcomer = P2pNode(tmp_path / "newcomer")
-    try:
+    monkeypatch.setattr(gossip, "ORIGINS_MAX", 500)
+    peer, newcomer = make_peer("peer"), P2pNode(tmp_path / "newcomer")
+
+    def known() -> str:
+        return victim.megalfs.ok("node", "list").out
+
+    with victim.in_process(), closing(newcomer):
+        peer.join(victim)
+        for number in range(gossip.ORIGINS_MAX + 100):
+            body = NodeBody(f"flood{number}", (), (), "full", "0", "0" * 64)
+            peer.say(announce(SigningKey(number.to_bytes(32, "big")), int(time.time() * 1000), body))
+        wait_until(lambda: known().count("flood") > gossip.ORIGINS_MAX - 10, "the table is full")
         newcomer.start("--no-discover", "--bootstrap-node", victim.bootstrap, "--alias", "honest")
-        wait_until(lambda: "honest" in victim.megalfs.ok("node", "list").out, "the newcomer is known")
-    finally:
-        newcomer.close()
+        wait_until(lambda: "honest" in known(), "the newcomer is known")
 
 
 def test_a_state_whose_refs_are_not_in_its_bundles_changes_nothing(

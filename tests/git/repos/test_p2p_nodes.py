@@ -216,8 +216,7 @@ def test_deleted_and_rewritten_refs_reach_the_copies(new: New) -> None:
     one.git("branch", "-D", "topic", cwd=path)
     one.git("reset", "-q", "--hard", "HEAD~2", cwd=path)
     head = one.commit(path, "other.txt", "another history")
-    record = two.until("tiny", here=True, refs=2)
-    assert two.git("rev-parse", "main", cwd=Path(str(record["path"]))).out.strip() == head
+    assert two.until_commit("tiny", head)["refs"] == 2
 
 
 @pytest.mark.parametrize("heard", ["before he shares again", "after"])
@@ -332,9 +331,9 @@ def test_each_step_of_the_workflow_is_logged_once(new: New) -> None:
     two.start("--bootstrap-node", one.bootstrap, "--verbose")
     path = one.repository()
     repo_id = one.share(path)
-    two.until("tiny", here=True)
     assert one.running is not None
     assert two.running is not None
+    wait_until(lambda: "tiny is at state 1" in two.running.err, "the last step is logged")
     steps = [
         ("discovered", two),
         ("requesting the bundle", two),

@@ -290,8 +290,8 @@ def test_making_a_repository_private_restricts_existing_copies(new: New) -> None
     owner.share(path)
     member.until("tiny", here=True, seq=1)
     owner.share(path, "--reader", member.key)
-    owner.commit(path, "secret.txt", "x")
-    record = member.until("tiny", here=True, removed=False, seq=2)
+    member.until_commit("tiny", owner.commit(path, "secret.txt", "x"))
+    record = member.until("tiny", here=True, removed=False)
     assert set(record["readers"]) == {owner.key, member.key}
     stranger = new("stranger")
     refused = stranger.git("clone", member.url(), stranger.directory / "stolen", ok=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import io
+import math
 import os
 import shutil
 import sqlite3
@@ -12,18 +13,17 @@ import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
-from functools import partial
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode, TlsPeer
-from processes import wait_until
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.formats import base58
 from megalfs.formats.hostport import HostPort
-from megalfs.git.repos.server import SERVED_MAX
+from megalfs.git.repos import server
 
 
 @pytest.fixture(scope="module")
@@ -161,8 +161,8 @@ def test_a_new_copy_does_not_get_retracted_commits(owner: P2pNode, tmp_path: Pat
     owner.until("hasty", seq=1)
     taken_back = owner.commit(path, "password.txt", "a password\n")
     owner.until("hasty", seq=2)
-    owner.git("reset", "-q", "--hard", "HEAD~1", cwd=path)
-    owner.commit(path, "more.txt", "more\n")
+    owner.git("rm", "-q", "password.txt", cwd=path)
+    owner.git("commit", "-q", "--amend", "--allow-empty", "-m", "No password", cwd=path)
     owner.until("hasty", seq=3)
     late = P2pNode(tmp_path).start("--bootstrap-node", owner.bootstrap)
     try:
@@ -173,25 +173,29 @@ def test_a_new_copy_does_not_get_retracted_commits(owner: P2pNode, tmp_path: Pat
         late.close()
 
 
-def test_idle_clients_are_evicted_for_others_at_their_address(owner: P2pNode, client: P2pNode) -> None:
+def test_idle_clients_are_evicted_for_others_at_their_address(
+    client: P2pNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Like users behind one NAT gateway."""
+    monkeypatch.setattr(server, "SERVED_MAX", 4)
+    monkeypatch.setattr(server, "SILENCE_S_MAX", math.inf)
+    owner = P2pNode(tmp_path)
+    owner.share(owner.repository())
 
     async def crowd() -> None:
         carrier = TlsPeer(SigningKey(bytes(32)))
-        links = [
-            await carrier.dial(HostPort.parse(owner.addr), NodeKey.parse(owner.key))
-            for _ in range(SERVED_MAX)
-        ]
-        for link in links:
-            await link.open("git-upload-pack", "tiny")
-        refused = await asyncio.to_thread(client.git, "ls-remote", owner.url(), ok=False)
-        assert "git clients already" in refused.err
-        asked = partial(client.git, "ls-remote", owner.url(), ok=False)
-        await asyncio.to_thread(wait_until, lambda: asked().code == 0, "there is room")
-        for link in links:
-            await link.close()
+        async with AsyncExitStack() as links:
+            for _ in range(server.SERVED_MAX):
+                link = await carrier.dial(HostPort.parse(owner.addr), NodeKey.parse(owner.key))
+                links.push_async_callback(link.close)
+                await link.open("git-upload-pack", "tiny")
+            refused = await asyncio.to_thread(client.git, "ls-remote", owner.url(), ok=False)
+            assert "git clients already" in refused.err
+            monkeypatch.setattr(server, "SILENCE_S_MAX", 0.0)
+            await asyncio.to_thread(client.git, "ls-remote", owner.url())
 
-    asyncio.run(crowd())
+    with owner.in_process():
+        asyncio.run(crowd())
 
 
 def test_a_git_that_reads_slowly_gets_the_last_bytes_too(owner: P2pNode, client: P2pNode) -> None:

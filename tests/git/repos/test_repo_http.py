@@ -227,7 +227,7 @@ def test_idle_clients_do_not_block_others_at_their_address(node: P2pNode, is_ask
     """Users behind one gateway share an address."""
     path = node.directory / "large"
     if not path.exists():
-        node.repository("large")
+        node.git("config", "core.compression", "0", cwd=node.repository("large"))
         (path / "large.bin").write_bytes(Random(1).randbytes(20_000_000))
         node.commit(path, "more.txt", "x")
         node.share(path)
