@@ -48,7 +48,7 @@ ENTRIES = {
 }
 CLIENT = """\
 #!{python} -IS
-import _socket, os, signal, sys
+import _signal as signal, _socket, os, sys
 fds = b"".join(each.to_bytes(4, sys.byteorder) for each in (0, 1, 2))
 try:
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
@@ -69,6 +69,20 @@ if code < 0:
     os.kill(os.getpid(), -code)
 os._exit(code)
 """
+# Libraries that megalfs imports only inside functions.
+LATE_IMPORTS = (
+    "aioquic.asyncio.client",
+    "aioquic.asyncio.server",
+    "btclib_libsecp256k1",
+    "concurrent.futures.thread",
+    "cryptography.hazmat.primitives.ciphers.aead",
+    "encodings.idna",
+    "ifaddr",
+    "numpy.ma",
+    "tomllib",
+    "tqdm",
+    "zeroconf.asyncio",
+)
 PR_SET_CHILD_SUBREAPER = 36
 CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWNET = 0x20000, 0x4000000, 0x40000000
 
@@ -295,6 +309,8 @@ def _import_everything() -> None:
     for module in pkgutil.walk_packages(megalfs.__path__, "megalfs."):
         if not module.name.endswith(("__main__", "lfs_agent_stub")):  # these run something
             importlib.import_module(module.name)
+    for name in LATE_IMPORTS:
+        importlib.import_module(name)
 
 
 def _open_streams() -> None:
