@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -99,13 +100,13 @@ def test_help_of_every_command_has_an_example_that_can_be_typed(
     assert shown[0] == shown[1] == shown[2]
     for name in ("publish", "seed", "pull", "ls", "rm", "status", "lfs"):
         assert re.search(rf"^    {name}\b", shown[0], re.MULTILINE), name
-    examples = 0
+    examples, parser_for = 0, cache(make_parser)
     for parser in commands_below(make_parser()):
         text = parser.format_help()
         assert "show tracebacks" not in text
         if found := re.search("^example: megalfs (.*)$", text, re.MULTILINE):
             words = shlex.split(re.split(" [<>] ", found[1])[0])
-            assert make_parser(words[0]).parse_args(words).parser.prog == parser.prog
+            assert parser_for(words[0]).parse_args(words).parser.prog == parser.prog
             examples += 1
     assert examples >= 35
     main(["lfs"], {})
@@ -628,9 +629,10 @@ PAGE_BYTES = 4096
 
 
 def test_a_closed_stdout_pipe_exits_silently_with_141(megalfs: Megalfs) -> None:
-    for number in range(300):
-        (megalfs.directory / f"file-{number}").write_bytes(b"%d" % number)
-    megalfs.ok("publish", *(f"file-{number}" for number in range(300)))
+    names = [f"{number:0250}" for number in range(80)]  # the listing fills the pipe several times
+    for name in names:
+        (megalfs.directory / name).write_text(name)
+    megalfs.ok("publish", *names)
     command = [sys.executable, "-m", "megalfs", "--root", str(megalfs.root), "ls"]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=megalfs.environ, pipesize=PAGE_BYTES

@@ -56,7 +56,8 @@ def test_every_key_has_a_reader() -> None:
     read = {
         node.attr
         for path in (CONFIGS.parent / "megalfs").rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if "settings." in (source := path.read_text(encoding="utf-8"))
+        for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Attribute)
         and isinstance(node.value, ast.Name | ast.Attribute)
         and (node.value.id if isinstance(node.value, ast.Name) else node.value.attr).endswith("settings")

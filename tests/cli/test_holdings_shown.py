@@ -33,7 +33,8 @@ def test_ls_shows_states_and_short_oids_that_commands_accept(new_node: Callable[
     assert ann.ok("verify", short).out.startswith("ok")
     oid = ann.ok("info", short, "--json").records[0]["oid"]
 
-    pulling = bob.start("pull", oid, "--peer", server.address, "--no-discover", "-o", "copy.bin")
+    pulling = bob.start("pull", oid, "--peer", server.address, "--no-discover", "-o", "copy.bin", "--json")
+    wait_until(lambda: any(record.get("bytes_fetched") for record in pulling.records), "bytes have arrived")
     wait_until(lambda: server.address in bob.run("status").out, "status shows the pull and its source")
     shown = bob.ok("status").out
     assert f"pulling {bob.directory}/copy.bin" in shown

@@ -12,7 +12,28 @@ from processes import wait_until
 
 __all__ = ["lan"]
 
-HOLE_BYTES = 96 << 20  # hashed for some tenths of a second: progress is drawn meanwhile
+# This program is `megalfs` with a slow disk. Each block that it hashes waits until the progress bar was drawn again.
+SLOW = """
+import threading
+from megalfs.cli.main import entry
+from megalfs.cli.progress import HashProgress
+from megalfs.cli.ui import Ui
+
+drawn, add, show_below = threading.Event(), HashProgress.add, Ui.show_below
+
+def add_slowly(self, count):
+    add(self, count)
+    if count:
+        drawn.clear()
+        assert drawn.wait(60), "no progress"
+
+def show_and_tell(self, text):
+    show_below(self, text)
+    drawn.set()
+
+HashProgress.add, Ui.show_below = add_slowly, show_and_tell
+entry()
+"""
 
 
 def give(machine: Machine, name: str, size: int, *, beginning: bytes | None = None) -> Path:
@@ -41,23 +62,24 @@ def sizes() -> Iterator[tuple[int, int]]:
 
 def test_result_lines_are_whole_on_a_terminal(lan: Lan) -> None:
     ann = lan["ann"]
-    paths = [give(ann, name, HOLE_BYTES) for name in ("one.bin", "two.bin", "weights/shard.bin")]
+    paths = [give(ann, name, 2_000_000) for name in ("one.bin", "two.bin", "weights/shard.bin")]
+    (ann.home / "slow.py").write_text(SLOW)
     names = "one.bin two.bin weights"
     links = [f"megalfs pull {link}" for link in ann.ok(f"megalfs publish {names}").out.splitlines()]
     for columns, rows in sizes():
         for path in paths:
             os.utime(path)  # it is hashed again
-        screen = ann.tty(f"megalfs publish {names}", columns=columns, rows=rows)
+        screen = ann.tty(f"python slow.py publish {names}", columns=columns, rows=rows)
         assert b"%|" in screen.raw, "no progress"
         assert_whole(screen, links, columns=columns or 80)
     checked = ann.ok("megalfs verify").out.splitlines()
     assert len(checked) == 4
-    assert_whole(ann.tty("megalfs verify"), checked, columns=80)
+    assert_whole(ann.tty("python slow.py verify"), checked, columns=80)
 
 
 def test_a_pull_shows_the_sources_that_it_asks(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
-    model = give(ann, "model.bin", 30_000_000, beginning=os.urandom(30_000_000))
+    model = give(ann, "model.bin", 6_000_000, beginning=os.urandom(6_000_000))
     seeding = ann.start("megalfs seed model.bin", until="megalfs pull")
     link = seeding.out.splitlines()[0]
     screen = bob.tty(f"megalfs pull {'a' * 64} --peer bob --wait-peers 0.5", rows=0)
@@ -65,8 +87,8 @@ def test_a_pull_shows_the_sources_that_it_asks(lan: Lan) -> None:
     assert b"0%" not in screen.raw
     screen = bob.tty(f"megalfs pull {'a' * 64} --wait-peers 2", rows=0)
     assert re.search(rb"looking( for a+)? at the LAN", screen.raw)  # no node there has it
-    screen = bob.tty(f"megalfs pull '{link}' --limit-down 30M", columns=120)
-    assert b"/28.6 MiB " in screen.raw
+    screen = bob.tty(f"megalfs pull '{link}' --limit-down 3M", columns=120)
+    assert b"/5.7 MiB " in screen.raw
     assert_whole(screen, [str(bob.home / "model.bin")], columns=120)
     assert (bob.home / "model.bin").read_bytes() == model.read_bytes()
 

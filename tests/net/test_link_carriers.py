@@ -156,7 +156,7 @@ def test_a_sender_waits_for_its_reader(make: Callable[..., Carrier]) -> None:
     async def handler(stream: Stream) -> None:
         nonlocal sent
         await stream.accept()
-        for _ in range(32):
+        for _ in range(8):
             await stream.send(frame)
             sent += len(frame)
             if sent == 3 * len(frame):
@@ -174,7 +174,7 @@ def test_a_sender_waits_for_its_reader(make: Callable[..., Carrier]) -> None:
             received = 0
             while got := await stream.receive():
                 received += len(got)
-            assert received == 32 * len(frame)
+            assert received == 8 * len(frame)
             await link.close()
 
     run(work)

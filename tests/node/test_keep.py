@@ -140,12 +140,12 @@ def test_a_full_disk_keeps_the_current_version(new_node: Callable[[str], Megalfs
     """A version that does not fit fails before its first byte, and the old one stays. A larger disk is noticed."""
     disk = tmp_path / "disk"
     disk.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=30m", "tmpfs", disk]
+    mount = ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", disk]
     if subprocess.run(mount, capture_output=True).returncode:
         pytest.skip("mounting a file system needs root")
     try:
         store, gpu = new_node("store"), new_node("gpu")
-        (store.directory / "m").write_bytes(Random(1).randbytes(10_000_000))
+        (store.directory / "m").write_bytes(Random(1).randbytes(2_500_000))
         store.ok("publish", "m", "--name", "m")
         gpu.environ |= {
             "MEGALFS_PEERS": store.serve("node", "start", "--addr", "127.0.0.1:0").address,
@@ -154,18 +154,19 @@ def test_a_full_disk_keeps_the_current_version(new_node: Callable[[str], Megalfs
         }  # fmt: skip
         node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
         gpu.ok("keep", "m")
-        (store.directory / "m").write_bytes(Random(2).randbytes(57_000_000))
+        (store.directory / "m").write_bytes(Random(2).randbytes(15_000_000))
         store.ok("publish", "m", "--name", "m")
-        wait_until(lambda: gpu.run("keep", "m").code == 6, "the new version fails for lack of space")
-        assert "no space: 57 MB needed" in gpu.run("keep", "m").err
-        assert (disk / "m").stat().st_size == 10_000_000
+        wait_until(lambda: "no space" in node.err, "the new version fails for lack of space")
+        assert gpu.run("keep", "m").code == 6
+        assert "no space: 15 MB needed" in gpu.run("keep", "m").err
+        assert (disk / "m").stat().st_size == 2_500_000
         assert len(list((disk / ".versions" / "m").iterdir())) == 1, "the new version was not started"
         assert ask(node.address, "/readyz?name=m").body.startswith(b"older 20")
         assert gpu.run("fleet").code == 9
         line = f"{socket.gethostname()}  m: no space"
         wait_until(lambda: line in gpu.run("fleet").out, "the fleet says why")
         subprocess.run(["mount", "-o", "remount,size=200m", disk], check=True)
-        wait_until(lambda: (disk / "m").stat().st_size == 57_000_000, "there is room now")
+        wait_until(lambda: (disk / "m").stat().st_size == 15_000_000, "there is room now")
     finally:
         for each in (store, gpu):
             each.close()

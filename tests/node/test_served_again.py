@@ -8,6 +8,7 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -17,6 +18,21 @@ import pytest
 from processes import Megalfs, Running, free_port, wait_until
 
 SIZE = 1_500_000
+# This program runs the `python -m megalfs` command in its arguments. It hashes no file until the file `go` exists.
+HELD = """
+import os, sys, time
+from megalfs.cli.main import entry
+from megalfs.store import ingest
+
+def hash_later(*args, hash_file=ingest.hash_file, **options):
+    while not os.path.exists("go"):
+        time.sleep(0.05)
+    return hash_file(*args, **options)
+
+ingest.hash_file = hash_later
+del sys.argv[:3]
+entry()
+"""
 
 
 def _copied_away_and_back(path: Path) -> None:
@@ -107,8 +123,8 @@ def test_changed_and_missing_files_are_reported(
     assert _answer(seeder, "/readyz") == (200, "ready; not served: 1 changed, 1 missing\n")
     assert json.loads(_answer(seeder, "/v1/status")[1])["states"]["changed"] == 1
     assert 'megalfs_blobs{state="missing"} 1' in _answer(seeder, "/metrics")[1]
-    assert "touch.bin holds other bytes" in seeder.err
-    assert "chmod.bin is gone" in seeder.err
+    wait_until(lambda: "touch.bin holds other bytes" in seeder.err, "the log shows the changed file")
+    wait_until(lambda: "chmod.bin is gone" in seeder.err, "the log shows the missing file")
 
     moved.with_suffix(".away").rename(moved)
     _pulled(new_node("leecher"), seeder, {"moved": moved})
@@ -118,10 +134,10 @@ def test_a_seeder_that_is_still_hashing_answers_503_not_404(
     new_node: Callable[[str], Megalfs], files: dict[str, Path]
 ) -> None:
     """Workers start together with the seeder, which still hashes another file."""
-    before, wanted = files["link"].with_name("before.bin"), files["link"]
-    with before.open("wb") as file:
-        file.truncate(1 << 30)
-    seeder = new_node("seeder").start("seed", before, wanted, "--listen", f"127.0.0.1:{free_port()}")
+    before, wanted = files["touch"], files["link"]
+    node = new_node("seeder")
+    node.prefix = [sys.executable, "-c", HELD]
+    seeder = node.start("seed", before, wanted, "--listen", f"127.0.0.1:{free_port()}")
     seeder.ready["port"] = seeder.process.args[-1].rpartition(":")[2]  # type: ignore[union-attr, index, operator]
 
     def answer() -> tuple[int, str]:
@@ -134,7 +150,11 @@ def test_a_seeder_that_is_still_hashing_answers_503_not_404(
     assert answer() == (503, "2")
     leecher = new_node("leecher")
     peer = ("--peer", seeder.address, "--no-discover", "--wait-peers", "60")
-    leecher.ok("pull", _oid(wanted), "-o", "got.bin", *peer)
+    pulling = leecher.start("pull", _oid(wanted), "-o", "got.bin", "--json", *peer)
+    wait_until(lambda: len(pulling.records) >= 3 or pulling.process.poll() is not None, "the pull waits")
+    assert answer() == (503, "2")
+    (node.directory / "go").touch()
+    assert pulling.wait().code == 0, pulling.err
     assert _oid(leecher.directory / "got.bin") == _oid(wanted)
 
 

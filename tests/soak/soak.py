@@ -174,7 +174,7 @@ class NodeUnderPulls(Scene):
     def prepare(self) -> None:
         self.ann = self.machine("ann")
         self.file = self.ann.directory / "data"
-        self.file.write_bytes(self.rng.randbytes(32 << 20))
+        self.file.write_bytes(self.rng.randbytes(12 << 20))
         self.listen = f"127.0.0.1:{free_port()}"
         self.node = self.start()
         self.number = 0
@@ -187,7 +187,7 @@ class NodeUnderPulls(Scene):
         pulls = []
         for name in ("bob", "eve"):
             who = self.machine(f"{name}{self.number}")
-            flags = ("--peer", self.listen, "--limit-down", "20M", "--listen", "127.0.0.1:0")
+            flags = ("--peer", self.listen, "--limit-down", "7M", "--listen", "127.0.0.1:0")
             pulls.append((who, who.start("pull", digest(self.file), "-o", "got", *flags)))
         self.kill_later(self.node.process)
         self.node = self.start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import cache
 
 import pytest
 from adversaries import MIB
@@ -14,12 +15,17 @@ from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
 NewNode = Callable[[str], Megalfs]
-CONTENT = os.urandom(24 * MIB)
+
+
+@cache
+def content() -> bytes:
+    """The bytes of the model are made when a test first needs them."""
+    return os.urandom(24 * MIB)
 
 
 def publish(node: Megalfs, *argv: object) -> dict[str, object]:
     """Publishes `model.bin`, and returns the reported result."""
-    (node.directory / "model.bin").write_bytes(CONTENT)
+    (node.directory / "model.bin").write_bytes(content())
     done: Done = node.ok("publish", "model.bin", "--json", *argv)
     return dict(done.records[-1])
 
@@ -41,11 +47,11 @@ def test_a_file_is_cut_and_pulled_with_the_given_chunk_size(
     record = publish(owner, "--chunk-size", size)
     profile, lengths = lengths_of(owner, record)
     assert profile == f"tensor-fastcdc-{average >> 12}-{average >> 10}-{average >> 8}/1"
-    assert sum(lengths) == len(CONTENT)
+    assert sum(lengths) == len(content())
     assert all(average // 4 <= length <= 4 * average for length in lengths[:-1])
     seeder = owner.seed("model.bin")
     puller.ok("pull", record["oid"], "-o", "got.bin", "--peer", seeder.address, "--no-discover")
-    assert (puller.directory / "got.bin").read_bytes() == CONTENT
+    assert (puller.directory / "got.bin").read_bytes() == content()
     assert lengths_of(puller, record) == (profile, lengths)  # by its pieces, not as one stream
 
 

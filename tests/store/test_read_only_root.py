@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from processes import Megalfs
 
-READ_ONLY = 'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0" && exec "$@"'
+READ_ONLY = 'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0"'
+WARM = 'shift 3 && exec megalfs "$@"'  # this replaces `python -m megalfs` with the command on PATH
 
 
 @pytest.fixture
@@ -20,10 +21,10 @@ def read_only(megalfs: Megalfs, tmp_path: Path) -> Megalfs:
     megalfs.ok("publish", tmp_path / "good", "--name", "one")
     megalfs.ok("publish", tmp_path / "changed")
     (tmp_path / "changed").write_bytes(b"something else")
-    prefix = ["unshare", "-m", "sh", "-c", READ_ONLY, str(megalfs.root)]
-    if subprocess.run([*prefix, "true"], capture_output=True).returncode:
+    shell = ["unshare", "-m", "sh", "-c"]
+    if subprocess.run([*shell, READ_ONLY, megalfs.root], capture_output=True).returncode:
         pytest.skip("no mount namespace (needs root and unshare)")
-    megalfs.prefix = prefix
+    megalfs.prefix = [*shell, f"{READ_ONLY} && {WARM}", str(megalfs.root)]
     return megalfs
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import warm
 from processes import REPOSITORY, Megalfs
 
 NOBODY = 54321
@@ -27,6 +28,22 @@ def refusing(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
+@pytest.fixture(scope="module")
+def warm_directory(refusing: Path) -> Path:
+    """A second warm process has loaded the library. The library reads its variables at each call."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LD_PRELOAD", str(refusing))
+        return warm.directory.__wrapped__()
+
+
+@pytest.fixture
+def preloaded(refusing: Path, warm_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test's commands are forked from the process that has loaded the library."""
+    monkeypatch.setenv("LD_PRELOAD", str(refusing))
+    monkeypatch.setattr(warm, "directory", lambda: warm_directory)
+
+
+@pytest.mark.usefixtures("preloaded")
 @pytest.mark.parametrize(
     "calls", ["flock", "fcntl", "symlink", "sync", "flock,fcntl,link,symlink,sync,chmod"]
 )
@@ -34,13 +51,14 @@ def test_a_root_needs_nothing_of_its_file_system(
     refusing: Path, new_node: Callable[[str], Megalfs], tmp_path: Path, calls: str
 ) -> None:
     node = new_node("node")
-    refused = {"LD_PRELOAD": str(refusing), "REFUSED": calls, "REFUSED_BELOW": str(node.root)}
+    refused = {"REFUSED": calls, "REFUSED_BELOW": str(node.root)}
     node.environ |= refused
     (tmp_path / "a.bin").write_bytes(CONTENT)
     published = node.run("publish", tmp_path / "a.bin", "--json", timeout_s=30)
     assert published.code == 0, published.err
     assert [row["size"] for row in node.ok("ls", "--json").records] == [len(CONTENT)]
     seeder = node.serve("node", "start")
+    assert str(refusing) in Path(f"/proc/{seeder.process.pid}/maps").read_text()
     (tmp_path / "b.bin").write_bytes(b"while it runs")
     node.ok("publish", tmp_path / "b.bin")
     oid = str(published.records[0]["oid"])

@@ -11,10 +11,13 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
-from adversaries import Stage
+from adversaries import Stage, adopt
 from machines import Lan, lan
+from manifests import publish
 from msgspec import Struct
+from msgspec.structs import replace
 from processes import Running, ask
 from strangers import EVIL, call
 
@@ -22,9 +25,8 @@ from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.topology import Labels
 from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.formats.ids import Oid
+from megalfs.formats.profile import Profile
 from megalfs.node.http.sending import is_in_memory
-from megalfs.store.blobs import Store
-from megalfs.store.root import Root
 
 __all__ = ["lan"]
 
@@ -115,10 +117,19 @@ def test_requests_for_a_large_json_manifest_do_not_block_the_node(stage: Stage) 
     seeder = stage.node("many chunks")
     with (seeder.directory / "sparse.bin").open("wb") as file:
         file.truncate(400 << 20)
-    seeder.ok("publish", "sparse.bin", "--chunk-size", "64K")
+    # The manifest of 4 MiB of zeros is repeated. No client asks for the bytes, so nothing checks the oid.
+    unit = publish(bytes(4 << 20), Profile.around(64 << 10))
+    manifest = replace(
+        unit,
+        size=100 * unit.size,
+        lengths=np.tile(unit.lengths, 100),
+        blake3=np.tile(unit.blake3, (100, 1)),
+        sha256=np.tile(unit.sha256, (100, 1)),
+        states=np.resize(unit.states, (len(unit.states) + 396, 32)),
+    )
+    adopt(seeder.root, seeder.directory / "sparse.bin", manifest)
     server = seeder.serve("node", "start")
-    (blob,) = Store(Root.open(seeder.root, create=False)).blobs()
-    path = f"/v1/file/{blob.oid}/chunks"
+    path = f"/v1/file/{manifest.oid}/chunks"
     one = ask(server.address, path).body
     assert len(json.loads(one)["chunks"]) >= 1600
     asking = [threading.Thread(target=ask, args=(server.address, path)) for _ in range(60)]

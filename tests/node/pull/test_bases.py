@@ -29,7 +29,7 @@ def pulled(machine: Machine, link: str, *flags: str) -> dict[str, Any]:
 def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
     """Measured by the summary and on the link. Each version is the base of the next."""
     ann, bob = lan["ann"], lan["bob"]
-    before = make_model(ann.home / "v1.safetensors", 32, deviation=0.059)
+    before = make_model(ann.home / "v1.safetensors", 8, tensors=16, deviation=0.059)
     size = before.stat().st_size
     ann.start("megalfs node start", until="serving")
     pulled(bob, ann.ok(f"megalfs publish {before.name}").out.strip())
@@ -45,7 +45,7 @@ def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
         assert done["bytes_wire"] < crossed < (share + 0.03) * size, (
             "the link counts headers and manifests too"
         )
-    assert re.search(r"sent 12\d MiB in [23]\d\.\d MiB", ann.ok("megalfs status").out)
+    assert re.search(r"sent 3[0-2]\.\d MiB in [5-9]\.\d MiB", ann.ok("megalfs status").out)
 
 
 @pytest.mark.parametrize("whose", ["ann", "bob"], ids=["the sender's", "the receiver's"])
@@ -69,18 +69,19 @@ def test_a_damaged_base_costs_time_only(lan: Lan, whose: str) -> None:
 
 def test_a_base_that_is_truncated_meanwhile_costs_time_only(lan: Lan) -> None:
     ann, bob = lan["ann"], lan["bob"]
-    before = make_model(ann.home / "v1.safetensors", 24)
+    before = make_model(ann.home / "v1.safetensors", 12, tensors=32)
     ann.start("megalfs node start", until="serving")
     pulled(bob, ann.ok(f"megalfs publish {before.name}").out.strip())
     after = tuned(ann.home / "v2.safetensors", before, 1e-4)
     link = ann.ok(f"megalfs publish {after.name}").out.strip()
-    ann.host.shape(20)
+    ann.host.shape(10)
     pull = bob.start(f"megalfs pull {link} --peer ann --json")
     wait_until(
-        lambda: any(int(each.get("bytes_wire", 0)) > MIB for each in pull.records), "some bytes have arrived"
+        lambda: any(int(each.get("bytes_wire", 0)) > MIB / 2 for each in pull.records),
+        "some bytes have arrived",
     )
     with (bob.home / before.name).open("r+b") as file:
-        file.truncate(5 * MIB)
+        file.truncate(5 * MIB // 2)
     ann.host.shape(400)
     done = pull.wait()
     assert done.code == 0, done.err

@@ -9,7 +9,7 @@ import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -65,6 +65,21 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     stage.close()
 
 
+@pytest.fixture(scope="module")
+def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory of COUNT files that no test changes."""
+    directory = tmp_path_factory.mktemp("tree") / "many"
+    make_tree(directory)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def seeder(tree: Path) -> Iterator[Running]:
+    """A seeder of that directory that no test stops."""
+    with closing(Megalfs(tree.with_name("seeder"))) as node:
+        yield node.seed(tree)
+
+
 def pull_tree(node: Megalfs, link: str, *argv: object) -> Done:
     return node.run("pull", link, *argv, "--no-discover", "--json", "--wait-peers", "2")
 
@@ -76,9 +91,9 @@ def requests_of(seeder: Running) -> int:
     return int(next(line.split()[1] for line in lines if line.startswith("megalfs_bulk_answers_total ")))
 
 
-def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage) -> None:
-    contents = make_tree(stage.directory / "many")
-    seeder = stage.node("seeder").seed(stage.directory / "many")
+def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage, tree: Path) -> None:
+    contents = found_in(tree)
+    seeder = stage.node("seeder").seed(tree)
     first, second = stage.node("first"), stage.node("second")
     done = pull_tree(first, seeder.link, "--peer", seeder.address)
     assert done.code == 0, done.err
@@ -111,9 +126,8 @@ def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage) -
     assert verified.code == 0, verified.err
 
 
-def test_a_killed_pull_resumes_with_the_missing_files(stage: Stage) -> None:
-    contents = make_tree(stage.directory / "many")
-    seeder = stage.node("seeder").seed(stage.directory / "many")
+def test_a_killed_pull_resumes_with_the_missing_files(stage: Stage, tree: Path, seeder: Running) -> None:
+    contents = found_in(tree)
     leecher = stage.node("leecher")
     slow = leecher.start("pull", seeder.link, "--peer", seeder.address, "--no-discover", "--limit-down", "2M")
     many = leecher.directory / "many"
@@ -126,9 +140,7 @@ def test_a_killed_pull_resumes_with_the_missing_files(stage: Stage) -> None:
     assert whole_in(many) == contents
 
 
-def test_the_next_pull_removes_temporary_files_of_a_killed_pull(stage: Stage) -> None:
-    make_tree(stage.directory / "many")
-    seeder = stage.node("seeder").seed(stage.directory / "many")
+def test_the_next_pull_removes_temporary_files_of_a_killed_pull(stage: Stage, seeder: Running) -> None:
     leecher = stage.node("leecher")
     many = leecher.directory / "many"
     for _ in range(20):  # until one was killed while it wrote a group
@@ -147,9 +159,7 @@ def test_the_next_pull_removes_temporary_files_of_a_killed_pull(stage: Stage) ->
     assert list((leecher.root / "groups").iterdir()) == []
 
 
-def test_a_stopped_pull_ends_at_once_and_leaves_no_litter(stage: Stage) -> None:
-    make_tree(stage.directory / "many")
-    seeder = stage.node("seeder").seed(stage.directory / "many")
+def test_a_stopped_pull_ends_at_once_and_leaves_no_litter(stage: Stage, seeder: Running) -> None:
     leecher = stage.node("leecher")
     slow = leecher.start(
         "pull", seeder.link, "--peer", seeder.address, "--no-discover", "--limit-down", "200K"
@@ -233,9 +243,8 @@ def test_an_older_node_is_asked_file_by_file(stage: Stage) -> None:
     assert found_in(leecher.directory / "many") == contents
 
 
-def test_a_seeder_that_goes_away_ends_the_pull_soon(stage: Stage) -> None:
-    make_tree(stage.directory / "many")
-    seeder = stage.node("seeder").seed(stage.directory / "many")
+def test_a_seeder_that_goes_away_ends_the_pull_soon(stage: Stage, tree: Path) -> None:
+    seeder = stage.node("seeder").seed(tree)
     leecher = stage.node("leecher")
     slow = leecher.start(
         "pull", seeder.link, "--peer", seeder.address, "--no-discover", "--limit-down", "2M", "--json",

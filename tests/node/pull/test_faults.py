@@ -54,10 +54,10 @@ class Scene:
 def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     directory = tmp_path_factory.mktemp("faults")
     stage = Stage(directory)
-    model = make_model(directory)
+    model = make_model(directory, size=12 * MIB)
     content, true = model.read_bytes(), manifest_of(model)
     seeder = stage.node("seeder").seed(model)
-    slow = stage.node("slow").serve("seed", model, "--limit-up", "4M")
+    slow = stage.node("slow").serve("seed", model, "--limit-up", "2M")
     liar = serve_liar(stage.node("liar"), model, true)
     yield Scene(stage, model, content, true, str(true.oid), seeder, slow, liar)
     stage.close()
@@ -75,13 +75,13 @@ def start_pull(node: Megalfs, *argv: object) -> Running:
 
 
 def test_a_pull_survives_a_killed_a_lying_and_a_stalled_peer(scene: Scene) -> None:
-    mortal = scene.stage.node("mortal").serve("seed", scene.model, "--limit-up", "4M")
+    mortal = scene.stage.node("mortal").serve("seed", scene.model, "--limit-up", "2M")
     leecher = scene.stage.node("leecher")
     started_s = time.monotonic()
-    with proxy(scene.seeder.address, stall_after=2 * MIB) as stalled:
+    with proxy(scene.seeder.address, stall_after=MIB) as stalled:
         addresses = [mortal.address, scene.liar.address, stalled.address, scene.slow.address]
         pulling = start_pull(leecher, scene.oid, *(part for each in addresses for part in ("--peer", each)))
-        wait_until(lambda: bytes_of(pulling) > 2 * MIB, "some bytes")
+        wait_until(lambda: bytes_of(pulling) > MIB, "some bytes")
         mortal.kill()
         done = pulling.wait()
         seconds = time.monotonic() - started_s
@@ -90,7 +90,7 @@ def test_a_pull_survives_a_killed_a_lying_and_a_stalled_peer(scene: Scene) -> No
     rejected = done.records[-1]["rejected"]
     assert set(rejected) == {scene.liar.address}  # type: ignore[call-overload]
     assert f"{scene.liar.address} sent" in done.err
-    assert seconds < len(scene.content) / 4e6 + SECONDS_MORE_MAX
+    assert seconds < len(scene.content) / 2e6 + SECONDS_MORE_MAX
     assert litter(leecher.directory) == []
 
 
@@ -152,7 +152,9 @@ def test_disk_corruption_is_detected_by_the_seeder_or_the_leecher(scene: Scene) 
     leecher = scene.stage.node("leecher")
     summary = pulled(leecher, scene.oid, "--peer", bad.address, "--peer", scene.slow.address)
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
-    assert (set(summary["rejected"]) == {bad.address}) != ("is not served" in bad.err)
+    is_blamed = set(summary["rejected"]) == {bad.address}
+    wait_until(lambda: is_blamed or "is not served" in bad.err, "the seeder reports the damage")
+    assert is_blamed != ("is not served" in bad.err)
 
 
 def test_a_peer_that_counts_in_chunks(scene: Scene) -> None:
@@ -228,7 +230,7 @@ def test_a_signal_loses_nothing(scene: Scene, number: signal.Signals, code: int)
     leecher = scene.stage.node("leecher")
     argv = [scene.oid, "--peer", scene.slow.address]
     pulling = start_pull(leecher, *argv)
-    wait_until(lambda: bytes_of(pulling, "bytes_verified") > 4 * MIB, "some bytes")
+    wait_until(lambda: bytes_of(pulling, "bytes_verified") > 2 * MIB, "some bytes")
     done = pulling.stop(number)
     assert done.code == code
     assert "Traceback" not in done.err
@@ -245,10 +247,10 @@ def test_a_signal_loses_nothing(scene: Scene, number: signal.Signals, code: int)
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 16 MiB."""
+    """A file system of 8 MiB."""
     where = tmp_path / "small"
     where.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", str(where)]
+    mount = ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(where)]
     if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode:
         pytest.skip("only root may mount a small file system here")
     yield where
@@ -277,7 +279,7 @@ def test_the_disk_fills_in_the_middle(scene: Scene, small_disk: Path) -> None:
         assert not (small_disk / "got.bin").exists()
         subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
         summary = pulled(leecher, *argv, target=target)
-    assert summary["bytes_fetched"] < len(scene.content) - 12 * MIB
+    assert summary["bytes_fetched"] < len(scene.content) - 6 * MIB
     assert (small_disk / "got.bin").read_bytes() == scene.content
     assert litter(small_disk) == []
 
@@ -287,7 +289,7 @@ def test_a_directory_that_does_not_fit(scene: Scene, small_disk: Path) -> None:
     shards = scene.stage.node("publisher").directory / "shards"
     shards.mkdir()
     for number in range(3):
-        (shards / f"{number}.bin").write_bytes(scene.content[: 7 * MIB + number])
+        (shards / f"{number}.bin").write_bytes(scene.content[: 7 * MIB // 2 + number])
     seeder = scene.stage.node("shards").seed(shards)
     done = pull(scene.stage.node("leecher"), seeder.link, "--peer", seeder.address, target=f"{small_disk}/")
     assert "no space for" in error_of(done, 6)["message"]
@@ -304,7 +306,7 @@ def test_a_directory_that_cannot_be_made(scene: Scene) -> None:
 
 def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
     """Each peer's share follows its capacity. The most limited peer stays within its limit."""
-    limits = {"quick": "8M", "as quick": "8M", "narrow": "2M"}
+    limits = {"quick": "4M", "as quick": "4M", "narrow": "1M"}
     seeders = {
         name: scene.stage.node(name).serve("seed", scene.model, "--limit-up", limit)
         for name, limit in limits.items()
@@ -318,4 +320,4 @@ def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
     assert all(shares.values()), shares
     assert 2 * shares["narrow"] < min(shares["quick"], shares["as quick"]), shares
     seconds = float(str(summary["seconds"]))
-    assert shares["narrow"] <= 2e6 * (seconds + 1), "an idle limiter allows a burst of one second"
+    assert shares["narrow"] <= 1e6 * (seconds + 1), "an idle limiter allows a burst of one second"

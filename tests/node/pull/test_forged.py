@@ -76,10 +76,16 @@ class Scene:
 def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     directory = tmp_path_factory.mktemp("forged")
     stage = Stage(directory)
-    model = make_model(directory, size=8 * MIB)
+    model = make_model(directory, size=4 * MIB)
     seeder = stage.node("seeder").seed(model)
     yield Scene(stage, model, model.read_bytes(), manifest_of(model), seeder, {})
     stage.close()
+
+
+@pytest.fixture(scope="module")
+def thief(scene: Scene) -> Running:
+    """A node that offers the true manifest and withholds one chunk."""
+    return serve_odd(scene.stage.node("thief"), scene.model, scene.true, "withhold", 3)
 
 
 def for_each(scene: Scene, kinds: Iterable[str], check: Callable[[Megalfs, Manifest, str], None]) -> None:
@@ -159,16 +165,14 @@ def test_a_forged_manifest_with_a_withheld_piece_is_abandoned(scene: Scene) -> N
     assert summary["bytes_fetched"] < 1.5 * scene.true.size
 
 
-def test_a_withheld_piece_of_a_true_manifest(scene: Scene) -> None:
-    thief = serve_odd(scene.stage.node("thief"), scene.model, scene.true, "withhold", 3)
+def test_a_withheld_piece_of_a_true_manifest(scene: Scene, thief: Running) -> None:
     leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
     summary = pulled(leecher, scene.link(scene.true, thief.address, scene.seeder.address))
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     assert summary["rejected"] == {}
 
 
-def test_a_pull_fails_if_its_only_peer_withholds_a_piece(scene: Scene) -> None:
-    thief = serve_odd(scene.stage.node("thief"), scene.model, scene.true, "withhold", 3)
+def test_a_pull_fails_if_its_only_peer_withholds_a_piece(scene: Scene, thief: Running) -> None:
     leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
     done = pull(leecher, scene.link(scene.true, thief.address))
     assert done.code in {3, 5}, done.err

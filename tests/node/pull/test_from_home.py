@@ -38,7 +38,7 @@ def test_machines_behind_nat_pull_and_serve_through_a_relay(lan: Lan) -> None:
     bob.start("megalfs seed model --tracker http://hub:7427", until="ctrl-c stops")
     listed = f"curl -s http://localhost:7427/v1/peers/{Link.parse(link).oid}"
     wait_until(lambda: hub.ok(listed).out.count(".megalfs") == 2, "the tracker knows both relayed addresses")
-    assert "waits at hub:7427" in bob.ok("megalfs status").out
+    wait_until(lambda: "waits at hub:7427" in bob.ok("megalfs status").out, "status shows the relay")
     seeding.kill()
     eve.ok(f"megalfs pull {link} --tracker http://hub:7427")
     ann.ok(f"diff -r model {eve.home / 'model'}")

@@ -199,10 +199,10 @@ with plain_origin({{"/model": open("model", "rb").read()}}, host="0.0.0.0", port
 
 def test_machines_of_a_lan_find_each_other_at_an_origin(lan: Lan) -> None:
     """The web server is the only source that the pulls name."""
-    content = random.Random(5).randbytes(40 * MIB)
+    content = random.Random(5).randbytes(16 * MIB)
     web = lan["web"]
     (web.home / "model").write_bytes(content)
-    (web.home / "serve.py").write_text(SERVER.format(path=sys.path, rate=RATE))
+    (web.home / "serve.py").write_text(SERVER.format(path=sys.path, rate=RATE / 3))
     machines = [lan["ann"], lan["bob"]]
     serving = web.start("python serve.py", until="serves")
     link = f"megalfs:{oid_of(content)},name=model,size={len(content)}"

@@ -9,8 +9,22 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 import pytest
-from adversaries import MIB, Stage, error_of, litter, make_model, oid_of, plain_origin, pull, pulled
+from adversaries import (
+    MIB,
+    Stage,
+    adopt,
+    error_of,
+    litter,
+    make_model,
+    manifest_of,
+    oid_of,
+    plain_origin,
+    pull,
+    pulled,
+)
 from processes import Running
+
+from megalfs.core.manifest import Manifest
 
 SIZE = 6 * MIB
 
@@ -24,6 +38,7 @@ class Scene:
     oid: str
     link: str
     seeder: Running
+    true: Manifest
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +47,9 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     stage = Stage(directory)
     model = make_model(directory, size=SIZE)
     seeder = stage.node("seeder").serve("seed", model, "--limit-up", "3M")
-    yield Scene(stage, model.read_bytes(), str(seeder.records[0]["oid"]), seeder.link, seeder)
+    yield Scene(
+        stage, model.read_bytes(), str(seeder.records[0]["oid"]), seeder.link, seeder, manifest_of(model)
+    )
     stage.close()
 
 
@@ -99,7 +116,8 @@ def test_oddities_that_cost_nothing(scene: Scene, oddity: str, *, has_manifest: 
     """Broken connections and expired URLs cause no second download, with or without a manifest."""
     leecher = scene.stage.node(oddity)
     if has_manifest:
-        pulled(leecher, scene.link)
+        (leecher.directory / "got.bin").write_bytes(scene.content)
+        adopt(leecher.root, leecher.directory / "got.bin", scene.true)
         (leecher.directory / "got.bin").unlink()
     with plain_origin({"/model": scene.content}) as origin:
         origin.oddity = oddity

@@ -51,17 +51,28 @@ class Scene:
     slow: tuple[str, str]
 
 
-@pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
-    directory = tmp_path_factory.mktemp("resume")
+def serve_scene(directory: Path, size: int, limit: str) -> Iterator[Scene]:
+    """Starts both seeders, and ends every process of the scene afterwards."""
     stage = Stage(directory)
-    model = make_model(directory)
+    model = make_model(directory, size=size)
     quick = stage.node("quick").seed(model)
-    slow = stage.node("slow").serve("seed", model, "--limit-up", "8M")
+    slow = stage.node("slow").serve("seed", model, "--limit-up", limit)
     oid = str(quick.records[0]["oid"])
     peers = [("--peer", each.address) for each in (quick, slow)]
     yield Scene(stage, model, model.read_bytes(), oid, peers[0], peers[1])
     stage.close()
+
+
+@pytest.fixture(scope="module")
+def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+    """The model is large enough that the bytes in transit at a kill are a small share of it."""
+    yield from serve_scene(tmp_path_factory.mktemp("resume"), 24 * MIB, "8M")
+
+
+@pytest.fixture(scope="module")
+def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+    """A smaller model serves the tests that do not count the bytes lost in a kill."""
+    yield from serve_scene(tmp_path_factory.mktemp("small"), 6 * MIB, "2M")
 
 
 def start(node: Megalfs, *argv: object) -> Running:
@@ -110,7 +121,8 @@ def test_a_kill_with_a_part_of_most_chunks(scene: Scene) -> None:
     node, before = nodes[0], verified(pulls[0])
     state = read_state(partial_of(node)[1])
     assert state is not None
-    whole = sum(manifest_of(scene.model).run_extent(*run)[1] for run in state.bits().runs())
+    manifest = manifest_of(scene.model)
+    whole = sum(manifest.run_extent(*run)[1] for run in state.bits().runs())
     assert whole < 0.8 * before, "this is about chunks that are not whole"
     summary = pulled(node, scene.oid, *scene.quick)
     again = summary["bytes_fetched"] - (len(scene.content) - before)
@@ -223,14 +235,14 @@ def test_git_ignores_partials(scene: Scene) -> None:
         assert "megalfs-" not in listed.stdout
 
 
-def test_a_garbage_sidecar_does_not_damage_the_file(scene: Scene) -> None:
+def test_a_garbage_sidecar_does_not_damage_the_file(small: Scene) -> None:
     """The partial may be left to `gc` instead of resumed, since its owner is unknown for 30 s."""
-    node = scene.stage.node("garbage")
-    interrupted(scene, node, at=8 * MIB)
+    node = small.stage.node("garbage")
+    interrupted(small, node, at=2 * MIB)
     _, state = partial_of(node)
     state.write_bytes(Random(SEED).randbytes(state.stat().st_size))
-    pulled(node, scene.oid, *scene.quick)
-    assert (node.directory / "got.bin").read_bytes() == scene.content
+    pulled(node, small.oid, *small.quick)
+    assert (node.directory / "got.bin").read_bytes() == small.content
 
 
 def test_bytes_of_the_partial_that_changed(scene: Scene) -> None:
@@ -244,22 +256,22 @@ def test_bytes_of_the_partial_that_changed(scene: Scene) -> None:
     assert summary["bytes_fetched"] > len(scene.content) - before
 
 
-def test_two_pulls_of_one_target_from_one_root(scene: Scene) -> None:
-    node = scene.stage.node("twice")
-    pulls = [start(node, scene.oid, *scene.slow) for _ in range(2)]
+def test_two_pulls_of_one_target_from_one_root(small: Scene) -> None:
+    node = small.stage.node("twice")
+    pulls = [start(node, small.oid, *small.slow) for _ in range(2)]
     done = [pulling.wait() for pulling in pulls]
     assert [each.code for each in done] == [0, 0], [each.err for each in done]
-    assert is_right(scene, node)
+    assert is_right(small, node)
 
 
-def test_two_pulls_of_one_target_from_two_roots(scene: Scene) -> None:
-    one, two = scene.stage.node("one"), scene.stage.node("two")
+def test_two_pulls_of_one_target_from_two_roots(small: Scene) -> None:
+    one, two = small.stage.node("one"), small.stage.node("two")
     target = one.directory / "got.bin"
-    argv = [scene.oid, *scene.slow, "--no-discover", "--json", "-o", target]
+    argv = [small.oid, *small.slow, "--no-discover", "--json", "-o", target]
     pulls = [node.start("pull", *argv) for node in (one, two)]
     done = [pulling.wait() for pulling in pulls]
     assert [each.code for each in done] == [0, 0], [each.err for each in done]
-    assert is_right(scene, one)
+    assert is_right(small, one)
 
 
 def test_a_kill_under_a_manifest_and_only_an_origin_left(scene: Scene) -> None:
@@ -302,63 +314,63 @@ def test_a_kill_of_a_plain_stream(scene: Scene) -> None:
 
 
 @pytest.fixture(scope="module")
-def newer(scene: Scene) -> tuple[bytes, str, tuple[str, str]]:
+def newer(small: Scene) -> tuple[bytes, str, tuple[str, str]]:
     """The model with one tensor changed, on a seeder of its own."""
-    content = bytearray(scene.content)
-    start = 9 * MIB
-    content[start : start + MIB] = Random(SEED).randbytes(MIB)
-    node = scene.stage.node("newer")
+    content = bytearray(small.content)
+    start, size = 9 * MIB // 4, MIB // 4
+    content[start : start + size] = Random(SEED).randbytes(size)
+    node = small.stage.node("newer")
     path = node.directory / "model.safetensors"
     path.write_bytes(content)
     running = node.seed(path)
     return bytes(content), str(running.records[0]["oid"]), ("--peer", running.address)
 
 
-def test_an_older_version_that_was_published(scene: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
+def test_an_older_version_that_was_published(small: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
     content, oid, peer = newer
-    node = scene.stage.node("older published")
+    node = small.stage.node("older published")
     target = node.directory / "got.bin"
-    target.write_bytes(scene.content)
+    target.write_bytes(small.content)
     node.ok("publish", target)
     summary = pulled(node, oid, *peer)
     assert target.read_bytes() == content
-    assert summary["bytes_fetched"] < 4 * MIB
+    assert summary["bytes_fetched"] < MIB
     assert summary["bytes_reused"] == len(content) - summary["bytes_fetched"]
     assert litter(node.directory) == []
 
 
 def test_an_unindexed_older_version_is_reused_with_force(
-    scene: Scene, newer: tuple[bytes, str, tuple[str, str]]
+    small: Scene, newer: tuple[bytes, str, tuple[str, str]]
 ) -> None:
     content, oid, peer = newer
-    node = scene.stage.node("older unknown")
+    node = small.stage.node("older unknown")
     target = node.directory / "got.bin"
-    target.write_bytes(scene.content)
+    target.write_bytes(small.content)
     error_of(pull(node, oid, *peer), 10)
-    assert target.read_bytes() == scene.content
+    assert target.read_bytes() == small.content
     summary = pulled(node, oid, *peer, "--force")
     assert target.read_bytes() == content
-    assert summary["bytes_fetched"] < 4 * MIB
+    assert summary["bytes_fetched"] < MIB
 
 
-def test_chunks_of_another_file_are_reused(scene: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
+def test_chunks_of_another_file_are_reused(small: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
     content, oid, peer = newer
-    node = scene.stage.node("other file")
+    node = small.stage.node("other file")
     other = node.directory / "other.bin"
-    other.write_bytes(scene.content)
+    other.write_bytes(small.content)
     node.ok("publish", other)
     summary = pulled(node, oid, *peer)
     assert (node.directory / "got.bin").read_bytes() == content
-    assert summary["bytes_fetched"] < 4 * MIB
+    assert summary["bytes_fetched"] < MIB
 
 
-def test_a_reused_file_that_changed_since(scene: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
+def test_a_reused_file_that_changed_since(small: Scene, newer: tuple[bytes, str, tuple[str, str]]) -> None:
     """Reused chunks are hashed while they are copied: a flipped byte costs a chunk, not the pull."""
     content, oid, peer = newer
-    node = scene.stage.node("changed file")
+    node = small.stage.node("changed file")
     other = node.directory / "other.bin"
-    other.write_bytes(scene.content)
+    other.write_bytes(small.content)
     node.ok("publish", other)
-    flip(other, 3 * MIB, 20 * MIB)
+    flip(other, 3 * MIB // 4, 5 * MIB)
     pulled(node, oid, *peer)
     assert (node.directory / "got.bin").read_bytes() == content

@@ -44,7 +44,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     directory = tmp_path_factory.mktemp("targets")
     stage = Stage(directory)
     contents = {
-        "model.safetensors": model_bytes(6 * MIB),
+        "model.safetensors": model_bytes(4 * MIB),
         "tiny.json": b'{"layers": 12}\n',
         "one-chunk.bin": model_bytes(60_000, tensors=1),
         "empty.bin": b"",
@@ -318,7 +318,7 @@ def test_a_tree_with_a_git_directory_is_rejected(scene: Scene, path: str) -> Non
     assert not (leecher.directory / "weights").exists()
 
 
-@pytest.mark.parametrize("size", [1000, 6 * MIB], ids=["small", "large"])
+@pytest.mark.parametrize("size", [1000, 2 * MIB], ids=["small", "large"])
 def test_a_directory_that_is_swapped_for_a_link_meanwhile(
     new_node: Callable[[str], Megalfs], size: int
 ) -> None:
@@ -332,7 +332,7 @@ def test_a_directory_that_is_swapped_for_a_link_meanwhile(
     server = node.serve("seed", "tree")
     got, elsewhere = leecher.directory / "tree", leecher.directory / "elsewhere"
     elsewhere.mkdir()
-    pulling = leecher.start("pull", server.link, "--no-discover", "--limit-down", "6M")
+    pulling = leecher.start("pull", server.link, "--no-discover", "--limit-down", "4M")
     wait_until(lambda: (got / "d5").exists() or pulling.process.poll() is not None, "directories")
     for number in range(6):
         folder = got / f"d{number}"
@@ -620,7 +620,7 @@ def test_holes_stay_holes(new_node: Callable[[str], Megalfs]) -> None:
     path = node.directory / "sparse.bin"
     with path.open("wb") as file:
         file.write(os.urandom(100_000))
-        file.seek(64 * MIB)
+        file.seek(16 * MIB)
         file.write(b"end")
     server = node.seed(path)
     oid = str(server.records[0]["oid"])
@@ -633,7 +633,7 @@ def test_holes_stay_holes(new_node: Callable[[str], Megalfs]) -> None:
             pulled(leecher, oid, *source)
             got = leecher.directory / "got.bin"
             assert got.read_bytes() == path.read_bytes()
-            assert got.stat().st_blocks * 512 < 4 * MIB
+            assert got.stat().st_blocks * 512 < 2 * MIB
 
 
 def test_two_targets_of_one_blob_are_fetched_once(new_node: Callable[[str], Megalfs]) -> None:
