@@ -202,7 +202,8 @@ class Gossip:
             self.counters[refusal] += 1
             return []
         self._seen[announcement.id] = now
-        return [SendFrame(peer, _frame(announcement, ttl=self._params.ttl)) for peer in self._peers]
+        frame = _frame(announcement, ttl=self._params.ttl)
+        return [SendFrame(peer, frame) for peer in self._peers]
 
     def tick(self, now: float) -> list[Effect]:
         """Runs once per interval: expires old announcements and sends our digest to the neighbours."""
@@ -271,7 +272,8 @@ class Gossip:
         if message.ttl:
             others = [each for each in self._peers if each != peer]
             self.counters["sent"] += len(others)
-            effects += [SendFrame(each, _frame(announcement, ttl=message.ttl - 1)) for each in others]
+            frame = _frame(announcement, ttl=message.ttl - 1)
+            effects += [SendFrame(each, frame) for each in others]
         return effects
 
     def _keep(self, now: float, new: Announcement, sender: NodeKey) -> str | None:
