@@ -118,7 +118,7 @@ class GossipWorld:
         if peer in node.links:
             node.received += 1
             node.octets += len(frame)
-            self._perform(number, node.gossip.receive(self.now, self.key(peer), frame))
+            self._perform(number, node.gossip.receive(self.now, self.nodes[peer].key, frame))
 
     def _tick(self, number: int) -> None:
         node = self.nodes[number]
@@ -133,10 +133,10 @@ class GossipWorld:
         node = self.nodes[number]
         for effect in effects:
             match effect:
-                case SendFrame(peer, frame):
+                case SendFrame():
                     if self.rng.random() >= self.loss:
-                        when, other = self.now + self.rng.uniform(0.01, 0.2), self._number[peer]
-                        self.at(when, other, functools.partial(self._receive, other, number, frame))
+                        when, other = self.now + self.rng.uniform(0.01, 0.2), self._number[effect.peer]
+                        self.at(when, other, functools.partial(self._receive, other, number, effect.frame))
                 case Learned():
                     self._heard(number, node, effect)
                 case Drop(peer):

@@ -78,7 +78,7 @@ class Growing:
         importing = late.swarm._importing
         assert importing is not None
         importing.progress_at -= 60.0
-        late.swarm.timeout(now=late.now)
+        late.swarm.timeout(now=late.clock.now)
         late.pump()
 
     def thin_way(self, factor: float) -> None:

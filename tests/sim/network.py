@@ -37,8 +37,10 @@ class Clock:
         if not self._heap:
             return False
         time, _, call, args = heapq.heappop(self._heap)
-        assert time >= self.now - 1e-9
-        self.now = max(self.now, time)
+        if time > self.now:
+            self.now = time
+        else:
+            assert time >= self.now - 1e-9
         self.steps += 1
         call(*args)
         return True
@@ -156,7 +158,7 @@ class Network:
             flow.sink.handed_over()
 
     def _send_next(self, host: Host) -> None:
-        if host.is_sending or host.is_stalled:
+        if host.is_sending or host.is_stalled or not host.flows:
             return
         for _ in range(len(host.flows)):
             flow = host.flows[0]

@@ -6,7 +6,7 @@ that it holds or that is in transit, except as a hedge. No queue exceeds its lim
 
 from __future__ import annotations
 
-from collections import Counter
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from megalfs.core.bitfield import Bitfield, Run
 from megalfs.core.messages import CancelRequest, HaveRuns, Request, SwarmMessage
-from megalfs.core.swarm.effects import Ban, Cancel, Completed, Effect, Fetch, PeerId, Send, Serve
+from megalfs.core.swarm.effects import Ban, Cancel, Completed, Fetch, PeerId, Send, Serve
 from megalfs.core.swarm.params import SwarmParams
 from megalfs.core.swarm.peer import PeerKind
 from megalfs.core.swarm.pieces import Lengths
@@ -56,21 +56,21 @@ class Transfer:
     def begun(self) -> None:
         if self.peer in self.node.links or self.peer in self.node.origins:
             self.is_wanted = self.node.swarm.receiving(
-                self.peer, self.run.first, self.run.count, now=self.node.now
+                self.peer, self.run.first, self.run.count, now=self.node.clock.now
             )
             self.node.pump()
 
     def block_came(self, size: int) -> None:
         self.node.received += size
         if self.is_wanted:
-            self.node.swarm.progressed(self.peer, size, now=self.node.now)
+            self.node.swarm.progressed(self.peer, size, now=self.node.clock.now)
 
     def piece_came(self, number: int) -> None:
         if not self.is_wanted:
             return
         index = self.run.first + number
         if self.is_lie:
-            self.node.swarm.corrupt(self.peer, [index], now=self.node.now)
+            self.node.swarm.corrupt(self.peer, [index], now=self.node.clock.now)
         else:
             self.node.verify(self.peer, index)
         self.node.pump()
@@ -83,7 +83,7 @@ class Transfer:
             server, peer = self.server
             self.server = None
             server.outgoing.pop(self, None)
-            server.swarm.served(peer, self.run.first, self.run.count, ok=True, now=server.now)
+            server.swarm.served(peer, self.run.first, self.run.count, ok=True, now=server.clock.now)
             server.pump()
 
     def abort(self) -> None:
@@ -95,9 +95,9 @@ class Transfer:
             server, peer = self.server
             server.outgoing.pop(self, None)
             if server.is_alive:
-                server.swarm.served(peer, self.run.first, self.run.count, ok=False, now=server.now)
+                server.swarm.served(peer, self.run.first, self.run.count, ok=False, now=server.clock.now)
         if self.node.is_alive:
-            self.node.swarm.failed(self.peer, self.run.first, self.run.count, now=self.node.now)
+            self.node.swarm.failed(self.peer, self.run.first, self.run.count, now=self.node.clock.now)
 
 
 class Node:
@@ -105,6 +105,7 @@ class Node:
 
     def __init__(self, world: World, number: int, host: Host, verified: Bitfield, labels: Labels) -> None:
         self.world, self.number, self.host, self.labels = world, number, host, labels
+        self.clock = world.clock
         self.verified = verified
         self.instance = number.to_bytes(16, "big")
         self.is_alive = True
@@ -128,14 +129,10 @@ class Node:
         self._said: SwarmMessage | None = None
         self.swarm = self._new_swarm()
 
-    @property
-    def now(self) -> float:
-        return self.world.clock.now
-
     def _new_swarm(self) -> Swarm:
         world = self.world
         if self.verified.is_full:
-            self.finished_at = self.now
+            self.finished_at = self.clock.now
         return world.swarm_type(
             MANIFEST,
             world.lengths,
@@ -144,7 +141,7 @@ class Node:
             chunk_starts=world.chunk_starts,
             params=world.params,
             rng=Random(world.rng.random()),
-            now=self.now,
+            now=self.clock.now,
             is_growing=world.is_growing,
         )
 
@@ -156,52 +153,54 @@ class Node:
     def verify(self, peer: PeerId, index: int) -> None:
         """Reports a received piece to the swarm, at once or in a batch."""
         self._parts.append((peer, index, 1))
-        self.came_at[index] = min(self.came_at[index], self.now)
+        if self.clock.now < self.came_at[index]:
+            self.came_at[index] = self.clock.now
         if not self.world.report_s:
             self._report()
         elif len(self._parts) == 1:
-            self.world.clock.at(self.now + self.world.report_s, self._report)
+            self.clock.at(self.clock.now + self.world.report_s, self._report)
 
     def _report(self) -> None:
         if self._parts and self.is_alive:
             for _, first, count_ in self._parts:
                 self.verified.add(first, count_)
-            self.swarm.verified_many(self._parts, now=self.now)
+            self.swarm.verified_many(self._parts, now=self.clock.now)
             self._parts = []
             self.pump()
 
     def receive(self, link: Link, message: SwarmMessage) -> None:
         if self.is_alive and self.links.get(link.mine) is link:
             self.messages += 1
-            self.swarm.received(link.mine, message, now=self.now)
+            self.swarm.received(link.mine, message, now=self.clock.now)
             self.pump()
 
     def pump(self) -> None:
         """Performs the swarm's effects and sets its timer."""
-        world = self.world
-        world.touched.add(self)
+        self.world.touched.add(self)
         if not self.is_alive:
             return
-        while effects := self.swarm.effects():
+        swarm = self.swarm
+        while effects := swarm.effects():
             for effect in effects:
-                self._perform(effect)
-        due = self.swarm.next_timeout()
+                if isinstance(effect, Send):  # most effects are messages, and `match` is slow
+                    self._say(effect.peer, effect.message)
+                else:
+                    self._perform(effect)
+        due = swarm.next_timeout()
         if due is not None and (self._timer_at is None or due < self._timer_at):
             self._timer_at = due
-            world.clock.at(max(due, self.now), self._tick, self.swarm, due)
+            self.clock.at(max(due, self.clock.now), self._tick, swarm, due)
 
     def _tick(self, swarm: Swarm, due: float) -> None:
         if self._timer_at == due:
             self._timer_at = None
         if self.is_alive and swarm is self.swarm:
-            if (next_ := swarm.next_timeout()) is not None and self.now >= next_:
-                swarm.timeout(now=self.now)
+            if (next_ := swarm.next_timeout()) is not None and self.clock.now >= next_:
+                swarm.timeout(now=self.clock.now)
             self.pump()
 
-    def _perform(self, effect: Effect) -> None:
+    def _perform(self, effect: Fetch | Cancel | Serve | Ban | Completed) -> None:
         match effect:
-            case Send(peer, message):
-                self._say(peer, message)
             case Fetch(peer, first, count_):
                 self._fetch(peer, Run(first, count_))
             case Cancel(peer, first, count_):
@@ -218,7 +217,7 @@ class Node:
                 self.world.disconnect(self, link.other)
             case Completed():
                 assert self.verified.is_full
-                self.finished_at = self.now
+                self.finished_at = self.clock.now
                 self.world.may_be_done = True
             case _:
                 assert_never(effect)
@@ -228,18 +227,20 @@ class Node:
         if link is None:
             return
         if message is not self._said and isinstance(message, HaveRuns):
-            assert all(self.verified.has_all(*run) for run in message.runs)
+            for first, count_ in message.runs:
+                assert self.verified.has_all(first, count_)
         self._said = message  # the same news for many peers is one object
         back = link.back
         assert back is not None
-        at = max(back.clear_at, self.now + self.world.network.delay())
-        back.clear_at = at
+        at = self.clock.now + self.world.network.delay()
+        if at > back.clear_at:
+            back.clear_at = at
         if not self.host.is_stalled:
-            self.world.clock.at(at, link.other.receive, back, message)
+            self.clock.at(back.clear_at, link.other.receive, back, message)
 
     def _fetch(self, peer: PeerId, run: Run) -> None:
         # Checks that no held piece is fetched, and that no piece has more than two requests in flight.
-        assert not self.swarm.have.bits[run.first : run.end].any()
+        assert not self.swarm.have.has_any(*run)
         origin = self.origins.get(peer)
         if origin is None:
             self._say(peer, Request(MANIFEST, *run))
@@ -248,7 +249,7 @@ class Node:
             transfer = Transfer(self, peer, run, is_lie=False)
             self.incoming[transfer] = None
             if self.world.origin_delay_s:
-                self.world.clock.at(self.now + self.world.origin_delay_s, self._answered, transfer, origin)
+                self.clock.at(self.clock.now + self.world.origin_delay_s, self._answered, transfer, origin)
             else:
                 self.world.start(transfer, origin)
 
@@ -261,9 +262,9 @@ class Node:
         starts = self.world.chunk_starts
         if starts is None:
             return
-        limits = {*starts.tolist(), self.verified.size}
+        limits = [*starts.tolist(), self.verified.size]
         for limit in (run.first, run.end):
-            first, end = max(at for at in limits if at <= limit), min(at for at in limits if at >= limit)
+            first, end = limits[bisect_right(limits, limit) - 1], limits[bisect_left(limits, limit)]
             assert first == end or self.swarm.have.has_any(first, end - first), (
                 f"part of a chunk without a proof: {run}"
             )
@@ -278,7 +279,7 @@ class Node:
         assert self.verified.has_all(*run), "served an unverified piece"
         link = self.links.get(peer)
         if link is None:
-            self.swarm.served(peer, run.first, run.count, ok=False, now=self.now)
+            self.swarm.served(peer, run.first, run.count, ok=False, now=self.clock.now)
             return
         transfer = Transfer(link.other, link.theirs, run, is_lie=self.is_liar)
         transfer.server = (self, peer)
@@ -450,21 +451,31 @@ class World:
 
 
 def check_node(node: Node) -> None:
-    """Checks the invariants that hold for every node after every step."""
+    """Checks the invariants that hold for every node after every step.
+
+    It works on bytes and integers, since numpy calls on small arrays would cost more than the step.
+    """
     state = node.swarm._state
     pieces, params = state.pieces, state.params
-    assert pieces.have == node.verified
-    assert pieces.unasked == int(np.count_nonzero(pieces.wanted))
-    assert not (pieces.wanted & pieces.have.bits).any()
-    leechers = Counter(peer.tier for peer in state.peers.values() if peer.is_leecher)
-    assert {tier: count_ for tier, count_ in state.leechers_at.items() if count_} == leechers
-    assert state.leechers == leechers.total()
-    asked = np.zeros(pieces.count, dtype=np.int64)
+    have, wanted = pieces.have.bits.tobytes(), pieces.wanted.tobytes()
+    assert have == node.verified.bits.tobytes()
+    assert pieces.unasked == len(wanted) - wanted.count(0)
+    assert not int.from_bytes(wanted) & int.from_bytes(have)
+    flights_max = params.flights_max + 2 * params.credits
+    leechers = []
+    asked = bytearray(pieces.count)
     for peer in state.peers.values():
-        assert len(peer.flights) <= params.flights_max + 2 * params.credits
-        for flight in peer.flights:
-            assert flight.remaining
-            for part in flight.remaining:
-                asked[part.first : part.end] += 1
-    assert np.array_equal(asked, pieces._asked)
-    assert not (pieces.wanted & (asked > 0)).any()
+        if peer.is_leecher:
+            leechers.append(peer.tier)
+        if flights := peer.flights:
+            assert len(flights) <= flights_max
+            for flight in flights:
+                assert flight.remaining
+                for first, count_ in flight.remaining:
+                    for index in range(first, first + count_):
+                        assert not wanted[index]
+                        asked[index] += 1
+    assert asked == pieces._asked.tobytes()
+    assert state.leechers == len(leechers) == sum(state.leechers_at.values())
+    for tier, count_ in state.leechers_at.items():
+        assert count_ == leechers.count(tier)
