@@ -9,6 +9,7 @@ import json
 import os
 import platform
 import random
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
@@ -91,6 +92,9 @@ def test_boundary_sizes(kernel):
         assert cuts.astype("<u8").tobytes() == expected, size
 
 
+reference_scan = cache(reference.scan)  # every kernel is compared with the same cuts
+
+
 @pytest.mark.parametrize("kernel", COMPILED)
 @pytest.mark.parametrize(
     "odd", [(64, 256, 1024), (65, 257, 1025), (1001, 3001, 9001), (4097, 70_001, 200_003)]
@@ -99,7 +103,7 @@ def test_boundary_sizes(kernel):
 def test_kernels_equal_reference(kernel, odd, normalization):
     """Odd bounds, every normalisation; averages on both sides of the masks that VBMI takes itself."""
     for buffer in (STREAMS[0][:150_001], bfloat16_weights(1, 60_000), bytes([255]) * 30_000):
-        expected = reference.scan(buffer, *odd, normalization, is_final=True)
+        expected = reference_scan(buffer, *odd, normalization, is_final=True)
         assert (
             megalfs_ext.scan(buffer, *odd, normalization=normalization, is_final=True, kernel=kernel)
             == expected

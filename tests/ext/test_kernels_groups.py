@@ -5,6 +5,7 @@ digest. The values of parts are slices of these.
 """
 
 import random
+from functools import cache
 from itertools import pairwise
 
 import numpy as np
@@ -37,6 +38,16 @@ SIZES = sorted(
 
 def groups_of(size: int, offset: int = 0, kernel: str | None = None) -> bytes:
     return megalfs_ext.blake3_groups(memoryview(RANDOM)[:size], offset, kernel=kernel)
+
+
+@cache
+def reference_groups(size: int, offset: int) -> bytes:
+    return groups_of(size, offset, "reference")
+
+
+@cache
+def reference_join(count: int) -> bytes:
+    return megalfs_ext.blake3_join(RANDOM[: 32 * count], kernel="reference")
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
@@ -75,8 +86,7 @@ def test_groups_equal_the_reference_at_every_offset(kernel):
     word = LEAF_BYTES << 32
     for offset in (0, GROUP_BYTES, word - GROUP_BYTES, word, 3 * word, 2**63 - GROUP_BYTES):
         for size in (0, 1, 1023, 1024, 1025, 5000, 17 * 1024 + 63, 65_535, 65_536, 65_537, 200_000):
-            expected = groups_of(size, offset, "reference")
-            assert groups_of(size, offset, kernel) == expected, (offset, size)
+            assert groups_of(size, offset, kernel) == reference_groups(size, offset), (offset, size)
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
@@ -115,9 +125,7 @@ def test_a_wrong_bit_changes_the_value_of_its_group_alone(kernel):
 @pytest.mark.parametrize("kernel", COMPILED)
 def test_joins_equal_the_reference_up_to_the_most(kernel):
     for count in (*range(2, 71), 127, 128, 129, 1000, 4095, 4096):
-        values = RANDOM[: 32 * count]
-        expected = megalfs_ext.blake3_join(values, kernel="reference")
-        assert megalfs_ext.blake3_join(values, kernel=kernel) == expected, count
+        assert megalfs_ext.blake3_join(RANDOM[: 32 * count], kernel=kernel) == reference_join(count), count
 
 
 @pytest.mark.parametrize("kernel", KERNELS)

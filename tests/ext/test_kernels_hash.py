@@ -10,13 +10,14 @@ import math
 import os
 import random
 import struct
+from functools import cache
 
 import numpy as np
 import pytest
 from blake3 import blake3
 
 import megalfs_ext
-from megalfs_ext import INITIAL_STATE, SEGMENT_BYTES, ChainHasher
+from megalfs_ext import INITIAL_STATE, SEGMENT_BYTES, ChainHasher, reference
 
 SHA256 = megalfs_ext.kernels("sha256")
 BLAKE3 = megalfs_ext.kernels("blake3")
@@ -85,11 +86,21 @@ def fips_180_4_compress(state: bytes, block: bytes) -> bytes:
     return struct.pack(">8I", *((x + y) % 2**32 for x, y in zip(before, after, strict=True)))
 
 
-def chain(buffer: bytes, kernel: str) -> bytes:
-    """All states of a file that has `buffer`, the initial one first."""
+@cache
+def chain(size: int, kernel: str) -> bytes:
+    """All states of a file that has the first `size` bytes of RANDOM, the initial one first."""
     hasher = ChainHasher(kernel=kernel)
-    hasher.update(buffer, le64([len(buffer)]))
+    hasher.update(RANDOM[:size], le64([size]))
     return INITIAL_STATE + hasher.states()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _reference_hashes_equal_blocks_once():
+    """Several tests give the reference the same segment. Its result depends only on the state and the bytes."""
+    run = cache(reference._run)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(reference, "_run", lambda state, blocks: run(state, bytes(blocks)))
+        yield
 
 
 # ---- SHA-256 ----
@@ -150,24 +161,18 @@ def test_chain_hasher_of_nothing(kernel):
     assert hasher.states() == b""
 
 
-@pytest.fixture(scope="module")
-def standard_state() -> bytes:
-    """The state after the first segment of RANDOM."""
-    state = INITIAL_STATE
-    for at in range(0, SEGMENT_BYTES, 64):
-        state = fips_180_4_compress(state, RANDOM[at : at + 64])
-    return state
-
-
 @pytest.mark.parametrize("kernel", SHA256)
-def test_states_are_those_of_the_standard(kernel, standard_state):
-    assert chain(RANDOM[: SEGMENT_BYTES + 1], kernel)[32:] == standard_state
+def test_states_are_those_of_the_standard(kernel):
+    """Only the true state after a segment leads to the segment's digest when the padding follows (section 5.1.1)."""
+    state = chain(SEGMENT_BYTES + 1, kernel)[32:]
+    padding = b"\x80" + bytes(55) + (8 * SEGMENT_BYTES).to_bytes(8, "big")
+    assert fips_180_4_compress(state, padding) == hashlib.sha256(RANDOM[:SEGMENT_BYTES]).digest()
 
 
 @pytest.mark.parametrize("kernel", SHA256_COMPILED)
 def test_states_do_not_depend_on_the_calls(kernel):
     rng = random.Random(3)
-    expected = chain(RANDOM, kernel)
+    expected = chain(len(RANDOM), kernel)
     for _ in range(5):
         hasher, at = ChainHasher(kernel=kernel), 0
         while at < len(RANDOM):
@@ -192,7 +197,7 @@ def test_state_at_the_very_end_is_not_recorded(kernel, extra):
 @pytest.mark.parametrize("kernel", SHA256_COMPILED)
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 5])
 def test_segments_hold_and_tampered_ones_are_named(kernel, count):
-    states = chain(RANDOM, kernel)[: 32 * (count + 1)]
+    states = chain(len(RANDOM), kernel)[: 32 * (count + 1)]
     buffer = bytearray(RANDOM[: count * SEGMENT_BYTES])
     assert megalfs_ext.verify_segments(buffer, states, kernel=kernel) == []
     for k in range(count):
@@ -212,7 +217,7 @@ def test_segments_hold_and_tampered_ones_are_named(kernel, count):
 def test_many_segments_in_any_order_share_the_lanes(kernel, count):
     """Around the sixteen lanes of AVX-512, and what is left for pairs behind them."""
     order = random.Random(count).choices(range(5), k=count)
-    states = chain(RANDOM, kernel)
+    states = chain(len(RANDOM), kernel)
     buffer = bytearray().join(RANDOM[k * SEGMENT_BYTES : (k + 1) * SEGMENT_BYTES] for k in order)
     before = bytearray().join(states[32 * k : 32 * k + 32] for k in order)
     after = b"".join(states[32 * k + 32 : 32 * k + 64] for k in order)
@@ -239,10 +244,7 @@ def segments_of(tmp_path):
         path.write_bytes(RANDOM[:size])
         opened.append(os.open(path, os.O_RDWR))
         count = max(1, -(-size // SEGMENT_BYTES))
-        links = (
-            chain(RANDOM[: (count - 1) * SEGMENT_BYTES + 1], "portable")
-            + hashlib.sha256(RANDOM[:size]).digest()
-        )
+        links = chain((count - 1) * SEGMENT_BYTES + 1, "portable") + hashlib.sha256(RANDOM[:size]).digest()
         offsets = [k * SEGMENT_BYTES for k in range(count)]
         return opened[-1], offsets, [links[32 * k : 32 * k + 64] for k in range(count)]
 
@@ -351,7 +353,7 @@ def test_sixteen_lanes_of_all_mixes_of_lengths(kernel):
 
 
 def test_reference_names_tampered_segments_too():
-    states = chain(RANDOM, SHA256.default)[:96]
+    states = chain(len(RANDOM), SHA256.default)[:96]
     buffer = RANDOM[:SEGMENT_BYTES] + bytes(SEGMENT_BYTES)
     assert megalfs_ext.verify_segments(buffer, states, kernel="reference") == [1]
 
@@ -370,7 +372,7 @@ def test_last_link_gives_the_digest(kernel):
         3 * SEGMENT_BYTES,
         len(RANDOM),
     ):
-        states = chain(RANDOM[:size], kernel)
+        states = chain(size, kernel)
         count = len(states) // 32 - 1
         tail = RANDOM[count * SEGMENT_BYTES : size]
         digest = megalfs_ext.finish_segment(states[-32:], tail, size, kernel=kernel)
@@ -439,7 +441,7 @@ def test_chunks_beside_the_chain(kernel, count):
         expected = b"".join(hashlib.sha256(chunk).digest() for chunk in split(buffer, ends)) if ends else b""
         assert hasher.update(buffer, le64(ends)) == expected, (carried, size, ends)
         assert hasher.digest() == hashlib.sha256(RANDOM[: carried + size]).digest()
-        assert INITIAL_STATE + hasher.states() == chain(RANDOM[: carried + size], "portable")
+        assert INITIAL_STATE + hasher.states() == chain(carried + size, "portable")
 
 
 # ---- BLAKE3 ----

@@ -159,8 +159,9 @@ def test_every_kernel_gives_the_same_against_a_base(element):
         for start in (0, 1, 3):
             ours, theirs = new[start:], base[start:]
             expected = encode_against(ours, theirs, "reference")
-            for kernel in KERNELS:
+            for kernel in COMPILED:
                 assert encode_against(ours, theirs, kernel) == expected
+            for kernel in KERNELS:
                 out = bytearray(len(ours))
                 megalfs_ext.decode_weights(expected, out, base=theirs, kernel=kernel)
                 assert out == ours

@@ -40,8 +40,13 @@ def test_a_kernel_with_wrong_results_is_not_used(tmp_path: Path) -> None:
     package = tmp_path / "megalfs_ext"
     shutil.copytree(REPOSITORY / "megalfs_ext", package, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     suffix = sysconfig.get_config_var("EXT_SUFFIX")
+    command = [compiler, "-fPIC", "-std=gnu11", "-O0", "-D_GNU_SOURCE", f'-DMEGALFS_WRONG_KERNEL="{wrong}"']
+    # The header of the intrinsics takes longer to parse than the sources, so it is precompiled.
+    header = tmp_path / "intrinsics.h"
+    header.write_text("#ifdef __x86_64__\n#include <immintrin.h>\n#endif\n")
+    subprocess.run([*command, "-x", "c-header", str(header), "-o", f"{header}.gch"], check=True)
     subprocess.run(
-        [compiler, "-shared", "-fPIC", "-std=gnu11", "-O1", f'-DMEGALFS_WRONG_KERNEL="{wrong}"',
+        [*command, "-shared", "-include", str(header),
          f"-I{sysconfig.get_path('include')}", *sorted(map(str, package.glob("*.c"))),
          "-o", str(package / f"_kernels{suffix}")],
         check=True,
