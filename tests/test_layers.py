@@ -6,9 +6,10 @@ import ast
 import re
 import sys
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
+
+import pytest
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 PACKAGE = REPOSITORY / "megalfs"
@@ -50,10 +51,10 @@ def layer_of(path: Path) -> str:
     return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
 
 
-def imports_of(tree: ast.AST, path: Path) -> Iterator[tuple[int, str]]:
+def imports_of(nodes: list[ast.AST], path: Path) -> Iterator[tuple[int, str]]:
     """Line and absolute name of every import, those inside functions and under TYPE_CHECKING included."""
     package = ["megalfs", *path.relative_to(PACKAGE).parts[:-1]]
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -69,19 +70,25 @@ class Module(NamedTuple):
 
     path: Path
     text: str
-    tree: ast.Module
+    nodes: list[ast.AST]
+    """All nodes of its syntax tree, the root first."""
+    imports: list[tuple[int, str]]
 
 
-@cache
+@pytest.fixture(scope="module")
 def modules() -> list[Module]:
-    texts = [(path, path.read_text(encoding="utf-8")) for path in MODULES]
-    return [Module(path, text, ast.parse(text)) for path, text in texts]
+    found = []
+    for path in MODULES:
+        text = path.read_text(encoding="utf-8")
+        nodes = list(ast.walk(ast.parse(text)))
+        found.append(Module(path, text, nodes, list(imports_of(nodes, path))))
+    return found
 
 
-def test_imports_point_inward() -> None:
-    for path, _, tree in modules():
+def test_imports_point_inward(modules: list[Module]) -> None:
+    for path, _, _, imports in modules:
         layer = layer_of(path)
-        for line, name in imports_of(tree, path):
+        for line, name in imports:
             parts = name.split(".")
             where = f"{path.relative_to(REPOSITORY)}:{line} imports {name}"
             if parts[0] == "megalfs_ext":
@@ -90,15 +97,14 @@ def test_imports_point_inward() -> None:
                 assert {parts[1], ".".join(parts[1:3])} & ALLOWED.get(layer, set()), where
 
 
-def test_no_import_cycles() -> None:
+def test_no_import_cycles(modules: list[Module]) -> None:
     """Covers top-level, function-level and type-only imports: one of two modules must come first."""
     names = {
         ".".join(each.path.relative_to(REPOSITORY).with_suffix("").parts).removesuffix(".__init__"): each
-        for each in modules()
+        for each in modules
     }
     imported = {
-        module: {name for _, name in imports_of(tree, path)} & names.keys() - {module}
-        for module, (path, _, tree) in names.items()
+        module: {name for _, name in each.imports} & names.keys() - {module} for module, each in names.items()
     }
     while leaves := [module for module, others in imported.items() if not others & imported.keys()]:
         for leaf in leaves:
@@ -123,36 +129,36 @@ def reach(module: str, imported: dict[str, set[str]]) -> set[str]:
     return reached
 
 
-def test_processes_are_started_in_one_place() -> None:
+def test_processes_are_started_in_one_place(modules: list[Module]) -> None:
     """`git/gitcmd.py` runs git with our settings or the user's. The agent is exempt: it imports nothing."""
-    for path, _, tree in modules():
+    for path, _, _, imports in modules:
         if path.relative_to(PACKAGE).as_posix() not in {
             "git/gitcmd.py",
             "git/lfs_agent.py",
             "git/lfs_agent_login.py",
         }:
-            assert "subprocess" not in {name for _, name in imports_of(tree, path)}, path
+            assert "subprocess" not in {name for _, name in imports}, path
 
 
-def test_core_is_pure() -> None:
-    for path, _, tree in modules():
+def test_core_is_pure(modules: list[Module]) -> None:
+    for path, _, nodes, imports in modules:
         if layer_of(path) not in PURE:
             continue
-        for line, name in imports_of(tree, path):
+        for line, name in imports:
             where = f"{path.relative_to(REPOSITORY)}:{line} imports {name}"
             top = name.split(".")[0]
             assert not {name, top} & IMPURE, where
             assert top in {"megalfs", "megalfs_ext"} | PURE_LIBRARIES | sys.stdlib_module_names, where
-            assert top != "random" or is_only_random_class(tree), where
-        for node in ast.walk(tree):
+            assert top != "random" or is_only_random_class(nodes), where
+        for node in nodes:
             assert not isinstance(node, ast.AsyncFunctionDef | ast.Await), f"{path}:{node.lineno} is async"
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 assert node.func.id not in {"open", "print", "input", "exec", "eval"}, f"{path}:{node.lineno}"
 
 
-def is_only_random_class(tree: ast.Module) -> bool:
+def is_only_random_class(nodes: list[ast.AST]) -> bool:
     """A pure layer may use only the class `Random` from `random`, and receives a seeded instance."""
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import) and any(alias.name == "random" for alias in node.names):
             return False
         if isinstance(node, ast.ImportFrom) and node.module == "random":
@@ -160,11 +166,11 @@ def is_only_random_class(tree: ast.Module) -> bool:
     return True
 
 
-def test_only_ui_prints() -> None:
-    for path, _, tree in modules():
+def test_only_ui_prints(modules: list[Module]) -> None:
+    for path, _, nodes, _ in modules:
         if path == PACKAGE / "cli" / "ui.py":
             continue
-        for node in ast.walk(tree):
+        for node in nodes:
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 assert node.func.id != "print", f"{path.relative_to(REPOSITORY)}:{node.lineno} prints"
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Attribute):
@@ -174,17 +180,18 @@ def test_only_ui_prints() -> None:
                 )
 
 
-def test_functions_are_short() -> None:
-    for path, _, tree in modules():
+def test_functions_are_short(modules: list[Module]) -> None:
+    for path, _, nodes, _ in modules:
         name = path.relative_to(REPOSITORY)
-        for node in ast.walk(tree):
+        for node in nodes:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 lines = (node.end_lineno or node.lineno) - node.lineno + 1
                 assert lines <= FUNCTION_LINES_MAX, f"{name}:{node.lineno} {node.name} has {lines} lines"
 
 
-def test_every_module_has_a_docstring() -> None:
-    for path, text, tree in modules():
+def test_every_module_has_a_docstring(modules: list[Module]) -> None:
+    for path, text, (tree, *_), _ in modules:
+        assert isinstance(tree, ast.Module)
         assert not text or ast.get_docstring(tree), (
             f"{path.relative_to(REPOSITORY)} opens without a docstring"
         )
@@ -220,7 +227,8 @@ def test_comments_cite_only_existing_documents() -> None:
     """A document that is named must be in the repository, or be a URL."""
     for path in tracked_texts():
         if path.suffix in {".py", ".c", ".h", ".toml"}:
-            text = path.read_text(encoding="utf-8")
+            lines = path.read_text(encoding="utf-8").splitlines()
+            text = "\n".join(line for line in lines if ".md" in line)  # the pattern is slow
             for name in re.findall(r"(?<![\w/.{-])[a-z_-]+(?:/[\w-]+)*\.md\b", text):
                 places = (REPOSITORY, REPOSITORY / "docs", path.parent)
                 assert any((place / name).exists() for place in places), f"{path} cites {name}"
@@ -228,7 +236,10 @@ def test_comments_cite_only_existing_documents() -> None:
 
 def test_tests_never_sleep() -> None:
     for path in sorted((REPOSITORY / "tests").rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        text = path.read_text(encoding="utf-8")
+        if not re.search(r"\btime\b", text) or "sleep" not in text:
+            continue
+        for node in ast.walk(ast.parse(text)):
             if (
                 isinstance(node, ast.Call)
                 and isinstance(node.func, ast.Attribute)

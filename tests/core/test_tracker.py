@@ -168,18 +168,27 @@ def test_ten_thousand_fakes_from_one_address_do_not_push_out_the_real_ones(table
     assert len(found) == 8 + PEERS_PER_SOURCE_MAX
 
 
-def test_a_full_table_evicts_from_the_busiest_address(table: TrackerTable) -> None:
+@pytest.fixture
+def peers_max(monkeypatch: pytest.MonkeyPatch) -> int:
+    """A lower limit of peers per blob. Each eviction looks at all peers of the blob."""
+    monkeypatch.setattr(tracker, "PEERS_PER_OID_MAX", 256)
+    return 256
+
+
+def test_a_full_table_evicts_from_the_busiest_address(table: TrackerTable, peers_max: int) -> None:
     announce(table, 1, remote="10.0.0.1")
-    for number in range(PEERS_PER_OID_MAX + 200):
+    for number in range(peers_max + 200):
         announce(table, 1000 + number, remote=f"10.1.{number % 70}.1", now=1.0)
-    found = sources(table, now=2.0, limit=2 * PEERS_PER_OID_MAX)
-    assert len(found) == PEERS_PER_OID_MAX
+    found = sources(table, now=2.0, limit=2 * peers_max)
+    assert len(found) == peers_max
     assert "10.0.0.1" in found
 
 
-def test_a_full_table_of_nodes_with_addresses_of_their_own_keeps_the_seeder(table: TrackerTable) -> None:
+def test_a_full_table_of_nodes_with_addresses_of_their_own_keeps_the_seeder(
+    table: TrackerTable, peers_max: int
+) -> None:
     announce(table, 0, remote="10.0.0.1")
-    for number in range(1, PEERS_PER_OID_MAX + 200):
+    for number in range(1, peers_max + 200):
         announce(table, number, remote=f"10.{number >> 8}.{number & 255}.1", now=1.0, blobs={OID: False})
     assert [is_complete for _, is_complete in table.peers(OID, now=2.0, limit=2)] == [True, False]
 

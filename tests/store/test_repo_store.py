@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -171,15 +172,21 @@ def test_announced_repositories_use_bounded_space(repos: Repos, monkeypatch: pyt
     repos.states.put(wanted)
     repos.learn(wanted)
     repos.follow(ID)
+
+    @cache  # each repository gets only one state, and reading a state checks its signature
+    def size_of(repo: RepoId) -> int:
+        return sum(len(each.encode()) for each in repos.states.newest(repo))
+
     sizes = []
     for number in range(200):
         invented = state(1, root=f"{number:040x}", name=f"r{number}", readers=(OWNER.public,))
         repos.make_room()
         repos.states.put(invented)
         repos.learn(invented)
-        sizes.append(sum(len(each.encode()) for repo in repos.all() for each in repos.states.newest(repo.id)))
+        sizes.append(sum(size_of(repo.id) for repo in repos.all()))
     assert max(sizes) < 25_000
-    assert sizes[-1] > 5_000
+    size_of.cache_clear()
+    assert sum(size_of(repo.id) for repo in repos.all()) > 5_000
     assert repos.states.newest(ID) == [wanted]
     listed = repos.all()
     assert len({str(row[0]) for row in repos._db.rows("SELECT subject FROM readers")}) == len(listed) - 1
