@@ -255,6 +255,7 @@ class ReceiveLane(threading.Thread):
         self._bases_of = bases_of
         self._arriving = arriving
         self._saved = saved
+        self._last_saved = 0
         self._misled = misled
         self._progress = replace(progress, corrupt=self._corrupt)
         self._blame = progress.corrupt
@@ -308,15 +309,22 @@ class ReceiveLane(threading.Thread):
         self._limiter.wait(len(view), self._stop)
         before = self._lane.bytes_saved
         self._lane.fill(view, progressed)
-        if saved := self._lane.bytes_saved - before:
-            self._limiter.give_back(saved)
-            self._saved(manifest_id, saved)
+        self._last_saved = self._lane.bytes_saved - before
+        if self._last_saved:
+            self._limiter.give_back(self._last_saved)
+            self._saved(manifest_id, self._last_saved)
+
+    def _reject(self, manifest_id: ManifestId) -> None:
+        """Takes back the savings of the last `_fill`, whose bytes do not count as fetched."""
+        if self._last_saved:
+            self._saved(manifest_id, -self._last_saved)
 
     def _corrupt(self, manifest_id: ManifestId, pieces: Sequence[int]) -> None:
         """Blames the sender for corrupt pieces, unless they depend on a base, which may have changed at either end.
 
         The sender is not blamed for unencrypted pieces either. They are requested again over a sealed lane.
         """
+        self._reject(manifest_id)
         if self._lane.is_exposed:
             raise TemporaryError(f"piece {pieces[0]} arrived corrupt on an unencrypted lane")
         if not self._lane.is_difference:
@@ -331,6 +339,7 @@ class ReceiveLane(threading.Thread):
         while size:
             count = min(size, len(buffer.view))
             self._fill(message.manifest, buffer.view[:count], ignore)
+            self._reject(message.manifest)
             size -= count
 
 

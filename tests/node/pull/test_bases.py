@@ -92,12 +92,12 @@ def test_a_base_that_is_truncated_meanwhile_costs_time_only(lan: Lan) -> None:
 def test_a_pull_survives_a_peer_that_sends_only_false_deltas(lan: Lan) -> None:
     """The peer sends deltas even when asked for plain bytes. The file arrives another way, from the same machine."""
     ann, bob = lan["ann"], lan["bob"]
-    before = make_model(ann.home / "v1.safetensors", 8)
+    before = make_model(ann.home / "v1.safetensors", 4)
     after = tuned(ann.home / "v2.safetensors", before, 1e-4)
     old, new = ann.ok(f"megalfs publish {before.name} {after.name}").out.split()
     ann.environ |= {"ODD_LISTEN": "0.0.0.0:7427", "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
     ann.start(f"{sys.executable} {adversaries.__file__} .megalfs send_false_differences x", until="ready")
     pulled(bob, old)
     done = pulled(bob, new)
-    assert done["bytes_wire"] > 0.5 * after.stat().st_size, "no difference was of use"
+    assert done["bytes_wire"] > 0.65 * after.stat().st_size, "no difference was of use"
     assert (bob.home / after.name).read_bytes() == after.read_bytes()
