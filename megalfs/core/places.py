@@ -69,11 +69,13 @@ def is_public(host: str) -> bool:
 
 def network_of(address: str) -> str:
     """Returns an IPv4 address unchanged, or the /64 of an IPv6 address, since each user has a whole /64."""
+    if ":" not in address:  # a full tracker asks for thousands of addresses at each announcement
+        return address
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
         return address
-    return str(ipaddress.IPv6Network((ip, 64), strict=False)) if ip.version == 6 else address
+    return str(ipaddress.IPv6Network((ip, 64), strict=False))
 
 
 def crowd_of(taken: Iterable[str], newcomer: str) -> str | None:
