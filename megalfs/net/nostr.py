@@ -115,13 +115,14 @@ class RelayTalk:
 
     async def _ask(self, wanted: Filter) -> dict[str, tuple[int, Note | None]]:
         """Requests one page. Maps each event's id to its creation time and its note, if it is one."""
-        for pause_s in (*SLOW_S, None):
-            events, reason = await self._ask_once(wanted)
+        events, reason = await self._ask_once(wanted)
+        for pause_s in SLOW_S:
             if not reason.startswith(LATER):
                 break
-            if pause_s is None:
-                raise TemporaryError(f"it answers no more queries for now: {reason}")
             await asyncio.sleep(pause_s)
+            events, reason = await self._ask_once(wanted)
+        if reason.startswith(LATER):
+            raise TemporaryError(f"it answers no more queries for now: {reason}")
         if reason:
             log.info("a relay refuses a query: %s", reason)
         return events
