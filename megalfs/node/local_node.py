@@ -127,11 +127,12 @@ def _ask_machine(
         try:
             status, answer = _exchange(place, method, path, timeout_s, {}, body, source=source)
             break
-        except OSError as error:
-            if isinstance(error, ConnectionError | TimeoutError) and not isinstance(
-                error, ConnectionRefusedError
-            ):
-                raise TemporaryError(f"the node of this machine does not answer: {error}") from error
+        except ConnectionRefusedError:
+            continue
+        except (ConnectionError, TimeoutError) as error:
+            raise TemporaryError(f"the node of this machine does not answer: {error}") from error
+        except OSError:  # the address belongs to another machine
+            continue
     else:
         raise NotFoundError("no node runs on this machine", hint="megalfs node start")
     if status == HTTPStatus.UNAUTHORIZED:

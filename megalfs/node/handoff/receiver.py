@@ -43,11 +43,8 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 0.25
 REPORT_S_MAX = 5.0
-_SENDER_ERRORS = (
-    TemporaryError,
-    IntegrityError,
-    NotFoundError,
-)  # another attempt with this code would fail too
+# After these, another attempt with the same code would fail too.
+_SENDER_ERRORS = (TemporaryError, IntegrityError, NotFoundError)
 
 
 async def receive(

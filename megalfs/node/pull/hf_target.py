@@ -129,9 +129,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         except (HubRefusalError, NotFoundError, TemporaryError) as error:
             if (shorter := target.shorter()) is None:
                 raise
-            if not isinstance(error, HubRefusalError) and not self.cache.commit(
-                shorter.repo, shorter.revision
-            ):
+            is_refused = isinstance(error, HubRefusalError)
+            if not is_refused and not self.cache.commit(shorter.repo, shorter.revision):
                 raise
             try:
                 return self._listing(shorter)
@@ -149,10 +148,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         if commit.is_restricted and commit.is_current:
             try:
                 self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
-            except (
-                TemporaryError,
-                HubLimitError,
-            ):  # the commit came from a kept answer; the files may be on this disk
+            except (TemporaryError, HubLimitError):
+                # The commit came from a kept answer. The files may be on this disk.
                 commit = replace(commit, is_current=False)
         return HfListing(target, commit, found, all_files)
 
