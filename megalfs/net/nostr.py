@@ -45,7 +45,7 @@ class _Event(msgspec.Struct):
 
 
 @asynccontextmanager
-async def talk_with(url: str) -> AsyncIterator[RelayTalk]:
+async def connect_relay(url: str) -> AsyncIterator[NostrConnection]:
     """Connects to a relay for the duration of the `with` block.
 
     Raises:
@@ -64,10 +64,10 @@ async def talk_with(url: str) -> AsyncIterator[RelayTalk]:
             aiohttp.ClientSession(connector=socks.connector(), trace_configs=[trace]) as session,
             session.ws_connect(url, max_msg_size=MESSAGE_BYTES_MAX, heartbeat=HEARTBEAT_S) as socket,
         ):
-            talk = RelayTalk(socket)
-            hearing = asyncio.create_task(talk.hear())
+            connection = NostrConnection(socket)
+            hearing = asyncio.create_task(connection.hear())
             try:
-                yield talk
+                yield connection
             finally:
                 hearing.cancel()
                 await asyncio.gather(hearing, return_exceptions=True)
@@ -75,13 +75,14 @@ async def talk_with(url: str) -> AsyncIterator[RelayTalk]:
         raise TemporaryError(str(error) or "it does not answer") from error
 
 
-class RelayTalk:
+class NostrConnection:
     """The protocol on one connection."""
 
     def __init__(self, socket: ClientWebSocketResponse) -> None:
         self._socket = socket
         self._heard: asyncio.Queue[str] = asyncio.Queue(HEARD_MAX)  # an empty message marks the end
         self._asked: list[Filter] = []  # since the last `wait`
+        self._seen: set[str] = set()  # ids of the events that were received since then
         self._count = 0
 
     async def hear(self) -> None:
@@ -144,6 +145,7 @@ class RelayTalk:
                     reason = " ".join(map(str, answer[2:]))[:200] if answer[0] == "CLOSED" else ""
                     break
             await self._socket.send_json(["CLOSE", question])
+        self._seen |= events.keys()
         return events, reason
 
     def _next_question(self) -> str:
@@ -176,28 +178,33 @@ class RelayTalk:
         log.info("a relay refuses %s of kind %d: %s", note.id, note.kind, reason)
         return reason
 
-    async def wait(self, news: asyncio.Event, *, since: int) -> None:
+    async def wait(self, news: asyncio.Event, *, since: int, timeout_s: float) -> None:
         """Waits until a new event matches the recent queries, or `news` signals that there is more to publish."""
         asked, self._asked = self._asked[:FILTERS_MAX], []
+        seen, self._seen = self._seen, set()
         question = self._next_question()
         await self._socket.send_json(["REQ", question, *({**each, "since": since} for each in asked)])
-        told = asyncio.ensure_future(self._is_told(question))
+        event = asyncio.ensure_future(self._new_event(question, seen))
         waiting = asyncio.ensure_future(news.wait())
         try:
-            await asyncio.wait([told, waiting], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([event, waiting], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for each in (told, waiting):
+            for each in (event, waiting):
                 each.cancel()
-            await asyncio.gather(told, waiting, return_exceptions=True)
-        if told.done() and not told.cancelled():
-            told.result()
-        await self._socket.send_json(["CLOSE", question])
+            await asyncio.gather(event, waiting, return_exceptions=True)
+        if not event.cancelled():
+            event.result()
+        async with asyncio.timeout(ANSWER_S_MAX):  # relays allow only a few dozen open subscriptions
+            await self._socket.send_json(["CLOSE", question])
 
-    async def _is_told(self, question: str) -> None:
-        """Waits for a new event. Skips the stored events, which the relay sends first."""
-        for kind in ("EOSE", "EVENT"):
-            while (await self._receive())[:2] != [kind, question]:
-                pass
+    async def _new_event(self, question: str, seen: set[str]) -> None:
+        """Waits for an event that is not in `seen`. The stored events include those that arrived after the queries."""
+        while (answer := await self._receive())[:2] != ["EOSE", question]:
+            if answer[:2] == ["EVENT", question] and len(self._seen) < EVENTS_MAX:
+                with suppress(msgspec.ValidationError):
+                    self._seen.add(msgspec.convert(answer[2], _Event).id)
+        while self._seen <= seen and (await self._receive())[:2] != ["EVENT", question]:
+            pass
 
     async def _receive(self) -> list[Any]:
         """The next message, checked to have the elements that its type requires.

@@ -15,23 +15,30 @@ from megalfs.core.repos.notes import ISSUE, Note, NoteAuthor
 from megalfs.core.signing import SigningKey
 from megalfs.errors import NotAuthorisedError, RemoteProtocolError, TemporaryError
 from megalfs.net import nostr
-from megalfs.net.nostr import talk_with
+from megalfs.net.nostr import connect_relay
 
 
 class Relay:
-    """Has no events. Answers each query with `also` if that is set, else with EOSE."""
+    """Answers each query with all `events`, and then with `also` if that is set, else with EOSE."""
 
     def __init__(self, also: str) -> None:
         self.also = also
         self.count = 0
+        self.events: list[dict[str, object]] = []
+        self.subscriptions: set[str] = set()
 
-    async def talk(self, request: web.Request) -> web.WebSocketResponse:
+    async def serve(self, request: web.Request) -> web.WebSocketResponse:
         self.count += 1
         socket = web.WebSocketResponse()
         await socket.prepare(request)
         async for message in socket:
             kind, name, *_ = json.loads(message.data)
-            if kind == "REQ":
+            if kind == "CLOSE":
+                self.subscriptions.discard(name)
+            elif kind == "REQ":
+                self.subscriptions.add(name)
+                for event in self.events:
+                    await socket.send_json(["EVENT", name, event])
                 await socket.send_str(self.also or json.dumps(["EOSE", name]))
         return socket
 
@@ -39,7 +46,7 @@ class Relay:
 @asynccontextmanager
 async def running(relay: Relay) -> AsyncIterator[str]:
     application = web.Application()
-    application.router.add_get("/", relay.talk)
+    application.router.add_get("/", relay.serve)
     runner = web.AppRunner(application)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -49,28 +56,43 @@ async def running(relay: Relay) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-def test_a_cancelled_wait_keeps_the_connection() -> None:
-    async def run() -> int:
+def test_a_wait_keeps_the_connection_and_closes_its_subscription() -> None:
+    async def run() -> Relay:
         relay, news = Relay(""), asyncio.Event()
-        async with running(relay) as url, talk_with(url) as talk:
+        async with running(relay) as url, connect_relay(url) as connection:
             for _ in range(3):
-                assert await talk.ask({"kinds": [1]}) == []
+                assert await connection.ask({"kinds": [1]}) == []
                 news.clear()
                 asyncio.get_running_loop().call_soon(news.set)
-                await talk.wait(news, since=0)
-                with pytest.raises(TimeoutError):
-                    async with asyncio.timeout(0.01):
-                        await talk.wait(asyncio.Event(), since=0)
-        return relay.count
+                await connection.wait(news, since=0, timeout_s=60)
+                await connection.wait(asyncio.Event(), since=0, timeout_s=0.01)
+        return relay
 
-    assert asyncio.run(run()) == 1
+    relay = asyncio.run(run())
+    assert (relay.count, relay.subscriptions) == (1, set())
+
+
+def test_a_wait_ends_for_an_event_that_arrived_after_the_query() -> None:
+    async def run() -> None:
+        relay = Relay("")
+        async with running(relay) as url, connect_relay(url) as connection:
+            await connection.ask({"kinds": [1]})
+            relay.events.append({"id": "a", "created_at": 1})
+            async with asyncio.timeout(60):
+                await connection.wait(asyncio.Event(), since=0, timeout_s=120)
+            await connection.ask({"kinds": [1]})
+            with pytest.raises(TimeoutError):  # the event is known now
+                async with asyncio.timeout(0.2):
+                    await connection.wait(asyncio.Event(), since=0, timeout_s=120)
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("nonsense", ["x", "[]", "{}", '["EVENT"]', '["OK", 1]', "[" * 100_000])
 def test_a_malformed_message_is_a_protocol_error(nonsense: str) -> None:
     async def run() -> None:
-        async with running(Relay(nonsense)) as url, talk_with(url) as talk:
-            await talk.ask({"kinds": [1]})
+        async with running(Relay(nonsense)) as url, connect_relay(url) as connection:
+            await connection.ask({"kinds": [1]})
 
     with pytest.raises(RemoteProtocolError, match="not a relay message"):
         asyncio.run(run())
@@ -78,7 +100,7 @@ def test_a_malformed_message_is_a_protocol_error(nonsense: str) -> None:
 
 def test_an_unreachable_relay_is_a_temporary_error() -> None:
     async def run() -> None:
-        async with talk_with("ws://127.0.0.1:1"):
+        async with connect_relay("ws://127.0.0.1:1"):
             pass
 
     with pytest.raises(TemporaryError):
@@ -87,14 +109,14 @@ def test_an_unreachable_relay_is_a_temporary_error() -> None:
 
 def test_a_relays_redirect_is_not_followed() -> None:
     class Elsewhere(Relay):
-        async def talk(self, request: web.Request) -> web.WebSocketResponse:
+        async def serve(self, request: web.Request) -> web.WebSocketResponse:
             raise web.HTTPFound(self.also)
 
     async def run() -> int:
         inner = Relay("")
         async with running(inner) as place, running(Elsewhere(place.replace("ws:", "http:"))) as url:
             with pytest.raises(TemporaryError, match="elsewhere"):
-                async with talk_with(url):
+                async with connect_relay(url):
                     pass
         return inner.count
 
@@ -109,7 +131,7 @@ class Store(Relay):
         self.events = events
         self.answers = answers
 
-    async def talk(self, request: web.Request) -> web.WebSocketResponse:
+    async def serve(self, request: web.Request) -> web.WebSocketResponse:
         self.count += 1
         socket = web.WebSocketResponse()
         await socket.prepare(request)
@@ -139,8 +161,8 @@ def test_an_event_that_is_too_long_is_skipped() -> None:
             events[number]["content"] = "x" * size
         events[4]["tags"] = [["t", "x" * 100_000]]
         relay = Store(events, [])
-        async with running(relay) as url, talk_with(url) as talk:
-            assert {each.created_at for each in await talk.ask({"kinds": [ISSUE]})} == {9, 4, 3, 2, 1}
+        async with running(relay) as url, connect_relay(url) as connection:
+            assert {each.created_at for each in await connection.ask({"kinds": [ISSUE]})} == {9, 4, 3, 2, 1}
         assert relay.count == 1
 
     asyncio.run(run())
@@ -154,8 +176,8 @@ def test_an_event_is_delivered_only_when_the_relay_confirms_it(monkeypatch: pyte
 
     async def publish(*answers: tuple[bool, str]) -> str:
         relay = Store([], list(answers))
-        async with running(relay) as url, talk_with(url) as talk:
-            refusal = await talk.publish(note(1))
+        async with running(relay) as url, connect_relay(url) as connection:
+            refusal = await connection.publish(note(1))
         assert not relay.answers, "each answer was waited for"
         return refusal
 
@@ -172,8 +194,8 @@ def test_an_event_is_delivered_only_when_the_relay_confirms_it(monkeypatch: pyte
 def test_a_relay_that_requires_a_login_is_reported() -> None:
     async def run() -> None:
         relay = Relay('["CLOSED", "megalfs-1", "auth-required: members only"]')
-        async with running(relay) as url, talk_with(url) as talk:
-            await talk.ask({"kinds": [1]})
+        async with running(relay) as url, connect_relay(url) as connection:
+            await connection.ask({"kinds": [1]})
 
     with pytest.raises(NotAuthorisedError, match="members only"):
         asyncio.run(run())

@@ -31,7 +31,7 @@ def ask(*answers: list[str]) -> int:
         application.router.add_get("/", talk)
         async with (
             TestServer(application) as server,
-            nostr.talk_with(f"ws://127.0.0.1:{server.port}") as relay,
+            nostr.connect_relay(f"ws://127.0.0.1:{server.port}") as relay,
         ):
             assert await relay.ask({"kinds": [1]}) == []
 

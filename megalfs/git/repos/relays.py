@@ -30,7 +30,7 @@ from megalfs.core.repos.notes import (
 )
 from megalfs.core.repos.refs import SHA1_BYTES
 from megalfs.errors import MegalfsError, PolicyError, UsageError
-from megalfs.net.nostr import Filter, RelayTalk, talk_with
+from megalfs.net.nostr import Filter, NostrConnection, connect_relay
 from megalfs.net.tasks import Tasks
 from megalfs.store.note_authors import load_note_author
 
@@ -109,7 +109,7 @@ class RelaySync:
         """Stays connected to a relay until it is removed."""
         while relay in await asyncio.to_thread(self._relays):
             try:
-                async with talk_with(relay.url) as connection:
+                async with connect_relay(relay.url) as connection:
                     await self._exchange(connection, relay)
             except MegalfsError as error:
                 log.warning("the relay %s: %s", relay.url, error)
@@ -121,7 +121,7 @@ class RelaySync:
         del self._news[relay]
         self.problems.pop(relay, None)
 
-    async def _exchange(self, connection: RelayTalk, relay: RepoRelay) -> None:
+    async def _exchange(self, connection: NostrConnection, relay: RepoRelay) -> None:
         there: set[str] = set()  # ids of the relay's events, and of notes that have a broadcast there
         since, end_s, refusal = 0, self._node.now() + STAY_S_MAX, ""
         while self._node.now() < end_s and relay in await asyncio.to_thread(self._relays):
@@ -139,16 +139,16 @@ class RelaySync:
             refusal = await self._publish(connection, relay, repo, there) or refusal
             self.problems[relay] = refusal
             since = began - EARLY_S_MAX
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._node.settings.sync_interval_s):
-                    await connection.wait(self._news[relay], since=since)
+            await connection.wait(
+                self._news[relay], since=since, timeout_s=self._node.settings.sync_interval_s
+            )
 
     async def _take(self, relay: RepoRelay, repo: Repo, notes: RepoNotes, there: Sequence[Note]) -> None:
         """Stores the relay's notes. Starts a fetch if the owner has announced a new commit."""
         try:
             came = await asyncio.to_thread(notes.take, [note.encode() for note in there])
             if came:
-                log.info("%d notes of %s came from %s", came, repo.name, relay.url)
+                log.info("received %d notes of %s from %s", came, repo.name, relay.url)
             states = await asyncio.to_thread(self._repos.states.newest, repo.id)
             commit = last_update(there, repo.creator)
             if repo.is_followed and commit and states and commit not in states[0].state.refs.values():
@@ -162,7 +162,9 @@ class RelaySync:
         except MegalfsError as error:
             log.info("the new commits of %s: %s", repo.name, error)
 
-    async def _publish(self, connection: RelayTalk, relay: RepoRelay, repo: Repo, there: set[str]) -> str:
+    async def _publish(
+        self, connection: NostrConnection, relay: RepoRelay, repo: Repo, there: set[str]
+    ) -> str:
         """Publishes the events that the relay lacks, and adds them to `there`. Returns any refusal's reason."""
         refusal = ""
         notes = await asyncio.to_thread(self._repos.notes, repo)
@@ -178,7 +180,9 @@ class RelaySync:
                 there.add(note.id)
         return refusal
 
-    async def _read(self, connection: RelayTalk, repo: Repo, known: Sequence[Note], since: int) -> list[Note]:
+    async def _read(
+        self, connection: NostrConnection, repo: Repo, known: Sequence[Note], since: int
+    ) -> list[Note]:
         """Reads issues and patches, then the replies. Other clients tag a reply only with the item's id."""
         begun = [ISSUE, PATCH, MAIL, ANNOUNCEMENT]
         place = places(known, repo.creator)

@@ -38,7 +38,7 @@ def test_a_repository_may_be_removed_during_its_sync(monkeypatch: pytest.MonkeyP
 def test_the_relay_of_a_removed_repository_is_not_dialled(monkeypatch: pytest.MonkeyPatch) -> None:
     repos, relay = MagicMock(), MagicMock()
     repos.relays.return_value, repos.find.return_value = [relay], None
-    monkeypatch.setattr(relays, "talk_with", MagicMock(side_effect=AssertionError))
+    monkeypatch.setattr(relays, "connect_relay", MagicMock(side_effect=AssertionError))
     syncing = relays.RelaySync(MagicMock(), repos, AsyncMock())
     syncing._news[relay] = asyncio.Event()
     asyncio.run(syncing._stay_connected(relay))

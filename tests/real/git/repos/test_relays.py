@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -72,15 +73,14 @@ def test_a_node_learns_of_new_commits_from_a_relay(ann: P2pNode, relay: Relay, t
     ann.share(work)
     ann.start()
     bob = P2pNode(tmp_path / "bob", MEGALFS_SYNC_INTERVAL_S="60")
-    bob.start()
-    bob.git("clone", "-q", ann.url(), "tiny")
-    bob.until("tiny", here=True, seq=1)
-    ann.commit(work, "new.txt", "new\n")
-    ann.until("tiny", seq=2)
-    for node, where in ((ann, work), (bob, bob.directory / "tiny")):
-        node.megalfs.ok("repo", "relay", "add", relay.url, "--kind-111", cwd=where)
-    bob.until("tiny", here=True, seq=2)
-    bob.close()
+    with closing(bob.start()):
+        bob.git("clone", "-q", ann.url(), "tiny")
+        bob.until("tiny", here=True, seq=1)
+        ann.commit(work, "new.txt", "new\n")
+        ann.until("tiny", seq=2)
+        for node, where in ((ann, work), (bob, bob.directory / "tiny")):
+            node.megalfs.ok("repo", "relay", "add", relay.url, "--kind-111", cwd=where)
+        bob.until("tiny", here=True, seq=2)
 
 
 def test_patches_of_other_programs(ann: P2pNode, relay: Relay) -> None:
