@@ -145,7 +145,7 @@ def _started(program: Path, home: Path, user: str | None) -> Iterator[Gitea]:
         token = run("admin", "user", "generate-access-token", "--username", OWNER, "--scopes", "all", "--raw")
         yield Gitea(f"127.0.0.1:{port}", ssh_port, token)
     finally:
-        process.terminate()
+        process.kill()  # after SIGTERM it may wait for its queues for ever
         process.wait()
 
 
