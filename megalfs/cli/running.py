@@ -93,12 +93,12 @@ class _Messages(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.name == EVENTS:
-            told, lines = vars(record), self._ui.lines
-            if told["event"] == "sent" and lines is not None and not (lines.as_json or self._ui.is_verbose):
-                self._sent.add(told["facts"])
+            fields, lines = vars(record), self._ui.lines
+            if fields["event"] == "sent" and lines is not None and not (lines.as_json or self._ui.is_verbose):
+                self._sent.add(fields["facts"])
             else:
                 is_warning = record.levelno >= logging.WARNING
-                self._ui.event(told["event"], record.getMessage(), told["facts"], is_warning=is_warning)
+                self._ui.event(fields["event"], record.getMessage(), fields["facts"], is_warning=is_warning)
         else:
             show = self._ui.warn if record.levelno >= logging.WARNING else self._ui.detail
             show(record.getMessage())

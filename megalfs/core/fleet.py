@@ -103,7 +103,7 @@ class FleetFinding(Struct, frozen=True):
     hint: str = ""
 
 
-class Told(Struct, frozen=True):
+class SavedReport(Struct, frozen=True):
     """A machine's report and its time, as a tracker stores them across restarts."""
 
     key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
@@ -115,7 +115,7 @@ class Fleet(Struct):
     """The table of one tracker. `now` is in seconds on any monotonic clock."""
 
     # Indexed by name too: machines cloned from one disk share a key, and each must be listed.
-    _told: dict[tuple[NodeKey, str], tuple[MachineState, float]] = field(default_factory=dict)
+    _reports: dict[tuple[NodeKey, str], tuple[MachineState, float]] = field(default_factory=dict)
     _chars: dict[tuple[NodeKey, str], int] = field(default_factory=dict)
     _chars_sum: int = 0
     full_at: float | None = None  # when a machine was last dropped for lack of room
@@ -128,10 +128,10 @@ class Fleet(Struct):
         before = self._drop(machine)
         if not state.kept:  # a publisher, or a machine that keeps nothing any more
             return 30.0
-        if before is None and len(self._told) >= NODES_MAX:
-            self._drop(next(iter(self._told)))  # the machine with the oldest report
+        if before is None and len(self._reports) >= NODES_MAX:
+            self._drop(next(iter(self._reports)))  # the machine with the oldest report
             self.full_at = now
-        while self._told and self._chars_sum + _chars_of(state) > TEXT_CHARS_MAX:
+        while self._reports and self._chars_sum + _chars_of(state) > TEXT_CHARS_MAX:
             self._drop(max(self._chars, key=self._chars.__getitem__))
             self.full_at = now
         self._add(machine, state, now)
@@ -141,22 +141,22 @@ class Fleet(Struct):
                 self.events.insert(0, (now, state.name, f"{each.name} is ready"))
         del self.events[EVENTS_MAX:]
         is_busy = any(each.state == "fetching" for each in state.kept)
-        return max(5.0 if is_busy else 30.0, len(self._told) / 50)
+        return max(5.0 if is_busy else 30.0, len(self._reports) / 50)
 
     def _add(self, machine: tuple[NodeKey, str], state: MachineState, at: float) -> None:
-        self._told[machine] = state, at
+        self._reports[machine] = state, at
         self._chars[machine] = _chars_of(state)
         self._chars_sum += self._chars[machine]
 
     def _drop(self, machine: tuple[NodeKey, str]) -> tuple[MachineState, float] | None:
         self._chars_sum -= self._chars.pop(machine, 0)
-        return self._told.pop(machine, None)
+        return self._reports.pop(machine, None)
 
     def forget(self, name: str, *, now: float) -> bool | None:
         """Forgets a silent or stopped machine. Returns False if it is running, None if it is unknown."""
         found = {
             machine: now - at >= SILENT_S or all(each.why == STOPPED for each in state.kept)
-            for machine, (state, at) in self._told.items()
+            for machine, (state, at) in self._reports.items()
             if machine[1] == name
         }
         for machine, is_gone in found.items():
@@ -164,13 +164,15 @@ class Fleet(Struct):
                 self._drop(machine)
         return any(found.values()) if found else None
 
-    def told(self, *, now: float, date: float) -> list[Told]:
+    def saved(self, *, now: float, date: float) -> list[SavedReport]:
         """Returns all reports, with their times converted to a clock that now reads `date`."""
-        return [Told(key.raw, state, date - (now - at)) for (key, _), (state, at) in self._told.items()]
+        return [
+            SavedReport(key.raw, state, date - (now - at)) for (key, _), (state, at) in self._reports.items()
+        ]
 
-    def recall(self, told: Sequence[Told], *, now: float, date: float) -> None:
-        """Restores the result of `told`. Call it before the first new report."""
-        for each in told:
+    def recall(self, saved: Sequence[SavedReport], *, now: float, date: float) -> None:
+        """Restores the result of `saved`. Call it before the first new report."""
+        for each in saved:
             self._add((NodeKey(each.key), each.state.name), each.state, now - max(0.0, date - each.at))
 
     def seen(self, *, now: float) -> list[SeenMachine]:
@@ -180,15 +182,15 @@ class Fleet(Struct):
         """
         here = {
             (word, state.at)
-            for machine, (state, at) in self._told.items()
+            for machine, (state, at) in self._reports.items()
             for word in machine
             if now - at < SILENT_S
         }
-        for machine, (state, at) in list(self._told.items()):
+        for machine, (state, at) in list(self._reports.items()):
             is_here = any((word, state.at) in here for word in machine)
             if now - at > REMEMBERED_S or (now - at >= SILENT_S and is_here):
                 self._drop(machine)
-        found = [SeenMachine(state, now - at) for state, at in self._told.values()]
+        found = [SeenMachine(state, now - at) for state, at in self._reports.values()]
         return sorted(found, key=lambda each: each.order)
 
 

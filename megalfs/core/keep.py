@@ -28,10 +28,10 @@ ID_DIGITS = 12
 HUB_SCHEME = "hf://"
 HUB_NAMES = "hf/"  # the prefix of names that come from the Hugging Face Hub instead of a publisher
 
-Spot: TypeAlias = tuple[str, str]
+Location: TypeAlias = tuple[str, str]
 """The directory of models, and the name in it."""
 HookState: TypeAlias = Literal["", "running", "failed"]
-Spotted = TypeVar("Spotted", "Subscription", "Version")
+Locatable = TypeVar("Locatable", "Subscription", "Version")
 
 
 def parse_kept_name(text: str) -> str:
@@ -60,8 +60,8 @@ def without_channel(name: str) -> str:
     return main if is_channel and not name.startswith(HUB_NAMES) else name
 
 
-def _main_spot(spot: Spot) -> Spot:
-    return spot[0], without_channel(spot[1])
+def _main_location(location: Location) -> Location:
+    return location[0], without_channel(location[1])
 
 
 class Subscription(Struct, frozen=True, kw_only=True):
@@ -80,7 +80,7 @@ class Subscription(Struct, frozen=True, kw_only=True):
     oid: str | None = None
 
     @property
-    def spot(self) -> Spot:
+    def location(self) -> Location:
         """The directory and the subscribed name."""
         return self.directory, self.name
 
@@ -106,7 +106,7 @@ class Version(Struct, frozen=True, kw_only=True):
     left_at: float | None = None
 
     @property
-    def spot(self) -> Spot:
+    def location(self) -> Location:
         """The directory and the name of this version."""
         return self.directory, self.name
 
@@ -175,7 +175,7 @@ class Plan(Struct, frozen=True):
     """
 
     fetch: tuple[Version, ...]
-    links: Mapping[Spot, Version | None]
+    links: Mapping[Location, Version | None]
     drop: tuple[Version, ...]
     spare: tuple[Version, ...]
 
@@ -200,48 +200,52 @@ def with_newest(
 
     The followed record gets the highest `seq`, even if another key or a withdrawn channel signed a later one.
     """
-    found = {(*version.spot, version.oid): version for version in versions}
+    found = {(*version.location, version.oid): version for version in versions}
     keys = {key: str(key) for key in {each.key for each in newest.values()}}  # base58 is slow
-    oids: dict[Spot, list[str]] = {}
+    oids: dict[Location, list[str]] = {}
     for directory, name, oid in found:
         oids.setdefault((directory, name), []).append(oid)
     for subscription in subscriptions:
-        signed, spot = newest.get(subscription.name), subscription.spot
+        signed, location = newest.get(subscription.name), subscription.location
         if signed is not None and (not subscription.who or subscription.oid == str(signed.record.oid)):
             record = signed.record
-            known = found.get((*spot, str(record.oid)))
+            known = found.get((*location, str(record.oid)))
             if known is None:
-                oids.setdefault(spot, []).append(str(record.oid))
-            found[*spot, str(record.oid)] = (
+                oids.setdefault(location, []).append(str(record.oid))
+            found[*location, str(record.oid)] = (
                 replace(known, seq=record.seq, key=keys[signed.key])
                 if known is not None
                 else Version(
-                    name=spot[1], directory=spot[0], oid=str(record.oid), kind=record.kind, key=keys[signed.key],
-                    seq=record.seq, size=record.size if record.kind == "blob" else 0,
+                    name=location[1], directory=location[0], oid=str(record.oid), kind=record.kind,
+                    key=keys[signed.key], seq=record.seq, size=record.size if record.kind == "blob" else 0,
                 )
             )  # fmt: skip
-            for oid in oids[spot]:
-                each = found[*spot, oid]
+            for oid in oids[location]:
+                each = found[*location, oid]
                 if oid != str(record.oid) and each.seq >= record.seq:
-                    found[*spot, oid] = replace(each, seq=record.seq - 1)
+                    found[*location, oid] = replace(each, seq=record.seq - 1)
     return list(found.values())
 
 
-def by_spot(each: Iterable[Spotted]) -> dict[Spot, list[Spotted]]:
+def by_location(each: Iterable[Locatable]) -> dict[Location, list[Locatable]]:
     """Groups subscriptions or versions by directory and name."""
-    found: dict[Spot, list[Spotted]] = {}
+    found: dict[Location, list[Locatable]] = {}
     for one in each:
-        found.setdefault(one.spot, []).append(one)
+        found.setdefault(one.location, []).append(one)
     return found
 
 
-def channel_spots(subscriptions: Iterable[Subscription]) -> dict[Spot, Spot]:
-    """Maps each followed channel to the main name's spot, unless that name or a second channel is followed too."""
-    followed: dict[Spot, set[Spot]] = {}
+def channel_locations(subscriptions: Iterable[Subscription]) -> dict[Location, Location]:
+    """Maps each followed channel to the main name's location, unless that name or a second channel is followed too."""
+    followed: dict[Location, set[Location]] = {}
     for subscription in subscriptions:
         if not subscription.who:
-            followed.setdefault(_main_spot(subscription.spot), set()).add(subscription.spot)
-    return {min(spots): main for main, spots in followed.items() if len(spots) == 1 and main not in spots}
+            followed.setdefault(_main_location(subscription.location), set()).add(subscription.location)
+    return {
+        min(locations): main
+        for main, locations in followed.items()
+        if len(locations) == 1 and main not in locations
+    }
 
 
 def decide(
@@ -262,21 +266,23 @@ def decide(
         withdrawn: names that stay on their complete local version.
     """
     fetch: list[Version] = []
-    links: dict[Spot, Version | None] = {}
+    links: dict[Location, Version | None] = {}
     drop: list[Version] = []
     spare: list[Version] = []
-    all_subscribed, all_here = by_spot(subscriptions), by_spot(versions)
-    followed = {_main_spot(subscription.spot) for subscription in subscriptions if not subscription.who}
-    for spot in all_subscribed | all_here:
-        subscribed = all_subscribed.get(spot, [])
-        here = sorted(all_here.get(spot, []), key=lambda each: each.seq, reverse=True)
+    all_subscribed, all_here = by_location(subscriptions), by_location(versions)
+    followed = {
+        _main_location(subscription.location) for subscription in subscriptions if not subscription.who
+    }
+    for location in all_subscribed | all_here:
+        subscribed = all_subscribed.get(location, [])
+        here = sorted(all_here.get(location, []), key=lambda each: each.seq, reverse=True)
         wanted = {subscription.oid for subscription in subscribed if subscription.who}
         follows = any(not subscription.who for subscription in subscribed)
-        if follows and here and spot[1] not in withdrawn:
+        if follows and here and location[1] not in withdrawn:
             wanted.add(here[0].oid)
         # While the newest version arrives, the name links to a complete older one.
         target = next((each for each in here if each.is_whole and (follows or each.oid in wanted)), None)
-        links[spot] = target
+        links[location] = target
         fetch += [each for each in here if each.oid in wanted and not each.is_whole]
         is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
         earlier_left = earlier_max if subscribed else 0
@@ -289,7 +295,9 @@ def decide(
                 is_recent = True
             # An incomplete older version helps to fetch the newest, whose files are mostly the same.
             is_useful = is_recent if each.is_whole else not is_complete
-            (spare if is_useful and (subscribed or _main_spot(spot) in followed) else drop).append(each)
+            (spare if is_useful and (subscribed or _main_location(location) in followed) else drop).append(
+                each
+            )
     links |= _main_links(subscriptions, versions, links)
     linked = set(links.values())
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
@@ -298,15 +306,17 @@ def decide(
 
 
 def _main_links(
-    subscriptions: Sequence[Subscription], versions: Sequence[Version], links: Mapping[Spot, Version | None]
-) -> dict[Spot, Version | None]:
+    subscriptions: Sequence[Subscription],
+    versions: Sequence[Version],
+    links: Mapping[Location, Version | None],
+) -> dict[Location, Version | None]:
     """Points main names at their channels. A machine that joins or leaves a channel keeps its path meanwhile."""
-    found = {main: links.get(main) for spot in links if (main := _main_spot(spot)) != spot}
-    channels = channel_spots(subscriptions)
-    found |= {main: links[spot] for spot, main in channels.items()}
-    followed = {subscription.spot for subscription in subscriptions if not subscription.who}
+    found = {main: links.get(main) for location in links if (main := _main_location(location)) != location}
+    channels = channel_locations(subscriptions)
+    found |= {main: links[location] for location, main in channels.items()}
+    followed = {subscription.location for subscription in subscriptions if not subscription.who}
     waiting = {main for main in (*channels.values(), *followed) if main in found and found[main] is None}
     for each in sorted(versions, key=lambda each: each.seq):
-        if each.is_whole and each.spot not in followed and _main_spot(each.spot) in waiting:
-            found[_main_spot(each.spot)] = each
+        if each.is_whole and each.location not in followed and _main_location(each.location) in waiting:
+            found[_main_location(each.location)] = each
     return found

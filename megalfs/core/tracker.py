@@ -325,7 +325,7 @@ class TrackerTable:
                     del self._holders[oid]
 
 
-class _ToldName(Struct):
+class _AnnouncedName(Struct):
     signed: SignedName
     sender: str
     expires: float
@@ -335,24 +335,26 @@ class NameTable:
     """The signed name records announced to a tracker. `now` is in seconds on any monotonic clock."""
 
     def __init__(self) -> None:
-        self._told: dict[bytes, _ToldName] = {}  # by the record, oldest first
+        self._announced: dict[bytes, _AnnouncedName] = {}  # by the record, oldest first
         self._by_name: dict[str, dict[NodeKey, bytes]] = {}
         self._counts: Counter[str] = Counter()
         self._sweep_at = 0.0
 
     def __len__(self) -> int:
-        return len(self._told)
+        return len(self._announced)
 
     def renew(self, records: Iterable[bytes], *, now: float) -> list[bytes]:
         """Extends the expiry of known records; returns the unknown ones, which need a signature check."""
         if now >= self._sweep_at:
             self._sweep_at = now + INTERVAL_S
-            for record in [record for record, told in self._told.items() if told.expires <= now]:
+            for record in [
+                record for record, announced in self._announced.items() if announced.expires <= now
+            ]:
                 self._drop(record)
         unknown = []
         for record in records:
-            if (told := self._told.get(record)) is not None:
-                told.expires = now + EXPIRY_S
+            if (announced := self._announced.get(record)) is not None:
+                announced.expires = now + EXPIRY_S
             else:
                 unknown.append(record)
         return unknown
@@ -369,13 +371,13 @@ class NameTable:
                 left += 1
                 continue
             if known is not None:
-                if self._told[known].signed.record.seq >= signed.record.seq:
+                if self._announced[known].signed.record.seq >= signed.record.seq:
                     continue
                 self._drop(known)
-            if len(self._told) >= NAMES_MAX:
+            if len(self._announced) >= NAMES_MAX:
                 self._make_room()
             record = signed.encode()
-            self._told[record] = _ToldName(signed, sender, now + EXPIRY_S)
+            self._announced[record] = _AnnouncedName(signed, sender, now + EXPIRY_S)
             self._by_name.setdefault(signed.record.name, {})[signed.key] = record
             self._counts[sender] += 1
         return left
@@ -386,22 +388,22 @@ class NameTable:
         chosen = [known[key] for key in keys if key in known]
         if is_any:
             chosen += [record for key, record in known.items() if key not in keys]
-        told = [self._told[record] for record in chosen[:NAMES_PER_ANSWER_MAX]]
-        return [each.signed for each in told if each.expires > now]
+        announced = [self._announced[record] for record in chosen[:NAMES_PER_ANSWER_MAX]]
+        return [each.signed for each in announced if each.expires > now]
 
     def _make_room(self) -> None:
         """Evicts the oldest tenth of the busiest address's names, so that eviction is rare at any size."""
         ((most, count),) = self._counts.most_common(1)
-        oldest = [record for record, told in self._told.items() if told.sender == most]
+        oldest = [record for record, announced in self._announced.items() if announced.sender == most]
         for record in oldest[: count // 10 + 1]:
             self._drop(record)
 
     def _drop(self, record: bytes) -> None:
-        told = self._told.pop(record)
-        name = told.signed.record.name
-        del self._by_name[name][told.signed.key]
+        announced = self._announced.pop(record)
+        name = announced.signed.record.name
+        del self._by_name[name][announced.signed.key]
         if not self._by_name[name]:
             del self._by_name[name]
-        self._counts[told.sender] -= 1
-        if not self._counts[told.sender]:
-            del self._counts[told.sender]
+        self._counts[announced.sender] -= 1
+        if not self._counts[announced.sender]:
+            del self._counts[announced.sender]

@@ -51,11 +51,11 @@ def connect(bucket: str) -> Client:
 @lru_cache(maxsize=16)
 def _region_of(client: Client, bucket: str) -> str | None:
     """The bucket's region; None if it is the client's. boto3 redirects requests there, but not signed URLs."""
-    told = [client.meta.region_name]
+    regions = [client.meta.region_name]
 
     def hear(parsed_response: dict[str, Any] | None, **_: object) -> None:
         headers = (parsed_response or {}).get("ResponseMetadata", {}).get("HTTPHeaders", {})
-        told.append(headers.get("x-amz-bucket-region", told[-1]))
+        regions.append(headers.get("x-amz-bucket-region", regions[-1]))
 
     client.meta.events.register("response-received.s3.HeadBucket", hear)
     try:
@@ -63,7 +63,7 @@ def _region_of(client: Client, bucket: str) -> str | None:
             client.head_bucket(Bucket=bucket)
     finally:
         client.meta.events.unregister("response-received.s3.HeadBucket", hear)
-    return None if told[-1] == told[0] else told[-1]
+    return None if regions[-1] == regions[0] else regions[-1]
 
 
 def _files_changed_at(environ: dict[str, str]) -> tuple[int, ...]:

@@ -133,8 +133,8 @@ class Origin:
         self.close()
         check_status(response.status, self.name)
         match = _CONTENT_RANGE.match(response.headers.get("Content-Range", ""))
-        told = match[3] if match else response.headers.get("Content-Length", "")
-        return int(told) if told.isdecimal() and (match or response.status == 200) else None
+        reported = match[3] if match else response.headers.get("Content-Length", "")
+        return int(reported) if reported.isdecimal() and (match or response.status == 200) else None
 
     def fetch_range(self, offset: int, size: int, total: int) -> http.client.HTTPResponse:
         """Asks for exactly `size` bytes at `offset` of a blob of `total` bytes; the body is unread.
@@ -145,9 +145,9 @@ class Origin:
         """
         response = self._open({"Range": f"bytes={offset}-{offset + size - 1}"})
         if response.status == 200 and offset == 0 and size == total:
-            told = response.headers.get("Content-Length")
-            self._check_encoding(response, told, total)
-            return self._same_file(response, total, told)
+            reported = response.headers.get("Content-Length")
+            self._check_encoding(response, reported, total)
+            return self._same_file(response, total, reported)
         if response.status == 200:
             self.close()
             raise NoRangeError(f"{self.name} ignores Range")
@@ -319,28 +319,28 @@ class Origin:
         raise RemoteProtocolError(f"{self.name} redirects more than {REDIRECTS_MAX} times")
 
     def _check_encoding(
-        self, response: http.client.HTTPResponse, told: str | None, total: int | None
+        self, response: http.client.HTTPResponse, reported: str | None, total: int | None
     ) -> None:
         """Rejects a response that was compressed for the transfer.
 
         A file that is stored compressed may have the same header. It is accepted, because it has the expected size.
 
         Args:
-            told: the total size in bytes that the server reports.
+            reported: the total size in bytes that the server reports.
         """
         words = {each.strip().lower() for each in response.headers.get("Content-Encoding", "").split(",")}
-        is_stored = told is not None and told.isdecimal() and total in {None, int(told)}
+        is_stored = reported is not None and reported.isdecimal() and total in {None, int(reported)}
         if words & _COMPRESSING and not is_stored:
             self.close()
             raise RemoteProtocolError(f"{self.name} compresses the file, which must be sent unchanged")
 
     def _same_file(
-        self, response: http.client.HTTPResponse, total: int, told: str | None
+        self, response: http.client.HTTPResponse, total: int, reported: str | None
     ) -> http.client.HTTPResponse:
         etag = response.headers.get("ETag", "").removeprefix("W/") or self._etag
-        if told not in {None, "*"} and told != str(total):
+        if reported not in {None, "*"} and reported != str(total):
             self.close()
-            raise RemoteProtocolError(f"{self.name} has {told} bytes instead of {total}")
+            raise RemoteProtocolError(f"{self.name} has {reported} bytes instead of {total}")
         if self._etag is not None and etag != self._etag:
             self.close()
             raise RemoteProtocolError(f"{self.name} changed while it was read")

@@ -337,7 +337,7 @@ class Announcer:
 
     def _note_answer(self, tracker: str, error: MegalfsError | None) -> None:
         if tracker in self._settings.trackers:  # a repository's tracker knows no names
-            self.last_answers.told(place_of(tracker), error)
+            self.last_answers.record(place_of(tracker), error)
 
     # --- as a tracker ----------------------------------------------------------------------------------------
 

@@ -30,8 +30,8 @@ from megalfs.core.fleet import (
     FleetFinding,
     MachineState,
     Name,
+    SavedReport,
     SeenMachine,
-    Told,
     Trouble,
     brought_up,
     count_fitting,
@@ -135,21 +135,21 @@ class FleetService:
     async def start(self) -> None:
         """Loads the saved machines and starts reporting."""
         try:
-            told = await asyncio.to_thread(self._read)
+            saved = await asyncio.to_thread(self._read)
         except FileNotFoundError:
             pass
         except (OSError, msgspec.MsgspecError) as error:
             log.warning("cannot read the list of machines %s: %s", self._path, error)
         else:
-            self._fleet.recall(told, now=self._node.now(), date=time.time())  # noqa: TID251 - outlives this process
+            self._fleet.recall(saved, now=self._node.now(), date=time.time())  # noqa: TID251 - outlives this process
         self._tasks.start(self._tell())
 
-    def _read(self) -> list[Told]:
+    def _read(self) -> list[SavedReport]:
         """Nodes up to b3f75ce saved their machines in the tracker's file."""
         root = self._node.store.root
         is_own = self._path.exists() or root.read_trackers()
         path = self._path if is_own else root.host / "fleet.json"
-        return msgspec.json.decode(path.read_bytes(), type=list[Told])
+        return msgspec.json.decode(path.read_bytes(), type=list[SavedReport])
 
     async def close(self) -> None:
         """Reports this node as stopped. Clients that wait for all machines then keep waiting for it."""
@@ -165,12 +165,12 @@ class FleetService:
     async def _remember(self) -> None:
         """Saves the known machines, so that a missing machine is still noticed after a restart."""
         now = self._node.now()
-        told = self._fleet.told(now=now, date=time.time())  # noqa: TID251 - outlives this process
-        keys = {each.key for each in told} - {self._node.key.public.raw}
+        saved = self._fleet.saved(now=now, date=time.time())  # noqa: TID251 - outlives this process
+        keys = {each.key for each in saved} - {self._node.key.public.raw}
         if keys != self._remembered or (keys and now >= self._remembered_at + REMEMBER_S):
             self._remembered, self._remembered_at = keys, now
             with suppress(MegalfsError), map_os_errors(f"cannot write {str(self._path)!r}"):
-                await asyncio.to_thread(write_atomic, self._path, msgspec.json.encode(told))
+                await asyncio.to_thread(write_atomic, self._path, msgspec.json.encode(saved))
 
     async def _tell(self) -> None:
         before = (0, 0, self._node.now() - 1)
@@ -231,10 +231,10 @@ class FleetService:
     async def _report_to(self, tracker: str, state: MachineState) -> float:
         names_max = self._names_max.get(tracker, OLDER_NAMES_MAX)
         try:
-            told = state.shortened(names_max)
-            answer = await self._node.calls.ask(place_of(tracker), "fleet-state", told, _ReportAccepted)
+            shortened = state.shortened(names_max)
+            answer = await self._node.calls.ask(place_of(tracker), "fleet-state", shortened, _ReportAccepted)
             self._names_max[tracker] = answer.names_max
-            if told.left and answer.names_max > names_max:
+            if shortened.left and answer.names_max > names_max:
                 return await self._report_to(tracker, state)
             return answer.interval
         except OwnNodeError:

@@ -79,7 +79,7 @@ class Follower:
             replace(sources, strangers=frozenset(map(str, sources.peers))),
             neighbours=self._node.neighbours.heard if uses_lan else no_neighbours,
             doubts=self._troubles.say,
-            asked=self._node.last_answers.told,
+            asked=self._node.last_answers.record,
         )
         nodes = replace(asked, sources=replace(asked.sources, origins=()))
         if asks_buckets:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from megalfs.config import Settings
-from megalfs.core.keep import HookState, Spot
+from megalfs.core.keep import HookState, Location
 from megalfs.net.tasks import Tasks
 from megalfs.store.versions import Hook, KeepRecords
 
@@ -35,22 +35,22 @@ class HookRunner:
         self._notes = notes
         self._save = save
         self._pending = {(hook.directory, hook.name): hook for hook in notes.hooks}
-        self._failures: dict[Spot, str] = {}
+        self._failures: dict[Location, str] = {}
         self._started: set[Hook] = set()
         self._turns = asyncio.Semaphore(HOOKS_AT_ONCE)
         self._tasks = Tasks()
 
-    def state(self, spot: Spot) -> tuple[HookState, str]:
+    def state(self, location: Location) -> tuple[HookState, str]:
         """Returns the state of a name's hook, and the reason if it failed."""
-        if spot in self._failures:
-            return "failed", self._failures[spot]
-        return "running" if spot in self._pending else "", ""
+        if location in self._failures:
+            return "failed", self._failures[location]
+        return "running" if location in self._pending else "", ""
 
-    def replace(self, spots: Collection[Spot], hooks: Iterable[Hook] = ()) -> None:
+    def replace(self, locations: Collection[Location], hooks: Iterable[Hook] = ()) -> None:
         """Removes the hooks of these names and records new ones. The caller saves the notes."""
-        for spot in spots:
-            self._pending.pop(spot, None)
-            self._failures.pop(spot, None)
+        for location in locations:
+            self._pending.pop(location, None)
+            self._failures.pop(location, None)
         self._pending |= {(hook.directory, hook.name): hook for hook in hooks}
         self._notes.hooks = list(self._pending.values())
 
@@ -65,19 +65,19 @@ class HookRunner:
         """Ends the running hooks."""
         await self._tasks.close()
 
-    async def _run(self, spot: Spot, hook: Hook) -> None:
+    async def _run(self, location: Location, hook: Hook) -> None:
         """Retries for `HOOK_S_MAX`. After that only a changed `keep_hook` is tried."""
         given_up = None
-        while self._pending.get(spot) is hook:
+        while self._pending.get(location) is hook:
             if (command := self._settings.keep_hook) != given_up:
                 failure = await self._try(command, hook)
-                if self._pending.get(spot) is not hook:
+                if self._pending.get(location) is not hook:
                     return
                 if not failure:
-                    self.replace([spot])
+                    self.replace([location])
                     await self._save()
                     return
-                self._failures[spot] = f"keep_hook failed: {failure}"
+                self._failures[location] = f"keep_hook failed: {failure}"
                 if time.time() > hook.at + HOOK_S_MAX:  # noqa: TID251 - may be recorded by an earlier process
                     log.warning("keep_hook failed for %s; it runs again when the node restarts", hook.name)
                     given_up = command

@@ -30,12 +30,12 @@ from megalfs.core.keep import (
     Disk,
     Keeping,
     Kept,
+    Location,
     Plan,
-    Spot,
     Subscription,
     Version,
-    by_spot,
-    channel_spots,
+    by_location,
+    channel_locations,
     decide,
     parse_kept_name,
     settle,
@@ -131,9 +131,9 @@ class Keeper:
         self._failures: dict[str, tuple[MegalfsError, float]] = {}
         self._fetches: dict[str, _Fetch] = {}  # by path
         self._to_fetch: deque[Version] = deque()  # from the latest plan
-        self._blocked: dict[Spot, MegalfsError] = {}  # names whose path is occupied by something else
+        self._blocked: dict[Location, MegalfsError] = {}  # names whose path is occupied by something else
         # The path of the version that each name leads to. None until the links were first checked.
-        self._linked: dict[Spot, str] | None = None
+        self._linked: dict[Location, str] | None = None
         self._hooks = HookRunner(node.settings, self._notes, save=self._try_write)
         self._room = asyncio.Lock()  # keeps two fetches from reserving the same free space
         self._planning = asyncio.Lock()  # keeps a plan from linking or fetching a version during its removal
@@ -204,16 +204,22 @@ class Keeper:
         if subscriptions:
             # `keep llama` must not take a machine out of the channel that its settings name.
             channels = (
-                {} if who else {main: spot for spot, main in channel_spots(self._own_subscriptions()).items()}
+                {}
+                if who
+                else {
+                    main: location for location, main in channel_locations(self._own_subscriptions()).items()
+                }
             )
             await self._take(
-                [subscription for subscription in subscriptions if subscription.spot not in channels],
+                [subscription for subscription in subscriptions if subscription.location not in channels],
                 again=again,
             )
-            spots = [channels.get(subscription.spot, subscription.spot) for subscription in subscriptions]
+            locations = [
+                channels.get(subscription.location, subscription.location) for subscription in subscriptions
+            ]
         elif who:
-            spots = [
-                subscription.spot for subscription in self._notes.subscriptions if subscription.who == who
+            locations = [
+                subscription.location for subscription in self._notes.subscriptions if subscription.who == who
             ]
         else:
             return web.json_response({"kept": to_builtins(self.kept())})
@@ -222,9 +228,9 @@ class Keeper:
             async with asyncio.timeout(
                 min(wait_s, ANSWER_S_MAX) if isinstance(wait_s, int | float) else ANSWER_S_MAX
             ):
-                while any(each.state == "fetching" for each in self._states(spots, who)):
+                while any(each.state == "fetching" for each in self._states(locations, who)):
                     await self._changed.wait()
-        return web.json_response({"kept": to_builtins(self._states(spots, who))})
+        return web.json_response({"kept": to_builtins(self._states(locations, who))})
 
     async def _drop(self, request: web.Request) -> web.Response:
         """Removes the subscriptions of `who` to the given names, or all of them if no name is given."""
@@ -256,21 +262,24 @@ class Keeper:
     async def _take(self, subscriptions: Sequence[Subscription], *, again: bool) -> None:
         """Records subscriptions. With `again`, earlier failures are retried now."""
         known = {
-            (subscription.spot, subscription.who): subscription for subscription in self._notes.subscriptions
+            (subscription.location, subscription.who): subscription
+            for subscription in self._notes.subscriptions
         }
         before = dict(known)
         for subscription in subscriptions:
-            earlier = known.get((subscription.spot, subscription.who))
-            known[subscription.spot, subscription.who] = replace(
+            earlier = known.get((subscription.location, subscription.who))
+            known[subscription.location, subscription.who] = replace(
                 subscription, oid=None if earlier is None else earlier.oid
             )
         if again and subscriptions:
-            states = self._states([subscription.spot for subscription in subscriptions], subscriptions[0].who)
-            versions = by_spot(self._notes.versions)
+            states = self._states(
+                [subscription.location for subscription in subscriptions], subscriptions[0].who
+            )
+            versions = by_location(self._notes.versions)
             for subscription, state in zip(subscriptions, states, strict=True):
                 if state.state != "ready":
                     self._follower.unknown.pop(subscription.name, None)
-                    for version in versions.get(subscription.spot, ()):
+                    for version in versions.get(subscription.location, ()):
                         self._failures.pop(version.path, None)
         if known != before:
             self._notes.subscriptions = list(known.values())
@@ -284,35 +293,41 @@ class Keeper:
 
     def kept(self) -> list[Kept]:
         """Every subscribed name, with its progress."""
-        return self._states(by_spot(self._all_subscriptions()), "")
+        return self._states(by_location(self._all_subscriptions()), "")
 
-    def _states(self, spots: Iterable[Spot], who: str) -> list[Kept]:
+    def _states(self, locations: Iterable[Location], who: str) -> list[Kept]:
         """Reports on names. For a job (`who`) it reports the version that the job is pinned to."""
-        versions, subscriptions = by_spot(self._notes.versions), self._all_subscriptions()
+        versions, subscriptions = by_location(self._notes.versions), self._all_subscriptions()
         pinned = {
-            subscription.spot: subscription.oid for subscription in subscriptions if subscription.who == who
+            subscription.location: subscription.oid
+            for subscription in subscriptions
+            if subscription.who == who
         }
-        channels = channel_spots(subscriptions)
+        channels = channel_locations(subscriptions)
         found = []
-        for spot in spots:
-            here = versions.get(spot, [])
+        for location in locations:
+            here = versions.get(location, [])
             if who:
-                here = [version for version in here if version.oid == pinned.get(spot)]
+                here = [version for version in here if version.oid == pinned.get(location)]
                 found.append(
-                    replace(self._how(spot, here, is_followed=False), path=here[0].path if here else "")
+                    replace(self._how(location, here, is_followed=False), path=here[0].path if here else "")
                 )
-            elif spot in pinned:
+            elif location in pinned:
                 found.append(
-                    self._at_link(self._how(spot, here, is_followed=True), channels.get(spot, spot), here)
+                    self._at_link(
+                        self._how(location, here, is_followed=True), channels.get(location, location), here
+                    )
                 )
             else:
-                state = self._how(spot, here, is_followed=False)
+                state = self._how(location, here, is_followed=False)
                 found.append(
-                    _failed(replace(state, have=0), self._blocked[spot]) if spot in self._blocked else state
+                    _failed(replace(state, have=0), self._blocked[location])
+                    if location in self._blocked
+                    else state
                 )
         return found
 
-    def _at_link(self, state: Kept, link: Spot, here: Sequence[Version]) -> Kept:
+    def _at_link(self, state: Kept, link: Location, here: Sequence[Version]) -> Kept:
         """Adjusts a state to match the name's path. A version counts only once the link points to it."""
         hook, failure = self._hooks.state(link)
         state = replace(state, path="/".join(link), hook=hook)
@@ -329,9 +344,9 @@ class Keeper:
             return replace(state, state="fetching", since=state.seq)
         return replace(state, why="; ".join(filter(None, [failure, state.why])))
 
-    def _how(self, spot: Spot, here: Sequence[Version], *, is_followed: bool) -> Kept:
+    def _how(self, location: Location, here: Sequence[Version], *, is_followed: bool) -> Kept:
         """Derives the state of a name from its versions."""
-        directory, name = spot
+        directory, name = location
         wanted = max(here, key=lambda each: each.seq, default=None)
         have = max((each.seq for each in here if each.is_whole), default=0)
         state = Kept(name=name, path=f"{directory}/{name}", have=have, since=have)
@@ -460,54 +475,62 @@ class Keeper:
 
     def _note(self, version: Version, **changes: object) -> None:
         self._notes.versions = [
-            replace(each, **changes) if each.oid == version.oid and each.spot == version.spot else each
+            replace(each, **changes)
+            if each.oid == version.oid and each.location == version.location
+            else each
             for each in self._notes.versions
         ]
 
-    async def _lead(self, links: Mapping[Spot, Version | None]) -> None:
+    async def _lead(self, links: Mapping[Location, Version | None]) -> None:
         """Links each name to its version, and records the names for which that fails."""
         changed, blocked = await asyncio.to_thread(changed_links, links)
-        linked = {spot: each.path for spot, each in links.items() if each is not None and spot not in blocked}
+        linked = {
+            location: each.path
+            for location, each in links.items()
+            if each is not None and location not in blocked
+        }
         failed = await self._switch(links, changed) if changed else {}
         blocked |= failed
-        for spot, error in blocked.items():
-            self._troubles.say(error.line, topic=("blocked", spot))
-        for spot in self._blocked.keys() - blocked.keys():
-            self._troubles.end(("blocked", spot))
-        self._blocked, self._linked = blocked, linked | {spot: changed[spot] for spot in failed}
+        for location, error in blocked.items():
+            self._troubles.say(error.line, topic=("blocked", location))
+        for location in self._blocked.keys() - blocked.keys():
+            self._troubles.end(("blocked", location))
+        self._blocked, self._linked = blocked, linked | {location: changed[location] for location in failed}
         if changed:
             await self._try_write()
 
     async def _switch(
-        self, links: Mapping[Spot, Version | None], changed: Mapping[Spot, str]
-    ) -> dict[Spot, MegalfsError]:
+        self, links: Mapping[Location, Version | None], changed: Mapping[Location, str]
+    ) -> dict[Location, MegalfsError]:
         """Changes links, and returns the failures. Hooks are saved first, so that they run after a crash too."""
         now = time.time()  # noqa: TID251 - outlives this process
-        channels = channel_spots(self._all_subscriptions())  # their hooks run for the main name
+        channels = channel_locations(self._all_subscriptions())  # their hooks run for the main name
         hooks = [
-            Hook(*spot, version.path, old if old and Path(old).exists() else "", now)
-            for spot, old in changed.items()
-            if self._settings.keep_hook and (version := links[spot]) is not None and spot not in channels
+            Hook(*location, version.path, old if old and Path(old).exists() else "", now)
+            for location, old in changed.items()
+            if self._settings.keep_hook
+            and (version := links[location]) is not None
+            and location not in channels
         ]
         self._hooks.replace(changed, hooks)
         if hooks:
             await self._try_write()
-        failed: dict[Spot, MegalfsError] = {}
+        failed: dict[Location, MegalfsError] = {}
         left_at: dict[str, float | None] = {}
-        for spot, old in changed.items():
-            version = links[spot]
+        for location, old in changed.items():
+            version = links[location]
             try:
-                await asyncio.to_thread(lead_to, spot, version)
+                await asyncio.to_thread(lead_to, location, version)
             except MegalfsError as error:
-                failed[spot] = error
+                failed[location] = error
                 continue
             left_at.setdefault(old, now)
             if version is not None:
                 left_at[version.path] = None
                 if self._linked is not None:
-                    self._linked[spot] = version.path
-                text = f"{Path(*spot)} is the version {version.oid[:12]}"
-                tell("switched", text, name=spot[1], oid=version.oid[:12])
+                    self._linked[location] = version.path
+                text = f"{Path(*location)} is the version {version.oid[:12]}"
+                tell("switched", text, name=location[1], oid=version.oid[:12])
         self._hooks.replace(failed)
         self._notes.versions = [
             replace(each, left_at=left_at.get(each.path, each.left_at)) for each in self._notes.versions

@@ -65,7 +65,7 @@ class LastAnswers:
         """The times to save for `recall`."""
         return {place: at for place, at in self._at.items() if at}
 
-    def told(self, place: HostPort | str, error: MegalfsError | None) -> None:
+    def record(self, place: HostPort | str, error: MegalfsError | None) -> None:
         """Records the result of a request. "Not found" counts as an answer; a refusal or other error does not."""
         where = str(place)
         if isinstance(error, OwnNodeError):  # all machines share one list of peers or trackers

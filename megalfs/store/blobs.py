@@ -56,11 +56,11 @@ CACHED_CHUNKS_MAX = 256 << 10  # manifests kept decoded: 256 Ki chunks are some 
 
 
 @contextmanager
-def store_for_pull(find_root: Callable[[], Path], told: Callable[[str], None]) -> Iterator[Store]:
+def store_for_pull(find_root: Callable[[], Path], warn: Callable[[str], None]) -> Iterator[Store]:
     """Opens the store for a pull. If the root is unusable, the pull gets a temporary root.
 
     Args:
-        told: called with a message if a temporary root is used.
+        warn: called with a message if a temporary root is used.
     """
     from megalfs.store.root import Root
 
@@ -74,7 +74,7 @@ def store_for_pull(find_root: Callable[[], Path], told: Callable[[str], None]) -
 
             from megalfs.store.borrowing import borrow_records
 
-            told(f"{error}; this pull uses a temporary root instead")
+            warn(f"{error}; this pull uses a temporary root instead")
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="megalfs-"))
             root = Root.open(Path(directory), create=True)
             if found is not None:

@@ -53,9 +53,8 @@ class Scan(Struct, frozen=True):
     directory: Path
     files: list[FileFound] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
-    missed: dict[str, str] = field(
-        default_factory=dict
-    )  # why a rule has no effect, and a name that it misses
+    # Why a rule has no effect, and a name that it misses.
+    missed: dict[str, str] = field(default_factory=dict)
 
     def warnings(self) -> list[str]:
         """One line for each rule that does not leave out what it was meant for."""

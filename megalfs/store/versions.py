@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 from msgspec import Struct, field
 
-from megalfs.core.keep import VERSIONS, Disk, Spot, Subscription, Version
+from megalfs.core.keep import VERSIONS, Disk, Location, Subscription, Version
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
@@ -95,33 +95,35 @@ class KeepRecords(Struct):
 # The symlink of a name.
 
 
-def changed_links(links: Mapping[Spot, Version | None]) -> tuple[dict[Spot, str], dict[Spot, MegalfsError]]:
+def changed_links(
+    links: Mapping[Location, Version | None],
+) -> tuple[dict[Location, str], dict[Location, MegalfsError]]:
     """Compares the symlinks on disk with the wanted versions.
 
     Returns:
         The current target of each link that differs ("" for a missing link), and an error for each blocked path.
     """
-    changed: dict[Spot, str] = {}
-    blocked: dict[Spot, MegalfsError] = {}
-    for spot, version in links.items():
-        if _is_unchanged(spot, version):
+    changed: dict[Location, str] = {}
+    blocked: dict[Location, MegalfsError] = {}
+    for location, version in links.items():
+        if _is_unchanged(location, version):
             continue
-        link = Path(*spot)
+        link = Path(*location)
         try:
             with map_os_errors(f"cannot use {str(link)!r}"):
                 before = _leads_to(link)
         except MegalfsError as error:
             if version is not None:
-                blocked[spot] = error
+                blocked[location] = error
             continue
         if before != _target_of(link, version):
-            changed[spot] = "" if before is None else os.path.normpath(link.parent / before)
+            changed[location] = "" if before is None else os.path.normpath(link.parent / before)
     return changed, blocked
 
 
-def _is_unchanged(spot: Spot, version: Version | None) -> bool:
+def _is_unchanged(location: Location, version: Version | None) -> bool:
     """A quick check for the usual case, without pathlib: it runs for every kept name every few seconds."""
-    link = "/".join(spot)
+    link = "/".join(location)
     try:
         target = os.readlink(link)  # noqa: PTH115
     except OSError:
@@ -133,13 +135,13 @@ def _target_of(link: Path, version: Version | None) -> str | None:
     return None if version is None else os.path.relpath(version.path, link.parent)
 
 
-def lead_to(spot: Spot, version: Version | None) -> None:
+def lead_to(location: Location, version: Version | None) -> None:
     """Points a name's symlink to a version. With None, removes the symlink.
 
     Raises:
         PolicyError: another file is at that path.
     """
-    link = Path(*spot)
+    link = Path(*location)
     target = _target_of(link, version)
     with map_os_errors(f"cannot make {str(link)!r}"):
         if _leads_to(link) == target:

@@ -22,11 +22,11 @@ def after_ten_minutes(*results: tuple[HostPort | str, MegalfsError | None]) -> L
     """The first source answers once. Then every poll has the given results."""
     now = 1000.0
     answers = LastAnswers([str(place) for place, _ in results], clock=lambda: now)
-    answers.told(results[0][0], None)
+    answers.record(results[0][0], None)
     for _ in range(10):
         now += 60
         for place, error in results:
-            answers.told(place, error)
+            answers.record(place, error)
     return answers
 
 

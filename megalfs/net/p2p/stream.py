@@ -345,8 +345,8 @@ def unreachable(
             hint = (
                 f"only its own network reaches {address.host}: elsewhere, ask its owner for another address"
             )
-    who = key.peer_id if key is not None else "a node"
-    return UnreachableError(f"cannot reach {who} at {address} ({protocol}): {reason}", hint=hint)
+    peer = key.peer_id if key is not None else "a node"
+    return UnreachableError(f"cannot reach {peer} at {address} ({protocol}): {reason}", hint=hint)
 
 
 class Reception:

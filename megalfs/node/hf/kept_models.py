@@ -63,9 +63,9 @@ class HubNames:
         try:
             signed = self._resolve(name)
         except TemporaryError as error:
-            self.last_answers.told(self._access.hub.url, error)
+            self.last_answers.record(self._access.hub.url, error)
             raise
-        self.last_answers.told(self._access.hub.url, self._answers.failure)
+        self.last_answers.record(self._access.hub.url, self._answers.failure)
         return signed
 
     def _resolve(self, name: str) -> SignedName:

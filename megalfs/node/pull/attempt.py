@@ -374,7 +374,7 @@ class Attempt:
                     headers=headers,
                 )
 
-    def told(self, peers: Sequence[PeerAddress]) -> None:
+    def peers_announced(self, peers: Sequence[PeerAddress]) -> None:
         """Adds peers from peer exchange. In each pair of nodes, the one with the lower instance id dials.
 
         The other node dials too if there is no session after a while, since the first may not know its address.

@@ -226,7 +226,7 @@ class Pull:
         if self._is_read:
             attempt.read_along()
         self._attempt = attempt
-        self._node.peer_listeners[manifest.id] = attempt.told
+        self._node.peer_listeners[manifest.id] = attempt.peers_announced
         outcome = None
         try:
             await attempt.start([self.request.target])

@@ -9,7 +9,7 @@ from browser import look
 from machines import lan
 from processes import Megalfs
 
-from megalfs.core.fleet import MachineState, Told
+from megalfs.core.fleet import MachineState, SavedReport
 from megalfs.core.keep import Disk, Kept
 
 __all__ = ["lan"]
@@ -22,8 +22,8 @@ def test_strings_from_other_machines_are_shown_as_plain_text(megalfs: Megalfs) -
     disk = Disk(path=HOSTILE, total=100, free=1, ours=1)
     state = MachineState(name=HOSTILE, at=HOSTILE, rack=HOSTILE, kept=(kept,), disk=disk)
     megalfs.ok("auth", "init")
-    told = [Told(bytes(32), state, time.time())]
-    (megalfs.root / "fleet.json").write_bytes(msgspec.json.encode(told))
+    saved = [SavedReport(bytes(32), state, time.time())]
+    (megalfs.root / "fleet.json").write_bytes(msgspec.json.encode(saved))
     tracker = megalfs.serve("tracker")
     page = look(f"http://who:word@{tracker.address}/", megalfs.directory, until="1 needs you")
     assert page.text.count(HOSTILE) >= 5, "machine, rack, model, disk and what is wrong"
