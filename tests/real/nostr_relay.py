@@ -74,9 +74,11 @@ def relay(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Relay]:
     (tmp_path / "relay.yaml").write_text(CONFIGURATION.format(port=port))
     command = [need(NOSTR_RELAY) / "nostr-relay", "-c", "relay.yaml", "serve"]
     with subprocess.Popen(command, cwd=tmp_path) as process:
-        wait_until(lambda: can_connect(port), "the relay listens")
-        yield Relay(f"ws://127.0.0.1:{port}")
-        process.terminate()
+        try:
+            wait_until(lambda: can_connect(port), "the relay listens")
+            yield Relay(f"ws://127.0.0.1:{port}")
+        finally:
+            process.terminate()
 
 
 def can_connect(port: int) -> bool:
