@@ -7,7 +7,7 @@ import base64
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -120,4 +120,7 @@ def _browser(profile: Path) -> Iterator[str]:
         yield told.read_text().split()[0]
     finally:
         process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(30)
+        process.kill()
         process.wait()
