@@ -323,7 +323,7 @@ def add_verbs(actions: Commands) -> None:
     comment = add_command(actions, "comment", _comment, "add a comment")
     add_item(comment)
     add_message(comment)
-    add_item(add_command(actions, "close", _close, "close it (for its author, or with push access)"))
+    add_item(add_command(actions, "close", _close, "close it (needs push access, unless you wrote it)"))
     add_item(add_command(actions, "reopen", _reopen, "open it again"))
     hide = add_command(actions, "hide", _hide, "hide it, or a comment (needs push access)")
     add_item(hide)

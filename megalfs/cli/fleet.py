@@ -33,7 +33,7 @@ LOOK_S = 2.0
 def add_commands(commands: Commands) -> None:
     """Adds `fleet`."""
     parser = add_command(
-        commands, "fleet", _fleet, "which machines have their kept names; exit 9 if any are missing"
+        commands, "fleet", _fleet, "show which machines have the names they keep; exit 9 if one does not"
     )
     parser.add_argument("names", nargs="*", type=kept_name, metavar="NAME", help="only these names (all)")
     parser.add_argument(
@@ -69,7 +69,7 @@ def _ask_to_forget(context: Context, name: str) -> dict[str, object]:
 
 
 def _forget_directly(context: Context, name: str) -> dict[str, object]:
-    """Calls the trackers as a node that does not listen. `read_token` allows no changes."""
+    """Calls the trackers from a node that does not listen, since `read_token` grants no write access."""
     import asyncio
 
     from megalfs.node.fleet import forget_at_trackers

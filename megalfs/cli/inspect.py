@@ -52,7 +52,7 @@ def add_commands(commands: Commands) -> None:
     rm = add_command(commands, "rm", _rm, "delete a published or pulled file or directory, or a partial pull")
     rm.add_argument("targets", nargs="+", metavar="TARGET", help=TARGET_HELP)
     rm.add_argument("-f", "--force", action="store_true", help="also delete changed files, and every copy")
-    text = "on a terminal: also a file that was published here and never pulled"
+    text = "also delete files that were published here, not pulled; needed only on a terminal"
     rm.add_argument("--original", action="store_true", help=text)
     rm.add_argument("-n", "--dry-run", action="store_true", help="only show what would be deleted")
     for name, run, text in (

@@ -25,7 +25,7 @@ _STATES = {
 def add_commands(commands: Commands) -> None:
     """Adds both to the commands of `name`."""
     register = add_command(commands, "register", _register, "register a name for your key on Bitcoin")
-    register.add_argument("name", metavar="NAME", help="up to 18 of a-z, 0-9 and '-'")
+    register.add_argument("name", metavar="NAME", help="up to 18 characters from a-z, 0-9 and '-'")
     register.add_argument("--yes", action="store_true", help="also pay a fee above 0.0005 BTC")
     lookup = add_command(commands, "lookup", _lookup, "show the owner of a name on Bitcoin")
     lookup.add_argument("name", metavar="NAME")

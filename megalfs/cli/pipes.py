@@ -39,7 +39,7 @@ def save_stdin(context: Context, directory: Path) -> Path:
     if sys.stdin.isatty():
         context.ui.note("reading stdin; ctrl-d ends it")
     digest, temporary = hashlib.sha256(), directory / f".stdin.{nonce()}.part"
-    owner = temporary.with_suffix(".owner")  # for `gc`: a pipe may be silent for a long time
+    owner = temporary.with_suffix(".owner")  # tells `gc` that an idle pipe is still being read
     with map_os_errors(f"cannot save stdin in {str(directory)!r}"):
         directory.mkdir(mode=0o700, exist_ok=True)
         try:

@@ -74,7 +74,7 @@ def add_commands(commands: Commands) -> None:
         ("include", "only these paths of a git work tree or a model"),
         ("exclude", "not these paths"),
     ):
-        add_many(parser, f"--{name}", str, "PATTERN", f"{text}, as git lfs pull and hf download read it")
+        add_many(parser, f"--{name}", str, "PATTERN", f"{text}; patterns as in git lfs pull and hf download")
     for name, text in (("layers", "0-39"), ("experts", "0-63")):
         parser.add_argument(
             f"--{name}",
@@ -83,7 +83,7 @@ def add_commands(commands: Commands) -> None:
             help=f"fetch only these {name} of a model at hf://, such as {text}",
         )
     parser.add_argument("-n", "--dry-run", action="store_true", help="only show what each TARGET is")
-    add_sharing(parser, listen_help="where to share meanwhile (ports 7427-7447, then any)")
+    add_sharing(parser, listen_help="where to listen for peers during the pull (ports 7427-7447, then any)")
 
 
 def _add_sources(parser: argparse.ArgumentParser) -> None:

@@ -36,7 +36,7 @@ def add_commands(commands: Commands) -> None:
     send.add_argument("--listen", type=host_port, metavar="HOST:PORT", help=text)
     receive = add_command(commands, "receive", _receive, "fetch a file by its code from megalfs send")
     receive.add_argument("code", nargs="+", metavar="CODE", help="with dashes or spaces")
-    text = "a file, a directory, or - for stdout (the sender's name for it, here)"
+    text = "a file, a directory, or - for stdout (default: the sender's file name, in this directory)"
     receive.add_argument("-o", "--output", type=str, metavar="DEST", help=text)
     receive.add_argument("--force", action="store_true", help="replace existing files")
     text = f"how long to look for the sender ({WAIT_SENDER_S:.0f})"

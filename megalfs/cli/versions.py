@@ -31,7 +31,10 @@ def add_commands(commands: Commands) -> None:
     )
     parser.add_argument("name", type=kept_name, metavar="NAME", help="a name that is published or kept here")
     parser = add_command(
-        commands, "rollout", _rollout, "give a channel's version to all machines once it works there"
+        commands,
+        "rollout",
+        _rollout,
+        "release a channel's version to all once it works on the channel's machines",
     )
     parser.add_argument(
         "channel", type=kept_name, metavar="NAME@CHANNEL", help="published here, such as llama@canary"

@@ -97,13 +97,13 @@ class Push:
         return found if len(found) <= TIPS_MAX else []
 
     def paths(self, tips: Mapping[str, str] | None = None) -> set[str]:
-        """The files that the push changes. Without the remote's `tips`, the result may have too many."""
+        """The files that the push changes. Without the remote's `tips`, the result may include extra files."""
         wanted = self._sources(tips)
         if not wanted:
             return set()
         # List only a merge's own changes. The rest belong to commits that are listed too, or that the remote has.
         how = ("-c", "log.showRoot=true", "log", "-z", "--format=", "--name-only", "--no-renames", "-c")
-        # Signature reports would join the first name. A word that is no revision must not hide the other refs.
+        # Signature output would be glued to the first file name. An invalid revision must not hide the other refs.
         more = ("--no-show-signature", "--ignore-missing", *(f"^{tip}" for tip in (tips or {}).values()))
         listed = self._git(*how, *more, *wanted, "--not", f"--remotes={self._remote}", "--") or ""
         return set(filter(None, listed.replace("\n", "").split("\0")))

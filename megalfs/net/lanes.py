@@ -315,7 +315,7 @@ class ReceiveLane(threading.Thread):
             self._saved(manifest_id, self._last_saved)
 
     def _reject(self, manifest_id: ManifestId) -> None:
-        """Takes back the savings of the last `_fill`, whose bytes do not count as fetched."""
+        """Subtracts the compression savings of the last `_fill`, since its bytes do not count as fetched."""
         if self._last_saved:
             self._saved(manifest_id, -self._last_saved)
 

@@ -29,7 +29,7 @@ FILTERS_MAX = 10  # per subscription; relays refuse long requests
 MESSAGE_BYTES_MAX = 8 << 20
 SLOW_S = (1.0, 2.0, 4.0, 8.0, 16.0)  # pauses before a rate-limited event or query is sent again
 LOGIN = ("auth-required", "restricted")  # prefixes of refusals (NIP-42)
-LATER = ("rate-limited:", "error:")  # prefixes of refusals that may pass (NIP-01)
+LATER = ("rate-limited:", "error:")  # prefixes of temporary refusals (NIP-01)
 
 PARTS = {"EVENT": 3, "OK": 3, "EOSE": 2, "CLOSED": 2}
 _EVENT_START = re.compile(r'\s*\[\s*"EVENT"\s*,\s*"([^"]*)"\s*,\s*\{')

@@ -254,7 +254,7 @@ def _mapped(shown: str) -> Iterator[None]:
     except exceptions.IncompleteReadError as error:
         raise TemporaryError(f"{shown}: {error}") from error
     except (exceptions.BotoCoreError, ValueError, RuntimeError) as error:
-        # From the settings, files and programs that supply the keys and the endpoint.
+        # These errors come from the settings, files or programs that supply the keys and the endpoint.
         raise NotAuthorisedError(f"{shown}: {error}", hint=_REFUSED_HINT) from error
     except OSError as error:
         if error.filename is None:

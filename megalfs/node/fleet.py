@@ -145,7 +145,7 @@ class FleetService:
         self._tasks.start(self._tell())
 
     def _read(self) -> list[SavedReport]:
-        """Nodes up to b3f75ce saved their machines in the tracker's file."""
+        """Reads the saved reports. Nodes of release 0.1.0 saved them in the tracker's file."""
         root = self._node.store.root
         is_own = self._path.exists() or root.read_trackers()
         path = self._path if is_own else root.host / "fleet.json"

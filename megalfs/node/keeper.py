@@ -504,7 +504,7 @@ class Keeper:
     ) -> dict[Location, MegalfsError]:
         """Changes links, and returns the failures. Hooks are saved first, so that they run after a crash too."""
         now = time.time()  # noqa: TID251 - outlives this process
-        channels = channel_locations(self._all_subscriptions())  # their hooks run for the main name
+        channels = channel_locations(self._all_subscriptions())  # a channel's hook runs under the main name
         hooks = [
             Hook(*location, version.path, old if old and Path(old).exists() else "", now)
             for location, old in changed.items()

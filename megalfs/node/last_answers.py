@@ -68,14 +68,14 @@ class LastAnswers:
     def record(self, place: HostPort | str, error: MegalfsError | None) -> None:
         """Records the result of a request. "Not found" counts as an answer; a refusal or other error does not."""
         where = str(place)
-        if isinstance(error, OwnNodeError):  # all machines share one list of peers or trackers
+        if isinstance(error, OwnNodeError):  # a shared list of peers or trackers may name this node
             self._why.pop(where, None)
             self._answering.discard(where)
             return
         if error is not None and not isinstance(error, NotFoundError):
             if where not in self._at:
                 return
-            # A bucket refuses a missing name too, so its refusal is no outage. It is asked only once a minute.
+            # A bucket's refusal may mean a missing name, so it is not an outage. Buckets are asked once a minute.
             is_outage = error.is_retryable or isinstance(place, HostPort)
             if is_outage:
                 self._why[where] = str(error)

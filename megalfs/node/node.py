@@ -126,7 +126,7 @@ class PeerNode:
         self.troubles: dict[str, Trouble] = {}  # this machine's problems, for the cluster's operator
         self.found: FoundModels | None = None  # models found on disk
         self.seed_options: list[SeedOptions] = []  # from later `seed` commands; they outlast a reload
-        self.unpublish_count = 0  # running HTTP downloads check their blob when it changes
+        self.unpublish_count = 0  # when this changes, running HTTP downloads recheck their blob
         self._hashing: set[Oid] = set()
         self._loop = asyncio.get_running_loop()
         self.limits = TierLimits(settings)

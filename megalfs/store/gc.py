@@ -87,7 +87,7 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
 
 
 def _remove_unfinished_stdin(root: Root, report: GcReport) -> None:
-    """Removes what killed `publish -` commands had read. A reader on another machine may be silent for a week."""
+    """Removes the partial input of killed `publish -` commands. A command on another machine may idle for a week."""
     here = Owner.here(machine_id())
     for path in sorted(root.path.glob("*/.stdin.????????.owner")):
         part, owner = path.with_suffix(".part"), Owner.from_json(read_json(path))

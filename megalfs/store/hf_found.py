@@ -223,11 +223,11 @@ class FoundModels:
         return oid in self._files and oid not in self._shared and self._store.find(oid) is None
 
     def is_shared(self, oid: Oid) -> bool:
-        """Whether `share` has named a file."""
+        """Whether `share` has made this file public."""
         return oid in self._shared
 
     def is_unshared(self, oid: Oid) -> bool:
-        """Whether a file was here before megalfs, and `share` has not named it."""
+        """Whether a file was here before megalfs, and `share` has not made it public."""
         is_theirs = any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
         return self.is_private(oid) or (is_theirs and oid not in self._shared)
 
@@ -243,7 +243,7 @@ class FoundModels:
         return fresh
 
     def shared_models(self) -> list[tuple[Model, bool]]:
-        """Each model, and whether `share` has named any of its files. Needs no scan."""
+        """Each model, and whether `share` has made any of its files public. Needs no scan."""
         shared = self._read_shared()
         return [(model, not shared.isdisjoint(model.files)) for model in self.models()]
 

@@ -27,14 +27,15 @@ class IgnoreRule(Struct, frozen=True):
     matches: Callable[[str], bool]
     is_negated: bool
     is_for_directories: bool
-    warning: str = ""  # such a rule leaves nothing out: it matches what a mistyped pattern was meant for
+    # Set for a mistyped pattern. The rule then matches the intended files, but only warns and excludes nothing.
+    warning: str = ""
 
 
 def parse_rules(lines: Iterable[str], prefix: str = "", starts: Sequence[str] = ()) -> list[IgnoreRule]:
     """Skips empty lines and comments.
 
     Args:
-        starts: the directory's own path as a user may type it before a pattern, with a slash at the end.
+        starts: spellings of the directory's path that a user may put before a pattern. Each ends with a slash.
     """
     rules = []
     for text in lines:
@@ -63,7 +64,7 @@ def _rule(line: str, prefix: str) -> IgnoreRule:
 
 
 def _as_meant(line: str, starts: Sequence[str]) -> str:
-    """The pattern for a line that is written as a path of a shell or of Windows."""
+    """Converts a line written as a shell path or a Windows path to the intended pattern."""
     if line.startswith("!"):
         return line
     line = line[0] + _WINDOWS_SEPARATOR.sub("/", line[1:])

@@ -57,7 +57,7 @@ class Republisher:
         progress: Callable[[int], None] | None = None,
         finish: Callable[[PublishedPath], object] = lambda _: None,
     ) -> PublishedPath | None:
-        """Publishes a new version if one is due, and returns it. Each reason against it is logged once.
+        """Publishes a new version if one is due, and returns it. Logs each reason for not publishing once.
 
         Args:
             finish: the last step of a publication, such as moving a name. If it fails, a later poll tries again.
@@ -133,7 +133,10 @@ class Republisher:
             return _View(fault=str(error))
 
     def _is_unpublished(self) -> bool:
-        """A mark above the path counts only if the path is forgotten: the user may have published it since."""
+        """Whether the path was unpublished.
+
+        A parent's mark counts only if the index lacks the path, since the user may have published the path again.
+        """
         marks, real = unpublished_paths(self._store.root), Path(os.path.realpath(self._path))
         if str(real) in marks:
             return True

@@ -405,7 +405,7 @@ class Root(Struct, frozen=True):
         return RunningNode(owner, http, quic, listen, elsewhere) if owner.is_alive(self.owner()) else None
 
     def clear_node(self, listen: str | None = None) -> None:
-        """Forgets this process's node at `listen`, or the one in `node.json`. A further node takes its place."""
+        """Forgets this process's node at `listen`, or the one in `node.json`. The process's next node replaces it."""
         with _recording:
             own = [each.listen for each in self.read_nodes() if each.owner == self.owner()]
             if own and listen not in {None, own[0]}:

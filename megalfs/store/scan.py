@@ -53,7 +53,7 @@ class Scan(Struct, frozen=True):
     directory: Path
     files: list[FileFound] = field(default_factory=list)
     left_out: dict[str, str] = field(default_factory=dict)
-    # Why a rule has no effect, and a name that it misses.
+    # Maps the warning of each mistyped rule to a file name that the rule misses.
     missed: dict[str, str] = field(default_factory=dict)
 
     def warnings(self) -> list[str]:

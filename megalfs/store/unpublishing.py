@@ -118,7 +118,7 @@ def _link_targets(store: Store, paths: Iterable[Path]) -> dict[Path, Oid]:
 def _users_of(
     store: Store, directories: Mapping[Path, Oid], files: Mapping[Path, Oid], names: Set[Path]
 ) -> Iterator[tuple[Path, Path, Path]]:
-    """Each entry of these directories that leads to one of `files`, as directory, entry and file.
+    """Yields (directory, entry, file) for each entry of these directories that resolves to one of `files`.
 
     Entries below `names` do not count, nor do those that were unpublished earlier.
     """

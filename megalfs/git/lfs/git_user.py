@@ -80,7 +80,7 @@ def _context(
     for path in believed if directory or file else []:
         with suppress(OSError, ValueError):  # an empty file is a ValueError
             content = path.read_bytes()
-            # Bundles have comments in UTF-8, and Notepad adds a byte order mark.
+            # CA bundles may have UTF-8 comments, and Notepad adds a byte order mark.
             context.load_verify_locations(
                 cadata=content.decode("ascii", "ignore") if b"-----BEGIN" in content else content
             )

@@ -88,7 +88,7 @@ class Logins:
         try:
             return await send({"Authorization": login} if login else {})
         except NotAuthorisedError as error:
-            # The user may have replaced a token of an earlier run with one that has more rights.
+            # A 403 is final only for a login from this run. The user may have replaced an older token since.
             is_current = server in self._given and login == self._accepted.get(server)
             if login and is_current and isinstance(error, ForbiddenError):
                 raise

@@ -233,7 +233,7 @@ class LfsService:
             url = transfer.remotes(self._node.settings).lock_server(server)
             if str(clone_settings(url, root)) not in transfer.git.get("include.path", ()):
                 settle_clone(config, url, root)
-            else:  # an older megalfs settled the clone, or git-lfs has written its hook again
+            else:  # the hook may lack the check: an older megalfs set up the clone, or git-lfs rewrote it
                 watch_locks(config.parent)
         except MegalfsError as error:
             log.info("%s: %s", config, error)

@@ -83,7 +83,7 @@ class WorkTree(Struct, frozen=True):
             committed = git_as_user("config", "--null", "--file", "-", "--list", stdin=text).decode(
                 "utf-8", "replace"
             )
-        directory = self.top  # git-lfs changes to it only from outside
+        directory = self.top  # git-lfs uses the top only when it starts outside the work tree
         with suppress(OSError):
             directory = Path.cwd() if Path.cwd().is_relative_to(self.top) else self.top
         return LfsSettings(parse_listed(listed), parse_listed(committed), own_environ(), str(directory))

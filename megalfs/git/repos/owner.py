@@ -109,7 +109,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
 def check_persona(root: Root, repos: Repos, repo: Repo, refs: dict[str, str] | None = None) -> None:
     """Raises PolicyError if a persona's repository has new commits or tags that would identify its user. Blocks.
 
-    What a signed state, a patch or a push brought is public already.
+    Commits from a signed state, a patch or a push are public already.
 
     Args:
         refs: the refs to check; by default the shared refs of this moment.

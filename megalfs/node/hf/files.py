@@ -355,7 +355,7 @@ class HubFiles:
 
     @contextlib.asynccontextmanager
     async def one_copy(self, wanted: WantedFile, fd: int, *, is_last: bool) -> AsyncIterator[None]:
-        """Wraps the sending of a block. After the last one, the node's file replaces the client's copy in the cache.
+        """Context for sending a block. After the last block, the node's file replaces the client's cached copy.
 
         Args:
             fd: the proven file that is sent.
@@ -392,7 +392,7 @@ def _keep(blob: Path, fd: int) -> Path | None:
         return None  # clients do not overwrite shared blobs
     try:
         if not os.path.samestat(blob.lstat(), os.fstat(fd)):
-            return None  # it may be damaged, and the client's copy repairs it
+            return None  # the cached file may be damaged, so the client's copy must stay
         kept.unlink(missing_ok=True)
         os.link(blob, kept, follow_symlinks=False)
     except OSError:

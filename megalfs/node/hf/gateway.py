@@ -159,7 +159,7 @@ class HubGateway:
         """A revision from a cache in the cluster or in `hub_caches`, while the Hub is away. Blocks.
 
         No token can be checked then. So only users who control the node get it, and never if it is known to be gated.
-        `hub_caches` may belong to other users, so it serves only users who can read it as the node does.
+        `hub_caches` may belong to other users, so only root and the node's own user get models from them.
         """
         if self._others.is_closed(repo) or not may_steer(request):
             return None

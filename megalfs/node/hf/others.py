@@ -303,7 +303,7 @@ class Others:
         return _Part(content[wanted.offset : stop], len(content))
 
     def _is_listed(self, wanted: _HubQuery) -> bool:
-        """Whether a kept answer names a small file. A cache may mix in files of another endpoint."""
+        """Whether a stored Hub response lists this small file. A cache may also hold files of another endpoint."""
         quoted = f'"{wanted.name}"'.encode()
         for path in (self.directory / wanted.folder).glob("?" * 64):
             with suppress(OSError):

@@ -224,7 +224,7 @@ class HfPull:
         found = cache.find(repo, commit, file)
         if self._directory is None:
             shown = cache.snapshot(repo, commit) / file.path
-            is_of_client = file.oid is None  # a large file is noted when it is hashed
+            is_of_client = file.oid is None  # a large file is marked as found when it is hashed
             if found is None or not cache.is_in_place(found, repo, commit, file):
                 target = cache.make_blob(repo, file)
             elif file.oid is not None:

@@ -149,7 +149,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
             try:
                 self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
             except (TemporaryError, HubLimitError):
-                # The commit came from a kept answer. The files may be on this disk.
+                # The commit came from a stored Hub response. The files may be on this disk.
                 commit = replace(commit, is_current=False)
         return HfListing(target, commit, found, all_files)
 
