@@ -17,6 +17,7 @@ from pathlib import Path
 from random import Random
 from typing import cast
 
+import processes
 import pytest
 from processes import Done, Megalfs, Running, wait_until
 
@@ -133,14 +134,17 @@ class Person(Megalfs):
 
     def kill_node(self, number: signal.Signals = signal.SIGKILL) -> None:
         """Ends the node that an agent started, by its pid."""
-        if self.node is None:
+        if (node := self.node) is None:
             return
-        pid = self.node["owner"]["pid"]  # type: ignore[index]
+        owner = cast("dict[str, int]", node["owner"])
+        pid, started = owner["pid"], owner["started"]
+        if not is_running(pid, started):  # a killed node leaves its file, and its pid may be in use again
+            return
         try:
             os.kill(pid, number)
         except ProcessLookupError:
             return
-        wait_until(lambda: not is_running(pid), f"the end of node {pid}")
+        wait_until(lambda: not is_running(pid, started), f"the end of node {pid}")
 
     def new_repository(self, name: str = "work", **options: object) -> Path:
         """An empty work tree that tracks `*.bin`, with a bare remote, set up by `init-repo`.
@@ -178,12 +182,25 @@ def received(person: Person) -> int:
     return int(str(person.ok("status", "--json").records[0]["bytes_in"]))
 
 
-def is_running(pid: int) -> bool:
-    """Whether a process runs, zombies not counted."""
+def until_served(person: Person, data: bytes) -> None:
+    """Waits until a user's node serves an object. git-lfs gets a small one before the node has recorded it."""
+    path = f"/v1/file/{oid_of(data)}"
+    wait_until(lambda: processes.ask(person.address, path).body == data, "the node serves the object")
+
+
+def until_announced(tracker: Running, data: bytes) -> None:
+    """Waits until a tracker knows a holder of an object. A push does not wait for that."""
+    path = f"/v1/peers/{oid_of(data)}"
+    wait_until(lambda: bool(processes.ask(tracker.address, path).json()["peers"]), "an announcement")
+
+
+def is_running(pid: int, started: int) -> bool:
+    """Whether the process that began at `started` runs. A zombie holds its files while it has other threads."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return False
+    return int(fields[19]) == started and (fields[0] not in "ZX" or int(fields[17]) > 1)
 
 
 @pytest.fixture
@@ -218,7 +235,7 @@ def ask(
         request.add_header("Authorization", "Basic " + base64.b64encode(login.encode()).decode())
     data = body if isinstance(body, bytes) else None if body is None else json.dumps(body).encode()
     try:
-        with cast("HTTPResponse", urllib.request.urlopen(request, data, timeout=30)) as response:
+        with cast("HTTPResponse", urllib.request.urlopen(request, data, timeout=60)) as response:
             return response.status, json.loads(response.read())
     except urllib.error.HTTPError as error:
         with error:

@@ -16,6 +16,7 @@ from random import Random
 from typing import ClassVar, NamedTuple
 
 import pytest
+from nodes import until
 
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, OriginRefusedError, TemporaryError
 from megalfs.formats.ids import Oid
@@ -222,7 +223,7 @@ def test_requests_to_a_busy_server_wait_for_retry_after(url: str, status: int, *
 
     async def ask(client: LfsClient) -> None:
         first = asyncio.create_task(client.find(f"{url}/one", Oid.parse(OID), 1))
-        await asyncio.sleep(0.3)
+        await until(lambda: bool(client._requests._not_before))
         await asyncio.gather(first, client.find(f"{url}/two", Oid.parse(OID), 1))
 
     with_client(ask)

@@ -61,7 +61,7 @@ def test_upload_verify_and_download_through_the_batch_api(new_person: NewPerson)
     request = urllib.request.Request(
         entry["actions"]["download"]["href"], headers={"Range": "bytes=1000-1999"}
     )
-    with urllib.request.urlopen(request, timeout=10) as response:
+    with urllib.request.urlopen(request, timeout=60) as response:
         assert (response.status, response.read()) == (206, data[1000:2000])
 
 

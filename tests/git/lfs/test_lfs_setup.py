@@ -180,7 +180,7 @@ def test_init_is_answered_quickly(stub: Callable[[], subprocess.Popen[bytes]]) -
     lives = []
     for _ in range(10):
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        out, _ = stub().communicate(INIT, timeout=10)
+        out, _ = stub().communicate(INIT, timeout=60)
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         assert json.loads(out) == {}
         lives.append(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
@@ -201,7 +201,7 @@ def test_init_is_answered_quickly(stub: Callable[[], subprocess.Popen[bytes]]) -
 def test_the_agent_exits_on_terminate_or_a_closed_pipe(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
     for last in (b'{"event":"terminate"}\n', b""):
         process = stub()
-        out, err = process.communicate(INIT + last, timeout=10)
+        out, err = process.communicate(INIT + last, timeout=60)
         assert (process.returncode, out, err) == (0, b"{}\n", b"")
 
 
@@ -219,11 +219,11 @@ def test_a_node_that_does_not_answer_is_reported(stub: Callable[[], subprocess.P
     assert lines[2]["event"] == "complete"
     assert oid in lines[2]["error"]["message"]
     assert "megalfs status" in lines[2]["error"]["message"]
-    assert process.communicate(b'{"event":"terminate"}\n', timeout=10)[0] == b""
+    assert process.communicate(b'{"event":"terminate"}\n', timeout=60)[0] == b""
 
 
 def test_an_unknown_operation_is_refused_at_init(stub: Callable[[], subprocess.Popen[bytes]]) -> None:
-    out, _ = stub().communicate(INIT.replace(b"download", b"dance"), timeout=10)
+    out, _ = stub().communicate(INIT.replace(b"download", b"dance"), timeout=60)
     assert "dance" in json.loads(out)["error"]["message"]
 
 

@@ -88,7 +88,8 @@ def test_notes_written_offline_sync_after_reconnecting(lan: Lan) -> None:
     wait_until(
         lambda: statuses(carol) == ["merged", "merged"], "Carol's list says merged", timeout_s=WITHIN_S * 4
     )
-    assert ann.ok("git ls-remote origin 'refs/patches/*'", cwd=ann.home / "tiny").out == ""
+    listing = "git ls-remote origin 'refs/patches/*'"
+    wait_until(lambda: ann.ok(listing, cwd=ann.home / "tiny").out == "", "the merged patches have no refs")
 
 
 WRITE = """

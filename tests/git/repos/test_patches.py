@@ -6,7 +6,8 @@ import struct
 import time
 import zlib
 from base64 import b85encode, encodebytes
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from hashlib import sha1, sha256
 from pathlib import Path
 
@@ -30,8 +31,15 @@ from megalfs.store.repos import Repo
 
 
 @pytest.fixture
-def people(tmp_path: Path) -> Iterator[tuple[P2pNode, P2pNode]]:
-    ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
+def new(tmp_path: Path) -> Iterator[Callable[..., P2pNode]]:
+    """Creates users by name, and stops their nodes at the end."""
+    with ExitStack() as stack:
+        yield lambda name, **environ: stack.enter_context(closing(P2pNode(tmp_path / name, **environ)))
+
+
+@pytest.fixture
+def people(new: Callable[..., P2pNode]) -> tuple[P2pNode, P2pNode]:
+    ann, bob = new("ann"), new("bob")
     ann.share(ann.repository(bare=True), "--name", "tiny")
     ann.start()
     bob.start("--bootstrap-node", ann.bootstrap)
@@ -39,9 +47,7 @@ def people(tmp_path: Path) -> Iterator[tuple[P2pNode, P2pNode]]:
         # These commands run git, which needs its helper and an author.
         node.megalfs.environ = node.git_environ
         node.git("clone", "-q", ann.url(), "work")
-    yield ann, bob
-    ann.close()
-    bob.close()
+    return ann, bob
 
 
 def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
@@ -82,9 +88,9 @@ def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
     assert patch(bob) == ""
 
 
-def test_a_patch_on_a_trial_branch_stays_open(tmp_path: Path) -> None:
+def test_a_patch_on_a_trial_branch_stays_open(new: Callable[..., P2pNode]) -> None:
     """Ann shares her own work tree. A branch that she checks out does not become the default branch."""
-    ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
+    ann, bob = new("ann"), new("bob")
     work = ann.repository()
     ann.share(work)
     for node in (ann, bob):
@@ -112,13 +118,11 @@ def test_a_patch_on_a_trial_branch_stays_open(tmp_path: Path) -> None:
     ann.git("branch", "-q", "-m", "trunk", cwd=work)
     ann.megalfs.ok("repo", "sync")
     assert "refs/heads/trunk\tHEAD" in ann.git("ls-remote", "--symref", ann.url(), "HEAD", cwd=work).out
-    for node in (ann, bob):
-        node.close()
 
 
-def test_issues_reach_a_node_that_keeps_no_copy(tmp_path: Path) -> None:
+def test_issues_reach_a_node_that_keeps_no_copy(new: Callable[..., P2pNode]) -> None:
     """Notes and commits travel separately: Bob's node gets the issues, and only his git gets the commits."""
-    ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob", MEGALFS_SYNC_BYTES_MAX="0")
+    ann, bob = new("ann"), new("bob", MEGALFS_SYNC_BYTES_MAX="0")
     work = ann.repository()
     ann.share(work)
     ann.start()
@@ -127,8 +131,6 @@ def test_issues_reach_a_node_that_keeps_no_copy(tmp_path: Path) -> None:
     ann.megalfs.ok("issue", "new", "-m", "Over here", cwd=work)
     wait_until(lambda: "Over here" in bob.megalfs.ok("issue", cwd=bob.directory / "work").out, "Bob has it")
     assert bob.until("tiny", seq=1)["here"] is False
-    for node in (ann, bob):
-        node.close()
 
 
 def small_bundle(base: str, ref: str) -> tuple[str, bytes]:

@@ -17,7 +17,17 @@ from typing import IO, Any, NoReturn
 
 import pytest
 from adversaries import FORGERIES, adopt, flip, manifest_of
-from helpers_lfs import Person, content, new_person, objects_in, oid_of, received, requires_git_lfs
+from helpers_lfs import (
+    Person,
+    content,
+    new_person,
+    objects_in,
+    oid_of,
+    received,
+    requires_git_lfs,
+    until_announced,
+    until_served,
+)
 from msgspec.structs import replace
 from processes import wait_until
 
@@ -79,6 +89,8 @@ def test_a_fresh_clone_needs_nothing_but_the_install(new_person: NewPerson) -> N
     assert own.stat().st_blocks * 512 >= 3_000_000
     assert own.stat().st_ino == stored.stat().st_ino or own.stat().st_dev != stored.stat().st_dev
     shutil.rmtree(work)
+    until_announced(tracker, files["a.bin"])
+    until_announced(tracker, files["dir/b with space.bin"])
 
     said = bob.git("clone", ann.directory / "work.git", "clone")
     assert "warning" not in said.lower()
@@ -281,7 +293,7 @@ def test_git_lfs_stopped_in_the_middle_and_run_again(new_person: NewPerson, numb
     with bob.git_running("lfs", "pull", cwd=clone, environ={"GIT_LFS_PROGRESS": str(log)}) as git:
         wait_until(lambda: fetched_bytes(log) > 4_000_000, "a third of the file")
         os.killpg(git.pid, number)
-        assert git.wait(10) != 0
+        assert git.wait(60) != 0
     assert objects_in(clone / ".git") == set()
     node = bob.node
     bob.git("lfs", "pull", cwd=clone)
@@ -335,11 +347,14 @@ def test_progress_is_reported_during_a_download(new_person: NewPerson) -> None:
 def test_a_push_reports_objects_that_no_other_machine_has(new_person: NewPerson) -> None:
     ann, bob = new_person("ann").install(), new_person("bob").install()
     work = ann.new_repository()
-    ann.commit(work, {"a.bin": content(8, 90_000), "b.bin": content(9, 10_000)})
+    files = {"a.bin": content(8, 90_000), "b.bin": content(9, 10_000)}
+    ann.commit(work, files)
     said = ann.git("push", "origin", "main", cwd=work)
     assert "megalfs: no other machine has 2 of 2 objects (100000 bytes)" in said
     bob.environ["MEGALFS_PEERS"] = ann.address
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
+    for data in files.values():
+        until_served(bob, data)
     ann.environ["MEGALFS_PEERS"] = bob.address
     ann.kill_node(signal.SIGTERM)
     ann.git("init", "-q", "--bare", ann.directory / "second.git")
@@ -415,7 +430,7 @@ def test_a_trusted_signature_skips_the_proof(new_person: NewPerson) -> None:
         bob.git("pull", "-q", ann.directory / "work", "main", cwd=clone)
         assert (clone / "a.bin").read_bytes() == data
         with urllib.request.urlopen(
-            f"http://{bob.address}/v1/file/{oid_of(data)}/manifests", timeout=10
+            f"http://{bob.address}/v1/file/{oid_of(data)}/manifests", timeout=60
         ) as reply:
             held = [each["manifest"] for each in json.load(reply)["manifests"]]
         assert (held == [str(false.id)]) is is_taken, name

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from helpers_lfs import Person, content, new_person, oid_of, received, requires_git_lfs
-from processes import Running, free_port, wait_until
+from processes import Running, ask, free_port, wait_until
 
 __all__ = ["new_person"]
 
@@ -48,7 +48,7 @@ def test_from_behind_nat_only_missing_chunks_travel(new_person: NewPerson) -> No
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     assert (bob.directory / "clone/a.bin").read_bytes() == changed
     with urllib.request.urlopen(
-        f"http://{home.address}/v1/file/{oid_of(data)}/manifests", timeout=10
+        f"http://{home.address}/v1/file/{oid_of(data)}/manifests", timeout=60
     ) as reply:
         signed = json.load(reply)["manifests"][0]["signatures"]
     assert any(ann.ok("auth", "show", "-q").out.strip() in each for each in signed)
@@ -68,14 +68,15 @@ class Push:
 
 @contextmanager
 def cut_off(new_person: NewPerson) -> Iterator[Push]:
-    """Kills the home when it has a third of a file, while git runs on."""
+    """Kills the home when it has half of a file, while git runs on."""
     node, ann = new_person("node"), new_person("ann", MEGALFS_LIMIT_UP="2M", **BEHIND_NAT).install()
     listen = f"127.0.0.1:{free_port()}"
     home = node.serve("node", "start", listen=listen)
     work, data = with_home(ann, home), content(2, 12_000_000)
     ann.commit(work, {"a.bin": data})
     with ann.git_running("push", "origin", "main", cwd=work, environ={}) as git:
-        wait_until(lambda: received(node) > 4_000_000, "a third of the file")
+        # Not with a command, whose start can take as long as the rest of the push.
+        wait_until(lambda: ask(home.address, "/v1/status").json()["bytes_in"] > 6_000_000, "half of the file")
         home.kill()
         yield Push(node, listen, ann, work, data, git)
 

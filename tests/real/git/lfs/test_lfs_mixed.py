@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs
+from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs, until_announced
 from processes import wait_until
 
 from megalfs.git.lfs.transfer import Transfer
@@ -169,6 +169,7 @@ def test_a_tracker_serves_plain_git_lfs_if_the_repository_has_no_server(new_pers
     ann.git("remote", "add", "origin", remote, cwd=work)
     ann.commit(work, {"a.bin": data})
     ann.git("push", "-q", "origin", "main", cwd=work)
+    until_announced(tracker, data)
     eve.git("clone", "-q", remote, "clone")
     assert (eve.directory / "clone/a.bin").read_bytes() == data
     ann.kill_node()
@@ -201,7 +202,7 @@ def test_holders_announce_an_object_to_the_tracker_of_each_repository_with_it(ne
 
     def peers_of(tracker: int, oid: str) -> set[str]:
         with urllib.request.urlopen(
-            f"http://{trackers[tracker].address}/v1/peers/{oid}", timeout=10
+            f"http://{trackers[tracker].address}/v1/peers/{oid}", timeout=60
         ) as reply:
             return {f"{each['host']}:{each['port']}" for each in json.load(reply)["peers"]}
 

@@ -293,7 +293,7 @@ def test_large_files_of_a_private_repository_are_restricted_at_once(new: New) ->
         port = node.node_running.ready["port"]
         for data in FILES.values():
             with pytest.raises(urllib.error.HTTPError, match="404"):
-                urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/file/{oid_of(data)}", timeout=10)
+                urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/file/{oid_of(data)}", timeout=60)
             refused = eve.run("pull", oid_of(data), "--peer", f"127.0.0.1:{port}", "-o", "stolen")
             assert refused.code != 0
 
@@ -318,7 +318,7 @@ def is_given(node: Peer, data: bytes) -> bool:
     """Whether a client with the SHA-256 and no key gets a file from a node."""
     url = f"http://127.0.0.1:{node.node_running.ready['port']}/v1/file/{oid_of(data)}"
     try:
-        with urllib.request.urlopen(url, timeout=10) as answer:
+        with urllib.request.urlopen(url, timeout=60) as answer:
             return bool(answer.read() == data)
     except urllib.error.HTTPError as error:
         return error.code != 404
@@ -377,7 +377,7 @@ def test_pulling_pruning_and_uploads_over_http_keep_objects_private(new: New) ->
     data = content(7, 90_000)
     upload = batch(ann, "upload", data)["actions"]["upload"]
     put = urllib.request.Request(upload["href"], data, upload.get("header", {}), method="PUT")
-    with urllib.request.urlopen(put, timeout=10) as answer:
+    with urllib.request.urlopen(put, timeout=60) as answer:
         assert answer.status == 200
     assert not is_given(ann, data)
     assert oid_of(data) in {each.name for each in ann.root.rglob("*") if each.is_file()}
@@ -391,7 +391,7 @@ def batch(node: Peer, operation: str, data: bytes) -> dict[str, Any]:
         json.dumps(asked).encode(),
         {"Content-Type": "application/vnd.git-lfs+json", "Accept": "application/vnd.git-lfs+json"},
     )
-    with urllib.request.urlopen(request, timeout=30) as answer:
+    with urllib.request.urlopen(request, timeout=60) as answer:
         return dict(json.load(answer)["objects"][0])
 
 

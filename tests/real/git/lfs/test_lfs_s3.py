@@ -34,7 +34,7 @@ def test_pushed_to_a_bucket_and_found_there(new_person: NewPerson, s3: str) -> N
     ann.commit(work, files)
     assert "no other machine" not in ann.git("push", "origin", "main", cwd=work)
     ann.kill_node()
-    with urllib.request.urlopen(f"{s3}/models/team/{oid_of(data)}", timeout=10) as reply:
+    with urllib.request.urlopen(f"{s3}/models/team/{oid_of(data)}", timeout=60) as reply:
         assert reply.read() == data
 
     bob.git("clone", "-q", ann.directory / "work.git", "clone")

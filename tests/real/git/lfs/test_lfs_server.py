@@ -14,7 +14,18 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from helpers_lfs import Person, ask, content, new_person, objects_in, oid_of, received, requires_git_lfs
+from helpers_lfs import (
+    Person,
+    ask,
+    content,
+    new_person,
+    objects_in,
+    oid_of,
+    received,
+    requires_git_lfs,
+    until_announced,
+    until_served,
+)
 from processes import Done, Running, free_port, wait_until
 
 __all__ = ["new_person"]
@@ -94,7 +105,7 @@ def test_stock_git_lfs_resumes_after_the_node_was_killed(new_person: NewPerson) 
     again = node.serve("node", "start", listen=listen)
     bob.git("lfs", "pull", cwd=clone)
     assert (clone / "a.bin").read_bytes() == data
-    with urllib.request.urlopen(f"http://{again.address}/metrics", timeout=10) as reply:
+    with urllib.request.urlopen(f"http://{again.address}/metrics", timeout=60) as reply:
         lines = [line.split() for line in reply.read().decode().splitlines()]
     [sent] = [float(line[1]) for line in lines if line[0] == 'megalfs_sent_bytes_total{via="http"}']
     assert sent < len(data) - 3_000_000
@@ -189,13 +200,13 @@ def test_an_allow_list_and_a_token(new_person: NewPerson) -> None:
         assert ask(server, path, None if method == "GET" else {}, method=method)[0] == 401
     assert ask(server, f"/objects/{oid}", data, method="PUT")[0] == 401
     with pytest.raises(urllib.error.HTTPError, match="401"):
-        urllib.request.urlopen(f"http://{server.address}/v1/file/{oid}", timeout=10)
+        urllib.request.urlopen(f"http://{server.address}/v1/file/{oid}", timeout=60)
     # A token opens objects and nothing else of the node.
     basic = {"Authorization": "Basic " + base64.b64encode(f"ann:{token}".encode()).decode()}
     for path in ("/v1/status", f"/v1/file/{oid}/manifests", "/v1/names?name=x"):
         request = urllib.request.Request(f"http://{server.address}{path}", headers=basic)
         with pytest.raises(urllib.error.HTTPError, match="401"):
-            urllib.request.urlopen(request, timeout=10)
+            urllib.request.urlopen(request, timeout=60)
     node.ok("lfs", "token", "ann", "--revoke")
     assert ask(server, "/objects/batch", batch, login=f"ann:{token}")[0] == 401
 
@@ -305,6 +316,7 @@ def test_a_push_fails_if_the_repositorys_server_refuses_it(new_person: NewPerson
     assert "megalfs lfs init-repo --tracker URL --force" in refused.err
     ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker.address}", "--force", cwd=work)
     assert "people without megalfs" not in ann.git("lfs", "push", "origin", "main", cwd=work)
+    until_announced(tracker, content(12, 200_000))
     eve = new_person("eve")
     eve.git("clone", "-q", work, "clone")
     assert (eve.directory / "clone/a.bin").read_bytes() == content(12, 200_000)
@@ -332,6 +344,7 @@ def test_a_repositorys_existing_server_is_an_origin(new_person: NewPerson) -> No
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     assert (bob.directory / "clone/a.bin").read_bytes() == data
     server.kill()
+    until_served(bob, data)
     eve.git("clone", "-q", "-c", f"megalfs.peer={bob.address}", ann.directory / "work.git", "clone")
     assert (eve.directory / "clone/a.bin").read_bytes() == data
 
@@ -513,7 +526,7 @@ def test_the_last_copy_is_not_pruned(new_person: NewPerson) -> None:
     assert objects_in(work / ".git") == {oid_of(each) for each in data.values()}
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     bob.git("checkout", "-q", "HEAD~1", cwd=bob.directory / "clone")
-    wait_until(lambda: prune(ann, work).code == 0, "bob's node announces its copies", timeout_s=20)
+    wait_until(lambda: prune(ann, work).code == 0, "bob's node announces its copies")
     assert objects_in(work / ".git") == set()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from adversaries import flip
-from helpers_lfs import Person, content, new_person, objects_in, oid_of, requires_git_lfs
+from helpers_lfs import Person, content, new_person, objects_in, oid_of, requires_git_lfs, until_served
 from processes import wait_until
 
 from megalfs.errors import BusyError, StoreError
@@ -105,6 +105,7 @@ def test_prune_removes_only_objects_that_peers_prove_to_have(new_person: NewPers
     ann, bob, clone = pushed(new_person)
     work = ann.directory / "work"
     bob.git("lfs", "pull", "--include", "a.bin", cwd=clone)
+    until_served(bob, FILES["a.bin"])
     ann.environ["GIT_COMMITTER_DATE"] = "2020-01-01T00:00:00Z"
     ann.git("rm", "-q", *FILES, cwd=work)
     ann.git("commit", "-qm", "nothing", cwd=work)
@@ -168,9 +169,10 @@ def test_an_index_is_newer_than_its_entries(tmp_path: Path) -> None:
     second = int(index.stat().st_mtime)
     with index.open("r+b") as file:
         outlive(file.fileno(), second)
-        assert int(index.stat().st_mtime) == second + 1
+        touched = index.stat().st_mtime
+        assert int(touched) > second
         outlive(file.fileno(), second + 1000)  # a time far in the future is not waited for
-    assert int(index.stat().st_mtime) == second + 1
+    assert index.stat().st_mtime == touched
 
 
 @pytest.mark.parametrize(

@@ -218,4 +218,5 @@ def test_a_pause_a_rejected_text_and_a_revoked_token(front: SocialFront, ann: Ma
     wait_for_problem(ann, "stopped: https://server answers 401")
     assert add(ann, MASTODON, front.token).code == 0
     assert wait_for(lambda: front.statuses, "two") == ["new issue: one (Ann)", "new issue: two (Ann)"]
-    assert ann.ok("megalfs repo relay list --repo tiny").out == f"{MASTODON}\n"
+    listing = "megalfs repo relay list --repo tiny"
+    wait_until(lambda: ann.ok(listing).out == f"{MASTODON}\n", "the problem is gone")

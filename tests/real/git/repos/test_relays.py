@@ -23,6 +23,12 @@ def ann(tmp_path: Path) -> Iterator[P2pNode]:
     ann.close()
 
 
+@pytest.fixture
+def bob(tmp_path: Path) -> Iterator[P2pNode]:
+    with closing(P2pNode(tmp_path / "bob", GIT_SSL_NO_VERIFY="1")) as bob:
+        yield bob
+
+
 def test_issues_sync_with_a_third_party_relay(ann: P2pNode, relay: Relay) -> None:
     work = ann.repository()
     ann.share(work)
@@ -117,11 +123,10 @@ def test_patches_of_other_programs(ann: P2pNode, relay: Relay) -> None:
     assert ann.head(work) == tips[1]
 
 
-def test_a_patch_whose_commits_are_on_a_server(ann: P2pNode, relay: Relay, tmp_path: Path) -> None:
+def test_a_patch_whose_commits_are_on_a_server(ann: P2pNode, bob: P2pNode, relay: Relay) -> None:
     """Bob offers a commit that he pushed to a server. The location is only his claim; the commit is signed."""
     work = ann.repository()
     ann.share(work)
-    bob = P2pNode(tmp_path / "bob", GIT_SSL_NO_VERIFY="1")
     bob.git("clone", "-q", work, "theirs")
     tip = bob.commit(bob.directory / "theirs", "fix.txt", "one\n")
     bob.share(bob.directory / "theirs", "--name", "tiny")
@@ -145,4 +150,3 @@ def test_a_patch_whose_commits_are_on_a_server(ann: P2pNode, relay: Relay, tmp_p
         111, "", ["k", "tiny"], ["t", "fork"], ["a", "issue"], fork, ["c", tip[:7]], ["i", "In a fork"]
     )
     wait_until(lambda: "In a fork" in ann.megalfs.ok("issue", cwd=work).out, "Ann has it")
-    bob.close()
