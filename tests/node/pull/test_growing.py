@@ -73,6 +73,11 @@ def peers_of(pulling: Running) -> int:
     return max((int(str(each.get("peers", 0))) for each in pulling.records[-1:]), default=0)
 
 
+def told(pulling: Running, what: str) -> int:
+    """The highest value of a count in its progress so far."""
+    return max((int(str(each.get(what, 0))) for each in pulling.records), default=0)
+
+
 def check_done(pulls: list[Running], content: bytes) -> list[int]:
     """Checks that all pulls succeeded. Returns how much each read from the origin."""
     read = []
@@ -97,9 +102,6 @@ def test_another_node_takes_over_when_the_origin_reader_is_killed(stage: Stage) 
     with plain_origin({"/model": content}) as origin:
         pulls = begin(stage, origin, content, 3)
 
-        def told(pulling: Running, what: str) -> int:
-            return max((int(str(each.get(what, 0))) for each in pulling.records), default=0)
-
         wait_until(lambda: origin.sent > 0.4 * SIZE, "a good part was read")
         assert origin.limiter is not None
         origin.limiter.rate = RATE_FIRST  # bytes that only the reader has are fetched again
@@ -112,32 +114,48 @@ def test_another_node_takes_over_when_the_origin_reader_is_killed(stage: Stage) 
         assert origin.sent <= COPIES_MAX * len(content)
 
 
+# This program runs the `python -m megalfs` command in its arguments, as a node that lets another one read first.
+# An ordinary node reads the origin itself if its peers take 0.1 s to answer, or if their reader stalls for 2 s.
+PATIENT = """
+import functools, sys
+from megalfs.cli.main import entry
+from megalfs.node.pull import attempt
+def has_met_peers(self, now, has_met=attempt.Attempt._has_met_peers):
+    return has_met(self, now) and (self.manifest.round > 0 or self.driver.totals.bytes_fetched > 1 << 20)
+attempt.Attempt._has_met_peers = has_met_peers
+attempt.SwarmParams = functools.partial(attempt.SwarmParams, import_s=20.0)
+del sys.argv[:3]
+entry()
+"""
+
+
 def test_an_origin_reader_with_wrong_bytes_is_reported_and_replaced(stage: Stage) -> None:
     """No byte is proven before the end. The liar is then logged, and the other nodes read the origin again."""
     content = random.Random(3).randbytes(6 * MIB)
     wrong = bytearray(content)
     wrong[0] ^= 1
     with plain_origin({"/model": bytes(wrong)}) as false, plain_origin({"/model": content}) as true:
-        false.limiter, true.limiter = RateLimiter(MIB / 4), RateLimiter(MIB / 8)
+        false.limiter, true.limiter = RateLimiter(MIB / 4), RateLimiter(4 * MIB)
         tracker = f"http://{stage.node('tracker').serve('tracker').address}"
         link = f"megalfs:{oid_of(content)},name=model,size={len(content)}"
 
-        def pull(name: str, origin: Origin) -> Running:
+        def pull(name: str, origin: Origin, *more: str) -> Running:
             argv = [link, "--origin", origin.url("/model"), "--tracker", tracker, "-o", "got.bin", "--json"]
-            return stage.node(name).start("pull", *argv, "--listen", "127.0.0.1:0")
+            node = stage.node(name)
+            node.prefix = [sys.executable, "-c", PATIENT] if origin is true else []
+            return node.start("pull", *argv, *more, "--listen", "127.0.0.1:0")
 
-        liar = pull("liar", false)
+        liar = pull("liar", false, "--wait-peers", "1")
         wait_until(lambda: bool(false.sent), "the liar reads")
         honest = [pull(f"honest {number}", true) for number in range(2)]
 
         def have_come() -> bool:
             assert false.limiter is not None
             false.limiter.rate = (len(content) - false.sent) / 20  # no slower, or other nodes would help
-            return all(peers_of(each) >= 2 for each in honest)
+            return all(told(each, "bytes_fetched") > MIB for each in honest)
 
         wait_until(have_come, "the others join before the liar is done")
-        true.sent = 0  # as in `begin`: each node reads for itself until all have met
-        false.limiter.rate, true.limiter.rate = MIB, 4 * MIB
+        false.limiter.rate = MIB
         check_done(honest, content)
         assert any("were signed by did:key:" in each.err for each in honest)
         assert true.sent <= 2.1 * len(content)
