@@ -173,6 +173,7 @@ def test_an_https_client_without_a_request_times_out(monkeypatch: pytest.MonkeyP
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == b""
             writer.close()
+        monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", 60.0)  # this client must not time out
         reader, writer = await asyncio.open_connection(*house.address, ssl=context, server_hostname="")
         writer.write(REQUEST)
         assert await reader.readexactly(len(REQUEST)) == REQUEST

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from msgspec import Struct
 from processes import Megalfs, ask, free_port, wait_until
 from proxy import proxy
 from strangers import as_stranger, call
+from warm import pid_of
 
 import megalfs
 from megalfs.core.signing import SigningKey
@@ -117,8 +119,10 @@ def test_a_seeder_is_not_banned_for_an_impostors_errors(stage: Stage, model: Pat
         "-o", "got.bin", "--no-discover", "--json",
     )  # fmt: skip
     wait_until(lambda: any(record.get("bytes_fetched") for record in pulling.records), "some bytes")
+    os.kill(pid_of(seeder.process), signal.SIGSTOP)  # or the pull may end before the impostors reach it
     for number in range(2):
         as_stranger(break_the_protocol, key=SigningKey(bytes([number]) * 32), instance=instance)
+    os.kill(pid_of(seeder.process), signal.SIGCONT)
     done = pulling.wait()
     assert done.code == 0, done.err
     dropped = [line for line in done.err.splitlines() if "is dropped" in line]

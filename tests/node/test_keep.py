@@ -90,7 +90,8 @@ def test_a_node_killed_at_any_moment_resumes(new_node: Callable[[str], Megalfs])
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     wait_until(lambda: sent() > 0.5 * size, "half of the model has arrived")
     node.kill()
-    node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
+    # The node may die before `serve` would see it ready.
+    node = gpu.start("node", "start", "--addr", "127.0.0.1:0", "--listen", "127.0.0.1:0")
     assert node.wait().code == -signal.SIGKILL, "the hook of the first switch killed it"
     node = gpu.serve("node", "start", "--addr", "127.0.0.1:0")
     kept = gpu.root / "models" / "m"

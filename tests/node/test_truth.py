@@ -76,7 +76,7 @@ def test_a_version_is_unsure_while_no_source_answers(tmp_path: Path, monkeypatch
                     await until(lambda: states(gpu.keeping()) == {"m": "ready"})
                     assert (await get(gpu, "/readyz?name=m")).body.startswith(b"newest")
         async with running(tmp_path / "gpu", services=services, **subscriptions) as gpu:
-            await until(lambda: bool(gpu.keeping().kept[0].why), within_s=30)
+            await until(lambda: bool(gpu.keeping().kept[0].why))
             assert (await get(gpu, "/readyz?name=m")).body.startswith(b"unsure 20")
             status = (await get(gpu, "/v1/status")).json()
             assert status["asked"][0]["place"] == str(place(tracker))

@@ -196,7 +196,9 @@ def test_a_partial_holder_serves_what_it_has_verified(scene: Scene) -> None:
     chunks = scene.get(f"/v1/file/{scene.oid}/chunks").json()["chunks"]
     wait_until(lambda: any(int(str(r.get("bytes_verified", 0))) > 0 for r in pulling.records), "some pieces")
     address = listening_address(pulling)
-    bits = ask(address, f"/v1/file/{scene.oid}/have").body
+    have = f"/v1/file/{scene.oid}/have"
+    wait_until(lambda: any(ask(address, have).body), "a whole chunk")  # progress also counts parts of chunks
+    bits = ask(address, have).body
     held = [bool(bits[i // 8] >> (7 - i % 8) & 1) for i in range(len(chunks))]
     assert True in held
     assert False in held
@@ -346,7 +348,7 @@ def test_an_allow_list(scene: Scene) -> None:
         "--wait-peers",
         "1",
     ]
-    summary = friend.ok(*argv, "--json").records[-1]
+    summary = friend.ok(*argv, "--json", "--wait-peers", "60").records[-1]
     assert (friend.directory / "got.bin").read_bytes() == scene.content
     assert summary["rejected"] == {}
     stranger = scene.stage.node("stranger")

@@ -161,11 +161,11 @@ def test_a_node_answers_while_a_thousand_signatures_are_checked(tracker: Running
 
 
 def test_a_dead_resolver_does_not_block_other_clients(lan: Lan) -> None:
-    """Resolving `evil.example`, to see if it is local, takes ten seconds. Other clients are served meanwhile."""
+    """Resolving `evil.example`, to see if it is local, takes a minute. Other clients are served meanwhile."""
     ann = lan["ann"]
     etc = Path("/etc/netns") / ann.host.name
     (etc / "hosts").write_text("127.0.0.1 localhost\n")
-    (etc / "resolv.conf").write_text("nameserver 127.0.0.9\noptions timeout:5\n")
+    (etc / "resolv.conf").write_text("nameserver 127.0.0.9\noptions timeout:30\n")
     deaf = "s = socket.socket(2, 2); s.bind(('127.0.0.9', 53)); print('up', flush=True); time.sleep(99)"
     ann.start(f'python -c "import socket, time; {deaf}"', until="up")
     ann.start("megalfs tracker", until="tracker on")

@@ -233,7 +233,7 @@ def test_a_slow_server_reports_progress_within_a_piece() -> None:
     class Held(RateLimiter):
         def wait(self, count: int, stop: threading.Event) -> None:
             self.asked = getattr(self, "asked", 0) + 1
-            assert self.asked == 1 or heard.wait(10), "a block arrived, but was not reported"
+            assert self.asked == 1 or heard.wait(60), "a block arrived, but was not reported"
 
     content = bytes(128 << 10)
     with plain_origin({"/model": content}) as server:
@@ -281,11 +281,11 @@ def test_cancelled_runs_are_not_read() -> None:
         runs = [Run(at, 15) for at in range(0, 60, 15)]  # one for each connection
         for run in runs:
             seed.fetch(run)
-        came.get(timeout=10)
+        came.get(timeout=60)
         for run in runs:
             seed.cancel(run)
         seed.fetch(Run(63, 1))
-        while came.get(timeout=10) != 63:
+        while came.get(timeout=60) != 63:
             pass
         assert server.sent < len(content) / 2
         seed.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import subprocess
 import time
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from adversaries import (
     pull,
     pulled,
 )
-from processes import Megalfs, Running, wait_until
+from processes import Megalfs, Running, free_port, wait_until
 
 from megalfs.config import load
 from megalfs.core.sources import Sources
@@ -170,17 +169,10 @@ def test_the_last_source_is_lost(scene: Scene, loss: str, code: int) -> None:
     assert is_right(scene, node)
 
 
-def is_free(port: int) -> bool:
-    """Whether the port is free."""
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) != 0
-
-
 def test_a_lost_source_is_waited_for_longer_than_a_first_one(scene: Scene) -> None:
     """The only seeder restarts. That takes longer than a pull waits for a peer that it has never reached."""
     seeder = scene.stage.node("restarts")
-    # Below the ephemeral ports: a client that dials a closed port among them could be given that same port.
-    address = next(f"127.0.0.1:{port}" for port in range(20_000, 30_000) if is_free(port))
+    address = f"127.0.0.1:{free_port()}"
     first = seeder.serve("seed", scene.model, "--limit-up", "8M", listen=address)
     node = scene.stage.node("patient")
     request = PullOptions(
