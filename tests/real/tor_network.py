@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from machines import Machine
-from processes import wait_until
+from processes import Running, wait_until
 from real.parts import TOR, need
 
 SOCKS = "127.0.0.1:9050"
@@ -45,6 +47,16 @@ _ROLES = {
 _OFF = ("AuthDirVoteStableGuaranteeMinUptime", "AuthDirVoteStableGuaranteeMTBF", "VanguardsLiteEnabled")
 
 
+def _wait(check: Callable[[], bool], what: str, tors: list[Running]) -> None:
+    """A failure shows the end of these processes' logs."""
+    try:
+        wait_until(check, what, timeout_s=180)
+    except AssertionError as error:
+        for each in tors:
+            error.add_note(f"--- {each.out_path.name}\n{each.out[-3000:]}{each.err}")
+        raise
+
+
 def start_tor(machine: Machine) -> str:
     """Returns the onion name whose port 9000 leads to 127.0.0.1:9000."""
     tor, directory = f"{need(TOR)}/tor --defaults-torrc /dev/null", machine.home / "tor"
@@ -65,15 +77,20 @@ def start_tor(machine: Machine) -> str:
     configure("A" * 40)
     machine.ok(f"{tor} --list-fingerprint -f auth.rc", cwd=directory)
     configure((directory / "auth" / "fingerprint").read_text().split()[1])
-    relays = [machine.start(f"{tor} -f {name}.rc", cwd=directory) for name in _ROLES if name != "client"]
+    # A relay uploads its descriptor at its start, and does not repeat an upload that the authority missed.
+    relays = [machine.start(f"{tor} -f auth.rc", cwd=directory)]
+    _wait(lambda: ":7000 " in machine.ok("ss -Hltn").out, "the authority listens", relays)
+    relays += [
+        machine.start(f"{tor} -f {name}.rc", cwd=directory) for name in _ROLES if name.startswith("relay")
+    ]
     # A service that starts with too few relays uses up its attempts, and then pauses for minutes.
     consensus = directory / "auth" / "cached-microdesc-consensus"
-    wait_until(
+    _wait(
         lambda: consensus.exists() and consensus.read_text().count("\nr ") == len(relays),
         "the consensus has all relays",
-        timeout_s=180,
+        relays,
     )
     client = machine.start(f"{tor} -f client.rc", cwd=directory)
     stored = "descriptor: finished with status 200"
-    wait_until(lambda: client.out.count(stored) >= 6, "the onion service is published", timeout_s=180)
+    _wait(lambda: client.out.count(stored) >= 6, "the onion service is published", [relays[0], client])
     return (directory / "service" / "hostname").read_text().strip()
