@@ -11,6 +11,7 @@ import ssl
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import copy_context
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import ClassVar
@@ -148,10 +149,12 @@ def serving(certificate: tuple[Path, Path] | None = None, *, wants_client: bool 
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
     LoggingServer.asked, LoggingServer.wants_login = [], True
-    yield f"{'https' if certificate else 'http'}://127.0.0.1:{server.server_address[1]}"
-    server.shutdown()
-    thread.join()
-    server.server_close()
+    try:
+        yield f"{'https' if certificate else 'http'}://127.0.0.1:{server.server_address[1]}"
+    finally:
+        server.shutdown()
+        thread.join()
+        server.server_close()
 
 
 def asked_by_git_lfs(repository: Repository) -> dict[str, str]:
@@ -165,8 +168,9 @@ def asked_by_megalfs(repository: Repository) -> dict[str, str]:
     """The last request of a client that has what an agent would tell it."""
     LoggingServer.asked.clear()
     settings = WorkTree(repository.top, repository.top / ".git/lfs").settings
-    GIT_USER.set(GitUser(settings))
-    server = usual_server(settings, "origin", repository.top, is_push=False)
+    context = copy_context()  # later tests must not inherit this user's proxy and headers
+    context.run(GIT_USER.set, GitUser(settings))
+    server = context.run(usual_server, settings, "origin", repository.top, is_push=False)
 
     async def ask(place: str, operation: str) -> bytes:
         return json.dumps(log_in(place, operation, "origin")).encode()
@@ -180,7 +184,7 @@ def asked_by_megalfs(repository: Repository) -> dict[str, str]:
             await client.close()
 
     reach.name([server])
-    asyncio.run(use_client())
+    context.run(asyncio.run, use_client())
     return LoggingServer.asked[-1]
 
 
