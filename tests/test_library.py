@@ -21,6 +21,7 @@ import megalfs
 from megalfs import Snapshot
 from megalfs.core.signing import SigningKey
 from megalfs.errors import UsageError
+from megalfs.net.limiter import RateLimiter
 
 PAGE = REPOSITORY / "docs" / "library.md"
 SIZE = 3_000_000  # some ten chunks
@@ -106,7 +107,20 @@ class Enough(Exception):  # noqa: N818 - not an error
     """The caller has seen enough."""
 
 
-def test_cancelling_or_raising_stops_the_work_and_keeps_received_bytes(home: Path, link: str) -> None:
+def test_cancelling_or_raising_stops_the_work_and_keeps_received_bytes(
+    home: Path, link: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    debt_s, taken = RateLimiter.debt_s, list[int]()
+
+    def hold_the_end(limiter: RateLimiter, count: int) -> float:
+        """A limited pull does not finish before it is stopped."""
+        if limiter.rate is None:
+            return 0.0
+        taken.append(count)
+        return debt_s(limiter, count) if sum(taken) < SIZE else 60.0
+
+    monkeypatch.setattr(RateLimiter, "debt_s", hold_the_end)
+
     def stop(_: Snapshot) -> None:
         raise Enough
 
@@ -120,7 +134,7 @@ def test_cancelling_or_raising_stops_the_work_and_keeps_received_bytes(home: Pat
                 begun.set()
 
         task = asyncio.create_task(megalfs.pull_async(link, "x.bin", on_progress=begin, **slow))
-        await begun.wait()
+        await asyncio.wait_for(begun.wait(), 60)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

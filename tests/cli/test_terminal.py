@@ -82,10 +82,17 @@ def test_a_pull_shows_the_sources_that_it_asks(lan: Lan) -> None:
     model = give(ann, "model.bin", 6_000_000, beginning=os.urandom(6_000_000))
     seeding = ann.start("megalfs seed model.bin", until="megalfs pull")
     link = seeding.out.splitlines()[0]
-    screen = bob.tty(f"megalfs pull {'a' * 64} --peer bob --wait-peers 0.5", rows=0)
+
+    def look(flags: str, source: str) -> Screen:
+        """Interrupts a pull of an unknown file when it shows this source."""
+        pull = bob.terminal(f"megalfs pull {'a' * 64} --wait-peers 1m {flags}", rows=0)
+        wait_until(lambda: pull.process.poll() is not None or f" at {source}" in "".join(pull.lines), source)
+        return pull.interrupt()
+
+    screen = look("--peer bob", "bob:7427")
     assert re.search(rb"looking( for a+)? at bob:7427", screen.raw)  # no node listens there
     assert b"0%" not in screen.raw
-    screen = bob.tty(f"megalfs pull {'a' * 64} --wait-peers 2", rows=0)
+    screen = look("", "the LAN")
     assert re.search(rb"looking( for a+)? at the LAN", screen.raw)  # no node there has it
     screen = bob.tty(f"megalfs pull '{link}' --limit-down 3M", columns=120)
     assert b"/5.7 MiB " in screen.raw

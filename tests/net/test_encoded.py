@@ -8,6 +8,7 @@ import struct
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -77,8 +78,9 @@ def test_a_malformed_block_is_a_protocol_error(
         receiver.fill(memoryview(bytearray(9)))
 
 
-def test_limits_count_what_the_link_carries() -> None:
+def test_limits_count_what_the_link_carries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Encoding saved a third of one second's bytes."""
+    monkeypatch.setattr("megalfs.net.limiter.time", SimpleNamespace(monotonic=lambda: 0.0))
     limiter = RateLimiter(3e6)
     limiter.debt_s(3_000_000)
     limiter.give_back(1_000_000)

@@ -6,8 +6,10 @@ import asyncio
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 from aioquic.asyncio.client import connect
@@ -89,7 +91,13 @@ def test_the_wire_is_quic_version_1_and_streams_survive_a_new_address() -> None:
 
 def test_a_client_that_opens_no_stream_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """One datagram makes a server keep a connection; an attacker can send many."""
-    hosts = []
+    hosts, deadlines = [], []
+
+    def record_deadline(call_later: Any, delay_s: float, callback: Any, *args: Any, **more: Any) -> Any:
+        timer = call_later(delay_s, callback, *args, **more)
+        if delay_s == quic.FIRST_STREAM_S_MAX:
+            deadlines.append((timer, callback))
+        return timer
 
     async def answer(stream: Stream) -> None:
         hosts.append(stream.host)
@@ -101,13 +109,18 @@ def test_a_client_that_opens_no_stream_is_disconnected(monkeypatch: pytest.Monke
         place = listener.address
         link = await QuicPeer(BOB).dial(place, ALICE.public)
         speaking = await link.open("x")
-        monkeypatch.setattr(quic, "FIRST_STREAM_S_MAX", 0.1)
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(quic, "FIRST_STREAM_S_MAX", 3600.0)
+        monkeypatch.setattr(loop, "call_later", partial(record_deadline, loop.call_later))
         configuration = quic._configuration(is_client=True)
         configuration.verify_mode = ssl.CERT_NONE
         async with (
             connect(place.host, place.port, configuration=configuration) as silent,
-            asyncio.timeout(30),
+            asyncio.timeout(60),
         ):
+            ((deadline, expire),) = deadlines  # the time is up, and the handshake is complete by now
+            assert not deadline.cancelled()
+            expire()
             await silent.wait_closed()
         await speaking.send(b"still here")
         await link.close()

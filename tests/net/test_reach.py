@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from threading import Timer
+from types import SimpleNamespace
 
 import pytest
 from adversaries import plain_origin
@@ -57,9 +57,10 @@ def test_only_loopback_source_addresses_count_as_local() -> None:
     assert not any(map(is_loopback, others))
 
 
-def test_a_port_stays_marked_when_a_node_starts_while_another_ends() -> None:
+def test_a_port_stays_marked_when_a_node_starts_while_another_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     place = HostPort("127.0.0.1", free_port())
-    Timer(0.1, reach.listening(place.port)).start()
+    end_first = reach.listening(place.port)
+    monkeypatch.setattr(reach, "time", SimpleNamespace(sleep=lambda _: end_first()))  # while the second waits
     stop = reach.listening(place.port)
     reach.check_place(place, place.host)
     stop()
@@ -93,10 +94,9 @@ def test_links_and_trackers_cannot_make_us_dial_local_services(new_node: Callabl
         assert inner.called
 
 
-def test_a_name_that_resolves_to_loopback_is_rejected_at_dial_time() -> None:
-    from megalfs.errors import PolicyError
-    from megalfs.net import reach
-
+def test_a_name_that_resolves_to_loopback_is_rejected_at_dial_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    for table in ("_named", "_led"):  # an earlier test may have named the port that the kernel assigns now
+        monkeypatch.setattr(reach, table, set())
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(0)
         with pytest.raises(PolicyError, match="this machine"):
