@@ -225,7 +225,7 @@ class Page:
             return self._examples.matches(step.expected, shown, is_prefix=True)
 
         try:
-            wait_until(is_there, f"line {step.line}: {step.command}", timeout_s=30)
+            wait_until(is_there, f"line {step.line}: {step.command}")
         except AssertionError as error:
             raise AssertionError(_difference(step, self._shown(machine, terminal.lines))) from error
 

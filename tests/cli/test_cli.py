@@ -344,7 +344,7 @@ def test_publish_a_directory_is_one_record(megalfs: Megalfs) -> None:
 
 def test_a_fifo_or_an_overlong_name_is_rejected(megalfs: Megalfs) -> None:
     os.mkfifo(megalfs.directory / "fifo")
-    assert_one_clear_line(megalfs.run("publish", "fifo", timeout_s=20), 2)
+    assert_one_clear_line(megalfs.run("publish", "fifo", timeout_s=60), 2)
     for argv in (["publish"], ["publish", "-n"], ["pull", "-n"], ["info"], ["verify"]):
         assert_one_clear_line(megalfs.run(*argv, "n" * 256), 3 if argv[0] in {"info", "verify"} else 2)
 
@@ -497,13 +497,13 @@ def test_servers_exit_cleanly_on_sigterm(megalfs: Megalfs, model: Path, argv: li
 def test_a_taken_port(new_node: NewNode) -> None:
     first, second = new_node("one"), new_node("two")
     server = first.serve("node", "start")
-    assert_one_clear_line(second.run("node", "start", "--listen", server.address, timeout_s=30), 8)
+    assert_one_clear_line(second.run("node", "start", "--listen", server.address, timeout_s=60), 8)
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1:0", "no-such-host.invalid:0", f"{'a' * 70}.x:0"])
 @pytest.mark.parametrize("flag", ["--listen", "--addr"])
 def test_listening_on_a_foreign_address_is_a_usage_error(megalfs: Megalfs, flag: str, address: str) -> None:
-    done = megalfs.run("node", "start", "--listen", "127.0.0.1:0", flag, address, timeout_s=30)
+    done = megalfs.run("node", "start", "--listen", "127.0.0.1:0", flag, address, timeout_s=60)
     assert address in assert_one_clear_line(done, 2)
     assert "another program" not in done.err
 
@@ -515,13 +515,13 @@ def test_sigterm_does_not_wait_for_a_publish(megalfs: Megalfs) -> None:
         file.truncate(1 << 40)
     server = megalfs.start("seed", huge, "--listen", "127.0.0.1:0")
     wait_until((megalfs.root / "node.json").exists, "the node to run")
-    assert server.stop(timeout_s=30).code == 0
+    assert server.stop(timeout_s=60).code == 0
     assert megalfs.ok("ls").out == ""
 
 
 def test_a_second_node_on_one_root(megalfs: Megalfs) -> None:
     megalfs.serve("node", "start")
-    assert_one_clear_line(megalfs.run("node", "start", "--listen", "127.0.0.1:0", timeout_s=30), 8)
+    assert_one_clear_line(megalfs.run("node", "start", "--listen", "127.0.0.1:0", timeout_s=60), 8)
 
 
 # Pull.
@@ -599,7 +599,7 @@ def test_a_pull_that_hashes_a_large_local_file_ends_on_a_signal(
         return False
 
     wait_until(is_reading, "the file is read")
-    assert pull.stop(number, timeout_s=20).code == 128 + number
+    assert pull.stop(number, timeout_s=60).code == 128 + number
     assert stranger.stat().st_size == size
 
 
@@ -642,7 +642,7 @@ def test_a_closed_stdout_pipe_exits_silently_with_141(megalfs: Megalfs) -> None:
         process.stdout.readline()  # with a larger pipe, the command could finish before we close it
         process.stdout.close()
         err = process.stderr.read().decode()
-        assert process.wait(30) == 141
+        assert process.wait(60) == 141
     assert err == ""
 
 

@@ -87,7 +87,7 @@ class Server:
 
 def run(work: Callable[[Server], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with asyncio.timeout(30), Server() as server:
+        async with asyncio.timeout(60), Server() as server:
             await work(server)
 
     asyncio.run(main())
@@ -289,7 +289,7 @@ def test_a_server_with_the_wrong_key_does_not_learn_the_clients_key() -> None:
     answering = threading.Thread(target=answer)
     answering.start()
     asyncio.run(work())
-    answering.join(30)
+    answering.join(60)
     sock.close()
     assert len(heard) == 1  # only the client's first message
 

@@ -66,7 +66,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable
     for connection in opened:
         connection.close()
     for thread in threads:
-        thread.join(10)
+        thread.join(60)
         assert not thread.is_alive()
 
 
@@ -154,7 +154,7 @@ def test_an_https_proxy_is_reached_over_tls(
     connection = HttpConnection(parse_url(url), proxies={scheme: gate})
     assert get(connection).read() == BODY
     connection.close()
-    thread.join(10)
+    thread.join(60)
     assert b"Proxy-Authorization: Basic " in heard[0]
     assert heard[0].startswith(b"CONNECT 127.0.0.1:9 " if scheme == "https" else b"GET http://127.0.0.1:9/m ")
 

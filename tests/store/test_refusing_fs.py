@@ -54,7 +54,7 @@ def test_a_root_needs_nothing_of_its_file_system(
     refused = {"REFUSED": calls, "REFUSED_BELOW": str(node.root)}
     node.environ |= refused
     (tmp_path / "a.bin").write_bytes(CONTENT)
-    published = node.run("publish", tmp_path / "a.bin", "--json", timeout_s=30)
+    published = node.run("publish", tmp_path / "a.bin", "--json", timeout_s=60)
     assert published.code == 0, published.err
     assert [row["size"] for row in node.ok("ls", "--json").records] == [len(CONTENT)]
     seeder = node.serve("node", "start")

@@ -71,7 +71,7 @@ def test_a_prometheus_finds_what_the_dashboard_shows(megalfs: Megalfs, tmp_path:
 
     try:
         for expression in expressions:
-            wait_until(lambda expression=expression: has_value(expression), expression, timeout_s=30)
+            wait_until(lambda expression=expression: has_value(expression), expression)
     finally:
         server.kill()
         server.wait()

@@ -148,6 +148,7 @@ def test_an_instance_role_grants_access_to_the_bucket(megalfs: Megalfs, s3: str)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         endpoint = f"http://127.0.0.1:{server.server_port}"
         megalfs.environ |= {"AWS_ENDPOINT_URL": s3, "AWS_EC2_METADATA_SERVICE_ENDPOINT": endpoint}
+        megalfs.environ["AWS_METADATA_SERVICE_TIMEOUT"] = "60"  # by default it is asked once, for a second
         (megalfs.directory / "file").write_bytes(b"some bytes")
         megalfs.ok("publish", "file", "--to", URL)
         server.shutdown()
