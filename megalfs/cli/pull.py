@@ -41,9 +41,7 @@ def add_commands(commands: Commands) -> None:
         metavar="TARGET",
         help="a pointer file, a directory of them, a link, an oid, a published name, or hf://org/model; - reads stdin",
     )
-    dest = (
-        "a file, a directory for files, a tree's directory, or - for stdout (here; for hf:// the Hub's cache)"
-    )
+    dest = "a file, a directory, or - for stdout (default: this directory; for hf:// the Hub's cache)"
     parser.add_argument("-o", "--output", type=str, metavar="DEST", help=dest)
     _add_sources(parser)
     parser.add_argument(

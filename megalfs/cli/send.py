@@ -42,7 +42,7 @@ def add_commands(commands: Commands) -> None:
     text = f"how long to look for the sender ({WAIT_SENDER_S:.0f})"
     receive.add_argument("--wait-peers", type=seconds, default=WAIT_SENDER_S, metavar="SECONDS", help=text)
     for parser, limit in ((send, "--limit-up"), (receive, "--limit-down")):
-        add_many(parser, "--tracker", http_url, "URL", "a relay that both sides name; one network needs none")
+        add_many(parser, "--tracker", http_url, "URL", "a relay that both sides name; not needed on a LAN")
         parser.add_argument(limit, type=rate, metavar="RATE", help="bytes per second, such as 20M (any)")
         parser.add_argument(
             "--no-discover", action="store_true", help="do not use the local network's discovery"
