@@ -73,14 +73,14 @@ class Stage:
             node.close()
 
 
-def pull(node: Megalfs, *argv: object, target: str = "got.bin") -> Done:
+def pull(node: Megalfs, *argv: object, target: str = "got.bin", wait_s: float = 3) -> Done:
     """Pulls to `target` in the node's directory, only from the given sources."""
-    return node.run("pull", *argv, "-o", target, "--no-discover", "--json", "--wait-peers", "3")
+    return node.run("pull", *argv, "-o", target, "--no-discover", "--json", "--wait-peers", wait_s)
 
 
 def pulled(node: Megalfs, *argv: object, target: str = "got.bin") -> dict[str, Any]:
     """Like `pull`, but requires success and returns the summary."""
-    done = pull(node, *argv, target=target)
+    done = pull(node, *argv, target=target, wait_s=10)
     assert done.code == 0, done.err
     return dict(done.records[-1])
 

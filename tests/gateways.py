@@ -23,9 +23,12 @@ table ip home {{
 """
 
 _CAPTURE = """
-import socket
+import contextlib, signal, socket
 heard = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.ntohs(3))
-with open("capture", "wb", buffering=0) as file:
+with contextlib.suppress(PermissionError):
+    heard.setsockopt(socket.SOL_SOCKET, 33, 128 << 20)  # SO_RCVBUFFORCE: a busy machine loses no packet
+signal.signal(signal.SIGTERM, lambda *_: heard.setblocking(False))  # reads the rest, then ends
+with open("capture", "wb", buffering=0) as file, contextlib.suppress(BlockingIOError):
     print("listens", flush=True)
     while True:
         file.write(heard.recv(1 << 17))
@@ -81,5 +84,5 @@ def capture(machine: Machine) -> Iterator[list[bytes]]:
     (machine.home / "capture.py").write_text(_CAPTURE)
     running, heard = machine.start("python3 capture.py", until="listens"), list[bytes]()
     yield heard
-    running.kill()
+    running.stop()
     heard.append((machine.home / "capture").read_bytes())

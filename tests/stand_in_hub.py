@@ -315,9 +315,9 @@ class _Handler(BaseHTTPRequestHandler):
                     file, offset, file.content[offset : min(offset + BLOCK_BYTES, last + 1)]
                 )
                 self.owner.limiter.wait(len(block), pause)
-                self.wfile.write(block)
-                with self.owner.lock:
+                with self.owner.lock:  # first, or a client could have the bytes before they are counted
                     self.owner.bytes_sent += len(block)
+                self.wfile.write(block)
 
     def _flipped(self, file: StoredFile, offset: int, block: bytes) -> bytes:
         with self.owner.lock:

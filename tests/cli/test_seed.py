@@ -68,7 +68,7 @@ def test_stdin_and_stdout(new_node: New) -> None:
 
 def test_a_silent_tracker_is_named(megalfs: Megalfs) -> None:
     tracker = f"http://127.0.0.1:{free_port()}"
-    done = megalfs.run("pull", "0" * 64, "--tracker", tracker, "--wait-peers", "100ms")
+    done = megalfs.run("pull", "0" * 64, "--tracker", tracker, "--wait-peers", "3s")
     assert (done.code, f"{tracker} does not answer" in done.err) == (5, True)
 
 

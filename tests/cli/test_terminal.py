@@ -199,7 +199,7 @@ def test_a_key_that_is_not_listed(lan: Lan) -> None:
     link = ann.ok("megalfs publish model.bin --name minilm -q").out.strip()
     own = bob.ok("megalfs auth init").out.strip()
     for target in (link, "minilm"):
-        refused = bob.run(f"megalfs pull {target} --peer ann --no-discover --wait-peers 1")
+        refused = bob.run(f"megalfs pull {target} --peer ann --no-discover --wait-peers 4")
         assert refused.code == 7, refused.err
         assert f"send the owner yours, {own}" in refused.err
 

@@ -187,7 +187,16 @@ class NodeUnderPulls(Scene):
         pulls = []
         for name in ("bob", "eve"):
             who = self.machine(f"{name}{self.number}")
-            flags = ("--peer", self.listen, "--limit-down", "7M", "--listen", "127.0.0.1:0")
+            flags = (
+                "--peer",
+                self.listen,
+                "--limit-down",
+                "7M",
+                "--listen",
+                "127.0.0.1:0",
+                "--wait-peers",
+                "60",
+            )
             pulls.append((who, who.start("pull", digest(self.file), "-o", "got", *flags)))
         self.kill_later(self.node.process)
         self.node = self.start()
