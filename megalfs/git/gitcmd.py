@@ -2,8 +2,8 @@
 
 git reads settings from many places, and some settings name programs to run. So the environment has only the variables
 set below, and hooks come from our own directory. Settings are passed as GIT_CONFIG_* variables, because every user can
-read an argument list. git still reads a repository's own config, so megalfs opens only repositories that belong to this
-user.
+read an argument list. git still reads a repository's own config, so megalfs opens only repositories that this user owns
+or has shared.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def git_environment(
         "HOME": "/nonexistent",
         "LC_ALL": "C",
         "GIT_CONFIG_NOSYSTEM": "1",
-        "GIT_CONFIG_GLOBAL": os.devnull,
+        "GIT_CONFIG_GLOBAL": _global_config(directory),
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_NO_REPLACE_OBJECTS": "1",
         "GIT_GRAFT_FILE": "/nonexistent",  # grafts, like replacements, are only for the local user
@@ -72,6 +72,23 @@ def git_environment(
     for index, (name, value) in enumerate(pairs):
         environ |= {f"GIT_CONFIG_KEY_{index}": name, f"GIT_CONFIG_VALUE_{index}": value}
     return environ | dict(more or {})
+
+
+def _global_config(directory: Path | None) -> str:
+    """The path of git's global settings. They are empty, unless the repository belongs to another user."""
+    with suppress(OSError, AttributeError):  # only Linux has memfd_create
+        if directory is not None and directory.stat().st_uid != os.geteuid():
+            return f"/proc/{os.getpid()}/fd/{_safe_directory_file(directory)}"
+    return os.devnull
+
+
+@functools.cache
+def _safe_directory_file(directory: Path) -> int:
+    """A file in memory that stays open. Before 2.38, git reads `safe.directory` only from files."""
+    quoted = os.fsencode(directory).replace(b"\\", b"\\\\").replace(b'"', b'\\"').replace(b"\n", b"\\n")
+    fd = os.memfd_create("gitconfig")
+    os.write(fd, b'[safe]\n\tdirectory = "%b"\n' % quoted)
+    return fd
 
 
 def check_git() -> None:
