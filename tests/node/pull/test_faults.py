@@ -152,9 +152,9 @@ def test_disk_corruption_is_detected_by_the_seeder_or_the_leecher(scene: Scene) 
     leecher = scene.stage.node("leecher")
     summary = pulled(leecher, scene.oid, "--peer", bad.address, "--peer", scene.slow.address)
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
-    is_blamed = set(summary["rejected"]) == {bad.address}
-    wait_until(lambda: is_blamed or "is not served" in bad.err, "the seeder reports the damage")
-    assert is_blamed != ("is not served" in bad.err)
+    # Both can happen: the seeder sends a short chunk unread, and then hashes a long one for its proof.
+    assert set(summary["rejected"]) <= {bad.address}
+    wait_until(lambda: bool(summary["rejected"]) or "is not served" in bad.err, "the damage is reported")
 
 
 def test_a_peer_that_counts_in_chunks(scene: Scene) -> None:
