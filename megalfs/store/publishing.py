@@ -203,9 +203,9 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
 def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
     """Warnings about access rules that the publisher may not expect."""
     if audience.readers and not is_new:
-        yield f"only the readers of {audience.path} get it, as before; --reader all opens it to everybody"
+        yield f"only the readers of {audience.path} get it, as before; --reader all makes it public"
     elif not audience.readers and audience.is_closed(entry.oid):
-        yield f"{entry.path} was pulled as private, or is part of something private; --reader all opens it to everybody"
+        yield f"{entry.path} was pulled as private, or is part of something private; --reader all makes it public"
     for path in audience.still_open[:SHOWN_MAX]:
         yield f"{path} stays public, although it is in {entry.path} too"
 

@@ -23,14 +23,14 @@ def test_a_transfer_finds_files_from_the_directory_of_its_agent() -> None:
         "session": "",
         "text": "",
         "where": "",
-        "top": "/work",
+        "top": "/clone",
     }
     settings = Transfer.parse({**body, "git": git}).user.settings
-    assert settings.authorities(SERVER) == ("", "/work/cas")
-    assert settings.certificate(SERVER) == ("/work/me.pem", "/me.key")
-    assert settings.cookie_file(SERVER) == "/work/.git/cookies"
+    assert settings.authorities(SERVER) == ("", "/clone/cas")
+    assert settings.certificate(SERVER) == ("/clone/me.pem", "/me.key")
+    assert settings.cookie_file(SERVER) == "/clone/.git/cookies"
     settings = Transfer.parse({**body, "git": {"http.sslcainfo": ["ca.pem"]}}).user.settings
-    assert (settings.authorities(SERVER), settings.cookie_file(SERVER)) == (("/work/ca.pem", ""), "")
+    assert (settings.authorities(SERVER), settings.cookie_file(SERVER)) == (("/clone/ca.pem", ""), "")
 
 
 def test_a_pull_from_outside_finds_files_in_the_work_tree(
