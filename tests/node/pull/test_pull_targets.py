@@ -633,7 +633,8 @@ def test_holes_stay_holes(new_node: Callable[[str], Megalfs]) -> None:
             pulled(leecher, oid, *source)
             got = leecher.directory / "got.bin"
             assert got.read_bytes() == path.read_bytes()
-            assert got.stat().st_blocks * 512 < 2 * MIB
+            # The chunk at each end of the hole may have up to 1 MiB of zeros.
+            assert got.stat().st_blocks * 512 < 3 * MIB
 
 
 def test_two_targets_of_one_blob_are_fetched_once(new_node: Callable[[str], Megalfs]) -> None:
