@@ -29,7 +29,7 @@ def pulled(machine: Machine, link: str, *flags: str) -> dict[str, Any]:
 def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
     """Measured by the summary and on the link. Each version is the base of the next."""
     ann, bob = lan["ann"], lan["bob"]
-    before = make_model(ann.home / "v1.safetensors", 8, tensors=16, deviation=0.059)
+    before = make_model(ann.home / "v1.safetensors", 32, deviation=0.059)
     size = before.stat().st_size
     ann.start("megalfs node start", until="serving")
     pulled(bob, ann.ok(f"megalfs publish {before.name}").out.strip())
@@ -45,7 +45,7 @@ def test_a_fine_tune_crosses_a_link_as_its_difference(lan: Lan) -> None:
         assert done["bytes_wire"] < crossed < (share + 0.03) * size, (
             "the link counts headers and manifests too"
         )
-    assert re.search(r"sent 3[0-2]\.\d MiB in [5-9]\.\d MiB", ann.ok("megalfs status").out)
+    assert re.search(r"sent 12\d MiB in [23]\d\.\d MiB", ann.ok("megalfs status").out)
 
 
 @pytest.mark.parametrize("whose", ["ann", "bob"], ids=["the sender's", "the receiver's"])

@@ -19,26 +19,26 @@ MIB = 1 << 20
 def test_weights_cross_a_link_in_fewer_bytes(lan: Lan) -> None:
     """Measured on the link. The first machine also compresses for a second one. Noise travels uncompressed."""
     ann, bob, carol = lan["ann"], lan["bob"], lan["carol"]
-    model = make_model(ann.home / "model.safetensors", 12, tensors=32)
+    model = make_model(ann.home / "model.safetensors", 24)
     noise = ann.home / "noise.bin"
-    noise.write_bytes(np.random.default_rng(1).bytes(2 * MIB))
+    noise.write_bytes(np.random.default_rng(1).bytes(4 * MIB))
     size = model.stat().st_size
     ann.host.shape(400)
     links = " ".join(ann.ok("megalfs publish model.safetensors noise.bin").out.split())
     ann.start("megalfs node start", until="serving")
     before = ann.host.bytes_sent()
     done = json.loads(bob.ok(f"megalfs pull {links} --peer ann --json").out.splitlines()[-1])
-    crossed = ann.host.bytes_sent() - before - 2 * MIB
+    crossed = ann.host.bytes_sent() - before - 4 * MIB
     assert (bob.home / model.name).read_bytes() == model.read_bytes()
-    assert done["bytes_fetched"] == size + 2 * MIB
-    assert 0.6 * size < done["bytes_wire"] - 2 * MIB < 0.68 * size
-    assert done["bytes_wire"] - 2 * MIB < crossed < 0.74 * size, "the link counts headers and manifests too"
+    assert done["bytes_fetched"] == size + 4 * MIB
+    assert 0.6 * size < done["bytes_wire"] - 4 * MIB < 0.68 * size
+    assert done["bytes_wire"] - 4 * MIB < crossed < 0.74 * size, "the link counts headers and manifests too"
 
     bob.start("megalfs node start", until="serving")
     shown = carol.tty(f"megalfs pull {links} --peer bob --peer ann", columns=200)
-    assert re.search(
-        r"pulled 2 files, 1[0-4]\.\d MiB in .*, (9\.[5-9]|10\.[0-4]) MiB on the wire", shown.text
-    ), shown.text
+    assert re.search(r"pulled 2 files, 2\d\.\d MiB in .*, (19|20)\.\d MiB on the wire", shown.text), (
+        shown.text
+    )
     assert (carol.home / model.name).read_bytes() == model.read_bytes()
 
 
