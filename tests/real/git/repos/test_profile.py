@@ -18,9 +18,13 @@ def test_the_profile_is_shown_before_a_clone_that_needs_no_server(lan: Lan, dht:
     start_node(ann)
     published(ann)
     key = key_of(ann)
+    # libtorrent may add a read-only client to its routing table once the client has stored an item.
+    udp_ports = {line.split()[3].rpartition(":")[2] for line in ann.ok("ss -Huan").out.splitlines()}
+    dht_nodes = {f"{host}:6881" for host in dht.hosts}
+    dht_nodes |= {f"{ann.address}:{port}" for port in udp_ports - {"9000"}}
     with closing(Sniffer(bob, lan["sink"])) as sniffer:
         said = bob.ok(f"git clone --progress gittorrent://{key.sha1.hex()}/tiny").err
-        assert set(sniffer.take()) - {f"{host}:6881" for host in dht.hosts} == {f"{ann.address}:9000"}
+        assert set(sniffer.take()) - dht_nodes == {f"{ann.address}:9000"}
     profile = f"Ann <ann@example.org>, {key}: tiny is at {first[:7]}"
     assert said.index(profile) < said.index("Receiving objects")
     assert bob.ok("git -C tiny rev-parse HEAD").out.strip() == first
