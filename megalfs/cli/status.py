@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from megalfs.cli.ui import count_text, rate_text, share_text, size_text, time_text
-from megalfs.errors import NotFoundError, TemporaryError
+from megalfs.errors import ConfigError, NotFoundError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.node.local_node import ask_node, running_server
 
@@ -81,6 +81,8 @@ def _state(context: Context) -> Fields:
     except NotFoundError as error:
         with suppress(NotFoundError):  # without a root, ask the machine-wide node
             return {"running": True, **context.ask_node("/v1/status"), "pulls": []}
+        if not context.ui.is_json and (models := _models(context)):  # a user without a root can have them
+            return {"running": False, "models": models}
         raise error from None
     pulls = _pulls(root)
     try:
@@ -91,10 +93,19 @@ def _state(context: Context) -> Fields:
 
         with Store(root) as store:
             found = {"root": str(root.path), "blobs": store.count(), "holdings": count_holdings(store)}
-        return {"running": False, **found, "pulls": pulls}
+        return {"running": False, **found, "models": _models(context), "pulls": pulls}
     answer = ask_node(root, running, "/v1/status")
     local = [{"pid": each.owner.pid, "port": each.http_port} for each in root.read_trackers()]
     return {"running": True, "pid": running.owner.pid, **answer, "pulls": pulls, "local_trackers": local}
+
+
+def _models(context: Context) -> list[str]:
+    """The names of the models in this user's caches."""
+    from megalfs.store.hf_found import models_in
+
+    with suppress(ConfigError):  # `status` also works with faulty settings
+        return [model.name for model in models_in(context.hub_caches())]
+    return []
 
 
 def _pulls(root: Root) -> list[Fields]:
@@ -127,9 +138,13 @@ def _moved(state: Fields, name: str) -> str:
 
 def _lines(state: Fields) -> list[str]:
     pulls = [line for pull in _each(state, "pulls") for line in _pull_lines(pull)]
+    models = cast("list[str]", state.get("models"))
+    found = [f"models of the Hub: {', '.join(models)}"] if models else []
     if not state["running"]:
+        if "root" not in state:
+            return ["no node runs", *found]
         held = count_text(int(_number(state, "holdings")), "file or directory", "files and directories")
-        return [*pulls, f"no node runs; {held} in {state['root']}: megalfs ls"]
+        return [*pulls, f"no node runs; {held} in {state['root']}: megalfs ls", *found]
     word = "draining" if state["draining"] else "ready" if state["ready"] else "starting"
     owner = f"pid {state['pid']}" if "pid" in state else "another user's"
     lines = [
@@ -142,8 +157,7 @@ def _lines(state: Fields) -> list[str]:
     lines += [f"a tracker runs here on port {each['port']} (pid {each['pid']})" for each in trackers]
     if relays := cast("list[str]", state.get("relays")):
         lines.insert(1, f"waits at {' and '.join(relays)} for peers that cannot dial it")
-    if models := cast("list[str]", state.get("models")):
-        lines.append(f"models of the Hub: {', '.join(models)}")
+    lines += found
     lines += [f"fault: {each}" for each in cast("list[str]", state.get("troubles", []))]
     asked = cast("list[Fields]", state.get("asked", []))
     lines += [f"no answer from {each['place']}: {each['why']}" for each in asked if each["why"]]

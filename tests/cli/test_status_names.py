@@ -1,6 +1,14 @@
-"""`status` shows files in transfer under names that users know."""
+"""`status` shows models and files in transfer under names that users know."""
+
+from contextlib import closing
+from pathlib import Path
+
+from hub_nodes import fill_cache
+from processes import Megalfs
+from stand_in_hub import StandInHub
 
 from megalfs.cli.status import _names
+from megalfs.store.root import Root
 
 
 def test_a_blob_of_the_hubs_cache_is_named_after_its_model():
@@ -15,3 +23,12 @@ def test_a_blob_of_the_hubs_cache_is_named_after_its_model():
         "2": "one.bin",
         "3": "two.bin",
     }
+
+
+def test_cached_models_are_named_without_a_node(tmp_path: Path) -> None:
+    fill_cache(tmp_path / "hub", "acme/minilm", StandInHub().add("acme/minilm", {"model.safetensors": b"1"}))
+    with closing(Megalfs(tmp_path / "ann", environ={"HF_HOME": str(tmp_path)})) as ann:
+        assert ann.ok("status").out == "no node runs\nmodels of the Hub: hf://acme/minilm\n"
+        Root.open(ann.root, create=True)
+        assert ann.ok("status").out.endswith("megalfs ls\nmodels of the Hub: hf://acme/minilm\n")
+        assert ann.ok("status", "--json").records[0]["models"] == ["hf://acme/minilm"]
