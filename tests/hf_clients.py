@@ -12,7 +12,7 @@ from real import parts
 
 VERSIONS = list(parts.HUB_CLIENTS)
 TRANSFORMERS = "transformers"
-_PARTS = parts.HUB_CLIENTS | {TRANSFORMERS: parts.TRANSFORMERS}
+_PARTS = parts.HUB_CLIENTS | {TRANSFORMERS: parts.TRANSFORMERS, "0.20": parts.OLDEST_HUB_CLIENT}
 RUN_S_MAX = 120.0
 
 

@@ -91,6 +91,7 @@ HUB_CLIENTS = {
     "0.36": pip("huggingface-cli", "huggingface_hub==0.36.2", "hf_xet>=1.2"),
     "2.x without xet": pip("hf", "huggingface_hub>=2"),
 }
+OLDEST_HUB_CLIENT = pip("huggingface-cli", "huggingface_hub==0.20.3")
 TRANSFORMERS = pip("hf", "transformers>=5", "torch==2.13.0")
 
 

@@ -75,6 +75,21 @@ def test_models_that_clients_downloaded_are_found(tmp_path: Path, upstream: Stan
             each.close()
 
 
+def test_a_cache_of_an_old_client_is_used_and_stays_usable(tmp_path: Path, upstream: StandInHub) -> None:
+    client = hf_client(tmp_path / "ann", upstream.url, "0.20")
+    client.ok("hf", "download", "acme/minilm")
+    sent, state = upstream.bytes_sent, state_of(client.cache)
+    settings = {"MEGALFS_HUB_UPSTREAM": upstream.url, "HF_ENDPOINT": upstream.url}
+    with closing(Megalfs(client.home, environ=settings)) as ann:
+        assert "hf://acme/minilm" in ann.ok("ls").out
+        assert "100% reused" in ann.ok("pull", "hf://acme/minilm", "--no-discover").err
+        ann.ok("gc")
+    assert {path: each for path, each in state_of(client.cache).items() if path in state} == state
+    client.ok("hf", "download", "acme/minilm")
+    assert upstream.bytes_sent == sent
+    assert "acme/minilm" in client.ok("hf", "scan-cache")
+
+
 def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -> None:
     """One copy on the disk, and the mode of the user's file stays."""
     home, models = tmp_path / "ann", tmp_path / "models"
