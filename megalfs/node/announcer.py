@@ -315,6 +315,21 @@ class Announcer:
                     peers.append(HostPort.parse(str(HostPort(each.host, each.port))))
         return peers
 
+    async def may_ask(self, tracker: str, *, is_secret: bool) -> bool:
+        """Whether to ask a tracker about a blob. Only a tracker that may read a gated or private model hears of it.
+
+        Raises:
+            MegalfsError: the tracker did not answer, so its key is unknown.
+        """
+        if not is_secret:
+            return True
+        place = place_of(tracker)
+        try:
+            key = (await self._hub.connect(place.host, place.port)).key
+        except OwnNodeError:
+            return True
+        return self._hub.cluster.has(key) or key in self._settings.allow_keys
+
     async def _ask(
         self,
         tracker: str,

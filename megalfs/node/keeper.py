@@ -551,13 +551,13 @@ class Keeper:
                 beginning += 1
 
     def _fetch(self, version: Version) -> None:
-        directory = Path(version.directory)
-
+        directory, is_of_hub = Path(version.directory), version.name.startswith(HUB_NAMES)
         options = PullOptions(
             dest=Path(version.path),
             unedited=directory / ".versions",
             admit=partial(self._make_room, version),
             located=self._hub.located,
+            is_secret=is_of_hub and not self._node.may_read(None, Oid.parse(version.oid)),
         )
         pulls = PullSet(
             self._node, options, directory, uses_lan=self._settings.discover and not self._settings.sources

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _UNPUBLISHED = "unpublished"
 _PULLED = "pulled"
+_FOUND = "found"
 
 
 def spellings(path: Path) -> set[Path]:
@@ -74,25 +75,43 @@ def sweep_pulled(root: Root) -> None:
 
 
 def note_found(root: Root, path: Path) -> None:
-    """Notes that a file was there before megalfs."""
-    found = path.stat()
-    note = _note_of(root, path)
+    """Notes that a file was there before megalfs. The note also covers later files that its user puts at the path."""
     with suppress(MegalfsError, OSError):
-        note.parent.mkdir(mode=0o700, exist_ok=True)
-        write_atomic(note, f"{found.st_dev}:{found.st_ino}\n".encode())
+        (root.host / _FOUND).mkdir(mode=0o700, exist_ok=True)
+        write_atomic(_mark(root, _FOUND, Path(os.path.realpath(path))), b"\n")
+
+
+def note_writing(root: Root, path: Path) -> None:
+    """Call before megalfs writes a path, so that the new file does not count as found.
+
+    A found file stays found until it is replaced, so its note is narrowed to its inode. Any other note is removed,
+    because the new file may get the inode number of a deleted one.
+    """
+    for note in _notes_of(root, path):
+        with suppress(MegalfsError, OSError):
+            if _covers(note, path):
+                found = path.stat()
+                write_atomic(note, f"{found.st_dev}:{found.st_ino}\n".encode())
+            else:
+                note.unlink(missing_ok=True)
 
 
 def is_found(root: Root, path: Path) -> bool:
-    """Whether a file was there before megalfs, and is still the same."""
+    """Whether a file was there before megalfs, and megalfs has not replaced it."""
+    return any(_covers(note, path) for note in _notes_of(root, path))
+
+
+def _covers(note: Path, path: Path) -> bool:
     with suppress(OSError):
-        noted, found = _note_of(root, path).read_text("ascii"), path.stat()
-        return noted.partition(":")[2].strip() == str(found.st_ino)
+        return note.read_text("ascii").partition(":")[2].strip() in {"", str(path.stat().st_ino)}
     return False
 
 
-def _note_of(root: Root, path: Path) -> Path:
-    real = os.fsencode(os.path.realpath(path))
-    return root.host / "found" / hashlib.sha256(real).hexdigest()
+def _notes_of(root: Root, path: Path) -> list[Path]:
+    """The possible notes of a path. Its directory may have been moved and linked back since it was noted."""
+    if not os.path.lexists(root.host / _FOUND):
+        return []
+    return [_mark(root, _FOUND, each) for each in {path.absolute(), Path(os.path.realpath(path))}]
 
 
 def _mark(root: Root, kind: str, path: Path) -> Path:

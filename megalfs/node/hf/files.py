@@ -36,6 +36,7 @@ from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import sync
 from megalfs.store.hf_found import KEPT_SUFFIX, is_foreign, is_in_cache
 from megalfs.store.link_file import link_file
+from megalfs.store.path_marks import note_writing
 
 if TYPE_CHECKING:
     from megalfs.node.hf.upstream import Upstream
@@ -170,6 +171,8 @@ class HubFiles:
         with contextlib.suppress(MegalfsError, OSError):
             if self._cache.find(repo, wanted.commit.id, file) is None:
                 target = self._cache.make_blob(repo, file)
+                if not target.exists():
+                    note_writing(store.root, target)
                 with store.open(file.oid) as opened:
                     source = opened.path
                 try:
@@ -341,6 +344,7 @@ class HubFiles:
         target = await asyncio.to_thread(self._cache.make_blob, wanted.repo, file)
         if await asyncio.to_thread(is_foreign, node.store, target):
             raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable")
+        await asyncio.to_thread(note_writing, node.store.root, target)
         return PullRequest(
             oid=oid,
             target=target,
@@ -348,6 +352,7 @@ class HubFiles:
             size=file.size,
             sources=settings.sources,
             located=Located(origins={wanted.url: wanted.hub.headers}),
+            is_secret=wanted.commit.is_restricted,
             uses_lan=settings.discover,
             may_replace=lambda: True,  # megalfs wrote the file at the target, and it has failed its check
             syncs=False,  # see `_finish`

@@ -35,7 +35,7 @@ from megalfs.store.hf_found import is_in_cache, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
-from megalfs.store.path_marks import is_found, mark_pulled
+from megalfs.store.path_marks import is_found, mark_pulled, note_writing
 from megalfs.store.publish_tree import shard_notes
 from megalfs.store.stamp import ChangedError, Stamp
 from megalfs.store.target import check_target, held_target, in_the_way
@@ -50,6 +50,7 @@ log = logging.getLogger(__name__)
 # Enough to hide the round trips of small files. One large file saturates the machine by itself.
 PULLS_AT_ONCE = 4
 NAMES_RETRY_S = 1.0
+HASH_TRIES_MAX = 8  # simultaneous pulls may replace or link a cached file while it is hashed
 
 
 class PullSet:
@@ -386,6 +387,7 @@ class PullSet:
             wait_peers_s=options.wait_peers_s,
             wait_lost_s=options.wait_lost_s,
             is_shared=self._node.settings.share,
+            is_secret=wanted.is_secret or options.is_secret,
         )
         return self._latest
 
@@ -400,8 +402,13 @@ class PullSet:
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
-        if job.found is not None and self._lies_there(job, job.found):
-            return self._found_here(job, job.found.stat().st_size)
+        if job.found is not None and self._is_cached(job, job.found):
+            if job.found in {Path(os.path.realpath(place)) for place in (target, job.path)}:
+                return self._found_here(job, job.found.stat().st_size)
+        elif job.refusal is not None:
+            raise job.refusal
+        elif job.is_pointer and job.shown is not None and (job.found is not None or self._options.force):
+            drop_link(target)  # or cached bytes that other models use would be written over
         # A symlink that leads to the blob counts as one that megalfs made.
         is_link = self._node.settings.link == "sym" and target.is_symlink()
         if is_link and store.oid_at(target.resolve()) == oid:
@@ -415,6 +422,7 @@ class PullSet:
             return self._found_here(job, target.stat().st_size)
         if not (may_replace or job.is_pointer or self._options.force):
             raise in_the_way(target)
+        note_writing(store.root, target)
         try:
             return self._link_from_disk(job, group, stands=stands)
         except PolicyError:
@@ -489,15 +497,15 @@ class PullSet:
                     return True
         return False
 
-    def _lies_there(self, job: Job, found: Path) -> bool:
-        """Whether a file in a Hub client's cache is the wanted blob at the wanted path. The client still owns it."""
-        is_right = take_up_found(
-            self._node.store, found, job.wanted.oid, progress=self._stop.go_on, is_shared=True
-        )
-        if is_right:
-            return found in {Path(os.path.realpath(place)) for place in (job.target, job.path)}
-        if job.is_pointer:
-            drop_link(job.target)  # or bytes that other models use would be written over
+    def _is_cached(self, job: Job, found: Path) -> bool:
+        """Whether a file in a Hub client's cache is the wanted blob. The client still owns it."""
+        store, oid = self._node.store, job.wanted.oid
+        for _ in range(HASH_TRIES_MAX):
+            before = _stamp_of(found)
+            if take_up_found(store, found, oid, progress=self._stop.go_on, is_shared=True):
+                return True
+            if _stamp_of(found) == before:
+                break
         return False
 
     def _fit_mode(self, job: Job) -> None:
@@ -574,6 +582,12 @@ class PullSet:
                 *(note for pull in pulls for note in pull.notes),
             ],
         )
+
+
+def _stamp_of(path: Path) -> Stamp | None:
+    with suppress(OSError):
+        return Stamp.of(path.stat())
+    return None
 
 
 def _is_tree(job: Job) -> bool:

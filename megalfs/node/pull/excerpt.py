@@ -17,6 +17,7 @@ from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.partial import Partial
+from megalfs.store.path_marks import note_writing
 from megalfs.store.target import check_target, in_the_way
 
 if TYPE_CHECKING:
@@ -94,6 +95,7 @@ class ExcerptPull:
             return
         if check_target(target) and not (self._is_forced or store.may_replace(target)):
             raise in_the_way(target)
+        note_writing(store.root, target)
         name = Oid(hashlib.sha256(excerpt.header).digest())  # it names the original, and the tensors
         partial = Partial.create_or_resume(target, None, root=store.root, oid=name, size=excerpt.size)
         try:

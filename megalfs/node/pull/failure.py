@@ -45,6 +45,9 @@ def no_source(node: PeerNode, request: PullRequest, sources: BlobSources, *, saw
         silent = sources.silent_trackers.items()
         why = ": " + "; ".join(f"the tracker {url} does not answer: {reason}" for url, reason in silent)
         hint = "check the address, and that megalfs tracker runs there"
+    elif not answers and request.sources.trackers and request.is_secret:
+        why = ": the model may be gated or private, so foreign trackers are not asked"
+        hint = "give the tracker your cluster_secret, or name a machine with --peer HOST:PORT"
     elif not answers and request.sources.trackers:
         why = f": no machine has announced it to {', '.join(request.sources.trackers)}"
         hint = "the machine that serves it needs the same --tracker; or name it with --peer HOST:PORT"

@@ -32,7 +32,7 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.hf_found import is_foreign, is_local_download
 from megalfs.store.ingest import publish_many
-from megalfs.store.path_marks import is_found, note_found
+from megalfs.store.path_marks import is_found, note_found, note_writing
 from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:
@@ -184,25 +184,33 @@ class HfPull:
             text = f"'{shown}' of {self._target.repo.path} is not on this disk"
             error = NotFoundError(text, hint="HF_HUB_OFFLINE is set, so only this disk is used")
         elif not self._options.force and (place := self._in_the_way(file)) is not None:
-            text = f"{str(place)!r} differs from '{shown}' of {self._target.repo.path}, and megalfs did not write it"
-            error = PolicyError(text, hint="--force replaces it; in Python, force_download=True")
+            error = self._refusal(file, place)
         else:
             return self._job(file)
         job = Job(Wanted(oid=file.oid or Oid(bytes(32)), name=shown), Path(shown), is_pointer=False)
         job.error = error
         return job
 
+    def _refusal(self, file: HfFile, place: Path) -> PolicyError:
+        shown, repo = escape_for_terminal(file.path), self._target.repo.path
+        text = f"{str(place)!r} differs from '{shown}' of {repo}, and megalfs did not write it"
+        return PolicyError(text, hint="--force replaces it; in Python, force_download=True")
+
+    def _foreign_blob(self, file: HfFile) -> Path | None:
+        """A file's blob in the cache, if it has any bytes and megalfs did not write it."""
+        cache, repo = self._access.cache, self._target.repo
+        place = Path(os.path.realpath(cache.blob(repo, file)))
+        return place if cache.has_bytes(repo, file) and is_foreign(self._node.store, place) else None
+
     def _in_the_way(self, file: HfFile) -> Path | None:
         """A found file that the pull would overwrite: another version, or a small file that its user has edited."""
-        store, cache, repo = self._node.store, self._access.cache, self._target.repo
+        store = self._node.store
         if self._directory is not None:
             place = self._directory / file.path
             if not is_found(store.root, place):
                 return None
-        elif file.oid is None and cache.has_bytes(repo, file):
-            place = Path(os.path.realpath(cache.blob(repo, file)))
-            if not is_foreign(store, place):
-                return None
+        elif file.oid is None and (blob := self._foreign_blob(file)) is not None:
+            place = blob
         else:
             return None
         if file.oid is not None:  # a file that the index does not know is hashed by its job
@@ -221,6 +229,9 @@ class HfPull:
     def _job(self, file: HfFile) -> Job:
         assert self._listing is not None
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
+        # A large file is hashed by its job. The owner is checked first, since another pull may add the blob meanwhile.
+        is_guarded = file.oid is not None and self._directory is None and not self._options.force
+        theirs = self._foreign_blob(file) if is_guarded else None
         found = cache.find(repo, commit, file)
         if self._directory is None:
             shown = cache.snapshot(repo, commit) / file.path
@@ -241,7 +252,7 @@ class HfPull:
             was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
             job = small_job(
                 target,
-                lambda: self._read_small(file),
+                lambda: self._read_small(file, target),
                 file.has_content,
                 may_replace=lambda: (
                     self._directory is None or self._options.force or self._node.store.may_replace(target)
@@ -254,13 +265,19 @@ class HfPull:
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
         located = Located() if self._access.is_offline else Located(origins={url: self._access.hub.headers})
-        wanted = Wanted(oid=file.oid, name=Path(file.path).name, size=file.size, located=located)
-        return Job(wanted, target, is_pointer=self._directory is None, shown=shown, found=found)
+        name, is_secret = Path(file.path).name, self._listing.commit.is_restricted
+        wanted = Wanted(oid=file.oid, name=name, size=file.size, located=located, is_secret=is_secret)
+        refusal = None if theirs is None else self._refusal(file, theirs)
+        return Job(
+            wanted, target, is_pointer=self._directory is None, shown=shown, found=found, refusal=refusal
+        )
 
-    def _read_small(self, file: HfFile) -> bytes:
+    def _read_small(self, file: HfFile, target: Path) -> bytes:
+        """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
         wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
         content = self._others.read_small(wanted)
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
+        note_writing(self._node.store.root, target)
         return content

@@ -82,7 +82,9 @@ class HfWeights(Struct, frozen=True):
                 raise NotFoundError(
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"
                 )
-            finding = find_ranges(node, file.oid, file.size, origins, sources, neighbours)
+            finding = find_ranges(
+                node, file.oid, file.size, origins, sources, neighbours, is_secret=commit.is_restricted
+            )
             ranges = node.calls.from_thread(finding)
             return Shard(file, ranges, *_read_header(ranges, file.path))
 

@@ -53,6 +53,7 @@ class Job(Struct, eq=False):
     below: Directory | None = None  # that tree's directory
     shown: Path | None = None  # the path shown to the user, if it is not the target
     found: Path | None = None  # a local file that may be this blob
+    refusal: MegalfsError | None = None  # raised unless `found` is this blob: the target is the user's
     pull: FileFetcher | None = None
     final: Tally | None = None
     error: MegalfsError | None = None

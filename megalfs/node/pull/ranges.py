@@ -185,6 +185,8 @@ async def find_ranges(
     origins: Mapping[str, Mapping[str, str]],
     sources: Sources,
     peers: Sequence[HostPort],
+    *,
+    is_secret: bool,
 ) -> Ranges:
     """Finds the sources of a blob.
 
@@ -192,12 +194,13 @@ async def find_ranges(
         origins: the request headers for each URL.
         sources: the keys to trust, and the peers and trackers to ask.
         peers: more peers to ask. Being listed here does not make them trusted.
+        is_secret: the blob belongs to a gated or private model.
     """
     proxies, limiter = node.proxies, node.limits.down(Tier.ORIGIN)
     plain = [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
     held, manifest = await asyncio.to_thread(_open, node, oid), None
     if held is None:
-        found = await _trusted_manifest(node, oid, size, sources, peers)
+        found = await _trusted_manifest(node, oid, size, sources, peers, is_secret=is_secret)
         if found is not None:
             manifest, holders = found
             path = f"/v1/file/{oid}"
@@ -216,13 +219,14 @@ def _open(node: PeerNode, oid: Oid) -> OpenBlob | None:
 
 
 async def _trusted_manifest(
-    node: PeerNode, oid: Oid, size: int, sources: Sources, others: Sequence[HostPort]
+    node: PeerNode, oid: Oid, size: int, sources: Sources, others: Sequence[HostPort], *, is_secret: bool
 ) -> tuple[Manifest, list[HostPort]] | None:
     """A trusted manifest, and the peers that have the whole blob under it."""
     asked = {*sources.peers, *others}
     for tracker in sources.trackers:
         try:
-            asked.update(await node.announcer.ask(tracker, oid))
+            if await node.announcer.may_ask(tracker, is_secret=is_secret):
+                asked.update(await node.announcer.ask(tracker, oid))
         except MegalfsError as error:
             log.info("tracker %s: %s", tracker, error)
     answers = await asyncio.gather(*(_offers_of(node, peer, oid) for peer in asked))

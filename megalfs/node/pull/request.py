@@ -43,6 +43,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
         hf: the Hub that `hf://` means, and the cache of its clients.
         share: the parts to pull of the models that `hf://` names.
         admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
+        is_secret: all blobs belong to a gated or private model.
     """
 
     dest: Path | None = None
@@ -59,6 +60,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     admit: Callable[[Mapping[Oid, int]], Awaitable[None]] | None = None
     hf: HfAccess | None = None
     share: Share = field(default_factory=Share)
+    is_secret: bool = False
 
 
 class PulledFile(Struct, frozen=True):
@@ -94,6 +96,7 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     wait_peers_s: float = WAIT_PEERS_S
     wait_lost_s: float = WAIT_LOST_S
     is_shared: bool = True
+    is_secret: bool = False  # of a gated or private model, so foreign trackers are not asked
     uses_lan: bool = False
     wait_answered_s: float = float("inf")  # replaces `wait_peers_s` once all known sources have answered
     syncs: bool = True  # sync before the rename, if the `durable` setting is on

@@ -366,9 +366,9 @@ class SmallJobs:
         for start in range(0, len(jobs), SETTLED_AT_ONCE):
             local = LocalGroup(self._node.store, durable=self._node.settings.durable)
             wanted += await asyncio.to_thread(local.run, jobs[start : start + SETTLED_AT_ONCE], self._settle)
-        groups: dict[Sources, list[Job]] = {}
+        groups: dict[tuple[Sources, bool], list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
-            groups.setdefault(job.wanted.sources, []).append(job)
+            groups.setdefault((job.wanted.sources, job.wanted.is_secret), []).append(job)
         for group in groups.values():
             await self._pull(group)
         return [job for job in wanted if not job.is_settled]
@@ -376,7 +376,9 @@ class SmallJobs:
     async def _pull(self, jobs: Sequence[Job]) -> None:
         request = self._request_of(jobs[0])
         asked = [job.tree or job.wanted.oid for job in jobs]
-        peers = await find_peers(self._node, request.sources, asked, uses_lan=request.uses_lan)
+        peers = await find_peers(
+            self._node, request.sources, asked, uses_lan=request.uses_lan, is_secret=request.is_secret
+        )
         if not peers:
             return
         wanted: dict[Oid, list[BulkTarget]] = {}
@@ -401,7 +403,7 @@ class SmallJobs:
 
 
 async def find_peers(
-    node: PeerNode, sources: Sources, asked: Iterable[Oid], *, uses_lan: bool
+    node: PeerNode, sources: Sources, asked: Iterable[Oid], *, uses_lan: bool, is_secret: bool = False
 ) -> list[HostPort]:
     """The peers that may have small blobs: named peers, LAN neighbours, and those that trackers list.
 
@@ -414,7 +416,8 @@ async def find_peers(
     for tracker in sources.trackers:
         for oid in oids[:: max(1, len(oids) // ORACLES)]:
             try:
-                peers |= dict.fromkeys(await node.announcer.ask(tracker, oid))
+                if await node.announcer.may_ask(tracker, is_secret=is_secret):
+                    peers |= dict.fromkeys(await node.announcer.ask(tracker, oid))
             except MegalfsError as error:
                 log.info("tracker %s: %s", tracker, error)
     return list(peers)

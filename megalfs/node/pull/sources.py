@@ -137,11 +137,12 @@ class BlobSources:
             self._changed()
 
     async def _ask_trackers(self) -> None:
-        pause_s = TRACKER_INTERVAL_S_MIN
+        announcer, pause_s = self._node.announcer, TRACKER_INTERVAL_S_MIN
         while True:
             for tracker in self._request.sources.trackers:
                 try:
-                    self.offers.add(await self._node.announcer.ask(tracker, self._request.oid))
+                    if await announcer.may_ask(tracker, is_secret=self._request.is_secret):
+                        self.offers.add(await announcer.ask(tracker, self._request.oid))
                     self.silent_trackers.pop(tracker, None)
                 except MegalfsError as error:
                     if tracker in self.silent_trackers:

@@ -55,6 +55,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
     target: Path | None = None
     sources: Sources = field(default_factory=Sources)
     located: Located | None = None
+    is_secret: bool = False  # of a gated or private model
     note: str | None = None
 
 

@@ -20,10 +20,13 @@ from megalfs.formats.ids import Oid
 from megalfs.node.announcer import Announcer
 from megalfs.node.api import run_pull
 from megalfs.node.hf import files, others
+from megalfs.node.pull import command
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.store.blobs import Store
+from megalfs.store.hf_found import take_up_found
 from megalfs.store.holdings import remove
+from megalfs.store.path_marks import is_found
 from megalfs.store.root import Root
 
 WEIGHTS, CONFIG = Random(7).randbytes(100_000), b'{"layers": 4}'
@@ -122,6 +125,79 @@ def test_a_pull_replaces_an_edited_small_file_only_by_force(
     assert (snapshot / "config.json").read_bytes() == b"edited"
     pull(tmp_path, hub, force=True)
     assert (snapshot / "config.json").read_bytes() == CONFIG
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("edited", [WEIGHTS[::-1], b"shorter"], ids=["same size", "shorter"])
+def test_a_pull_replaces_an_edited_large_file_only_by_force(
+    tmp_path: Path, hub: StandInHub, edited: bytes, *, is_shared: bool
+) -> None:
+    repository = hub.add("acme/minilm", FILES)
+    weights = (
+        fill_cache(tmp_path / "hub", "acme/minilm", repository, is_shared=is_shared) / "model.safetensors"
+    )
+    weights.chmod(0o644)
+    weights.write_bytes(edited)
+    with pytest.raises(PartialError, match=r"model\.safetensors.*did not write it"):
+        pull(tmp_path, hub)
+    assert (weights.read_bytes(), hub.bytes_sent) == (edited, 0)
+    pull(tmp_path, hub, force=True)
+    assert weights.read_bytes() == WEIGHTS
+    weights.chmod(0o644)
+    weights.write_bytes(edited)  # megalfs wrote this one, so a pull repairs it
+    pull(tmp_path, hub)
+    assert weights.read_bytes() == WEIGHTS
+
+
+def test_a_pull_replaces_an_empty_large_file(tmp_path: Path, hub: StandInHub, snapshot: Path) -> None:
+    (snapshot / "model.safetensors").write_bytes(b"")
+    pull(tmp_path, hub)
+    assert (snapshot / "model.safetensors").read_bytes() == WEIGHTS
+
+
+@pytest.mark.usefixtures("snapshot")
+def test_a_file_that_is_replaced_while_it_is_hashed_is_hashed_again(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replaced_meanwhile(_store: Store, path: Path, *_: object, **__: object) -> bool:
+        monkeypatch.setattr(command, "take_up_found", take_up_found)
+        (tmp_path / "new").write_bytes(WEIGHTS)
+        (tmp_path / "new").replace(path)
+        return False
+
+    monkeypatch.setattr(command, "take_up_found", replaced_meanwhile)
+    assert pull(tmp_path, hub).tally.bytes_fetched == 0
+
+
+@pytest.mark.parametrize("how", ["downloaded again", "moved and linked back"])
+def test_a_found_file_stays_the_users_with_another_inode_or_place(
+    tmp_path: Path, hub: StandInHub, snapshot: Path, how: str
+) -> None:
+    pull(tmp_path, hub)
+    blob = (snapshot / "model.safetensors").resolve()
+    if how == "downloaded again":
+        (tmp_path / "new").write_bytes(WEIGHTS)
+        (tmp_path / "new").replace(blob)
+    else:
+        (tmp_path / "hub").rename(tmp_path / "disk")
+        (tmp_path / "hub").symlink_to(tmp_path / "disk")
+    with Store(Root.open(tmp_path / "root", create=False)) as store:
+        assert store.recheck(oid_of(WEIGHTS))
+        with pytest.raises(PolicyError, match="before megalfs"):
+            remove(store, oid_of(WEIGHTS), is_forced=True)
+    assert blob.read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_pulled_file_is_not_taken_for_a_deleted_one_with_its_inode(
+    tmp_path: Path, hub: StandInHub, snapshot: Path, name: str
+) -> None:
+    pull(tmp_path, hub)
+    blob = (snapshot / name).resolve()
+    blob.rename(tmp_path / "deleted")
+    pull(tmp_path, hub)
+    (tmp_path / "deleted").replace(blob)  # as if the file system had reused the inode
+    assert not is_found(Root.open(tmp_path / "root", create=False), blob)
 
 
 def test_rm_refuses_a_small_found_file(tmp_path: Path, hub: StandInHub, snapshot: Path) -> None:

@@ -83,7 +83,9 @@ def test_an_intact_cached_file_is_not_downloaded_again(tmp_path: Path, hub: Stan
     assert hub.bytes_sent < 1000
     (blobs / weights.etag).unlink()
     (blobs / weights.etag).write_bytes(bytes(len(WEIGHTS)))
-    machine.ok("pull", "hf://acme/minilm", "--no-discover")
+    refused = machine.run("pull", "hf://acme/minilm/model.safetensors", "--no-discover")
+    assert (refused.code, "--force" in refused.err) == (10, True), refused.err
+    machine.ok("pull", "hf://acme/minilm", "--no-discover", "--force")
     assert (blobs / weights.etag).read_bytes() == WEIGHTS
 
 
@@ -226,7 +228,7 @@ def test_a_damaged_file_that_models_share_is_not_written_to(tmp_path: Path, hub:
     access = HfAccess.of(
         {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "HOME": str(tmp_path)}, None, proxies={}
     )
-    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access))
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access, force=True))
     assert (snapshot / "model.safetensors").read_bytes() == WEIGHTS
     assert payload.read_bytes() == bytes(len(WEIGHTS))
 
