@@ -1,6 +1,7 @@
 """A DHT of libtorrent nodes, one at each address in argv. Run it in a namespace without a way out.
 
-It reads commands on stdin and answers each with one line: `stop ADDRESS`, and `get KEY` (hex) for a mutable item.
+It reads commands on stdin and answers each with one line: `stop ADDRESS`, and `get KEY SEQ` for a mutable item.
+KEY is hex, and SEQ is the lowest sequence number to accept.
 """
 
 import json
@@ -20,14 +21,15 @@ SETTINGS = {
 }  # fmt: skip
 
 
-def item(session, key):
+def item(session, key, seq):
+    """Skips older items: a lookup waits 15 s for a silent node, so an earlier one may report its result now."""
     session.pop_alerts()
     session.dht_get_mutable_item(key, b"")
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         threading.Event().wait(0.05)
         for alert in session.pop_alerts():
-            if isinstance(alert, lt.dht_mutable_item_alert) and alert.seq:
+            if isinstance(alert, lt.dht_mutable_item_alert) and alert.seq >= seq:
                 value = alert.item
                 return {
                     "seq": alert.seq,
@@ -44,13 +46,13 @@ def main():
                 session.add_dht_node((host, PORT))
         threading.Event().wait(1)
     print("true", flush=True)
-    for word, subject in map(str.split, sys.stdin):
+    for word, subject, *more in map(str.split, sys.stdin):
         if word == "stop":
             session = sessions.pop(subject)
             session.apply_settings({"enable_dht": False})
             answer = not session.is_dht_running()
         else:
-            answer = item(next(reversed(sessions.values())), bytes.fromhex(subject))
+            answer = item(next(reversed(sessions.values())), bytes.fromhex(subject), int(more[0]))
         print(json.dumps(answer), flush=True)
 
 

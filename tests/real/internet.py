@@ -50,9 +50,10 @@ class RealDht:
         self.process.stdin.write(f"{line}\n")
         return json.loads(self.process.stdout.readline())
 
-    def card(self, key: NodeKey) -> tuple[int, dict[str, Any]]:
-        """Sequence number and content of a card, as libtorrent reads them."""
-        found = self.ask(f"get {key.raw.hex()}")
+    def card(self, key: NodeKey, seq: int = 1) -> tuple[int, dict[str, Any]]:
+        """Sequence number and content of a card, as libtorrent reads them. Cards before `seq` are skipped."""
+        found = self.ask(f"get {key.raw.hex()} {seq}")
+        assert found, f"libtorrent finds no card {seq}"
         return found["seq"], json.loads(found["value"])
 
 

@@ -60,7 +60,7 @@ def test_items_and_announcements(lan: Lan, dht: RealDht) -> None:
             return set((await client.get(card.target)).items)
 
     run_on(lan["ann"], write())
-    assert dht.ask(f"get {card.key.hex()}") == {"seq": 5, "value": "x" * 996}
+    assert dht.ask(f"get {card.key.hex()} 1") == {"seq": 5, "value": "x" * 996}
     assert run_on(lan["carol"], read(run_on(lan["bob"], read_and_store_again()))) == {card}
 
 
@@ -129,7 +129,7 @@ def test_a_push_updates_the_card_and_nothing_private_is_published(lan: Lan, dht:
 
         def wait_for_card(seq: int, repos: object) -> None:
             wait_until(lambda: f"card {seq} is" in node.err, f"card {seq}")
-            number, card = dht.card(key)
+            number, card = dht.card(key, seq)
             assert (number, card["repos"]) == (seq, repos)
 
         wait_for_card(2, {"tiny": {"main": push()}})
@@ -137,7 +137,7 @@ def test_a_push_updates_the_card_and_nothing_private_is_published(lan: Lan, dht:
         third = push()
         node.kill()
         ann.ok("ip rule del to 10.77.0.0/16 prohibit")
-        assert dht.card(key)[0] == 2
+        assert dht.card(key, 2)[0] == 2
         node = start_node(ann)
         wait_for_card(3, {"tiny": {"main": third}})
 
