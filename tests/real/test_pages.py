@@ -12,8 +12,9 @@ __all__ = ["dht", "lan"]
 
 def test_dht_page(lan: Lan, dht: RealDht) -> None:
     page, server = REPOSITORY / "docs" / "dht.md", GitServer(lan)
+    environ = server.environ | {"GIT_PROGRESS_DELAY": "600"}  # git adds a line for a checkout that is slow
     for name in ("alice", "bob", "carol"):
-        settings = user(lan[name], **server.environ).home / ".config" / "megalfs" / "config.toml"
+        settings = user(lan[name], **environ).home / ".config" / "megalfs" / "config.toml"
         settings.parent.mkdir(parents=True)
         settings.write_text(page.read_text().partition("```toml")[2].partition("```")[0])
     test_transcripts.test_transcript(page, lan)

@@ -30,4 +30,13 @@ def test_the_relay_carries_everything_and_reads_nothing(lan: Lan) -> None:
     assert len(heard[0]) > 1_000_000
     for secret in ("dear diary", "holiday", command.split()[2]):
         assert secret.encode() not in heard[0]
-    assert bob.run(f"{command} --wait-peers 3 -o again").code == 3
+    codes = []
+
+    def tracker_answers() -> bool:
+        """On a busy machine the short wait can end before the tracker's first answer."""
+        done = bob.run(f"{command} --wait-peers 3 -o again")
+        codes.append(done.code)
+        return "does not answer" not in done.err
+
+    wait_until(tracker_answers, "the tracker answers")
+    assert codes[-1] == 3

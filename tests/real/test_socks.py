@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from gateways import capture
 from machines import CONFIGURATION, Lan, Machine, lan
-from processes import REPOSITORY, wait_until
+from processes import REPOSITORY, Done, wait_until
 from real.internet import FORGE, GitServer, key_of, repository, run_on, start_node, start_socks, user
 from real.parts import TORSOCKS, need
 from real.tor_network import SOCKS, start_tor
@@ -60,7 +60,9 @@ class Sniffer:
             while True:
                 packet, (_, kind, direction, *_) = self._socket.recvfrom(64)
                 if direction == socket.PACKET_OUTGOING and kind == 0x0800:
-                    port = int.from_bytes(packet[22:24], "big")
+                    # "Port unreachable" answers a late datagram. It counts for the source port that it quotes.
+                    at = 48 if packet[9] == socket.IPPROTO_ICMP and packet[20:22] == b"\3\3" else 22
+                    port = int.from_bytes(packet[at : at + 2], "big")
                     counts[f"{socket.inet_ntoa(packet[16:20])}:{port}"] += 1
                 elif direction == socket.PACKET_OUTGOING and kind == 0x86DD and packet[6] not in {0, 58}:
                     counts["IPv6"] += 1
@@ -153,10 +155,22 @@ def test_every_packet_goes_to_the_server(lan: Lan, git_lfs: Path, has_socks: boo
             node.stop()
             lan["proxy"].started[0].kill()
             for source in ("--peer ann:7427", "--origin http://web:8000/file"):
-                done = bob.run(f"megalfs pull {'1' * 64} {source} --wait-peers 1s")
+                done = pull_until_refused(bob, source)
                 assert (done.code, server in done.err) == (5, True), done.err
             assert f"the SOCKS server {server} does not answer" in bob.run(f"git clone '{url}' again").err
             assert set(sniffer.take()) == {server}
+
+
+def pull_until_refused(bob: Machine, source: str) -> Done:
+    """A pull whose wait ends before its first dial does has no reason to report, so it is typed again."""
+    line, runs = f"megalfs pull {'1' * 64} {source} --wait-peers 1s", list[Done]()
+
+    def has_reason() -> bool:
+        runs.append(bob.run(line))
+        return runs[-1].err.strip() != f"megalfs: no peer for {'1' * 64}"
+
+    wait_until(has_reason, line)
+    return runs[-1]
 
 
 def refuses_the_rest(bob: Machine, url: str) -> None:

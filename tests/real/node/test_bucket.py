@@ -47,6 +47,8 @@ def test_a_cluster_starts_from_a_bucket(new_node: Callable[[str], Megalfs], s3: 
     assert "had all of it" in store.ok("publish", "m", "--name", "m", "--to", URL).err
     tracker = head.serve("tracker")
     nodes = []
+    for gpu in gpus[1:]:  # a node reads the bucket until the tracker answers, which may take seconds
+        gpu.environ["MEGALFS_LIMIT_DOWN_ORIGIN"] = "500K"
     for gpu in gpus:
         gpu.environ |= {
             "MEGALFS_TRACKERS": f"http://{tracker.address}", "MEGALFS_ORIGINS": f"{URL}/", "MEGALFS_KEEP": "m",
