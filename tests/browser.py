@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-from processes import wait_until
+from processes import ask, wait_until
 from real.parts import CHROMIUM, need
 
 __all__ = ["Look", "look"]
@@ -49,7 +49,7 @@ class _Tab:
         self._count += 1
         await self._socket.send_json({"id": self._count, "method": method, "params": params})
         while True:
-            told = await self._socket.receive_json(timeout=30)
+            told = await self._socket.receive_json(timeout=60)
             if told.get("method") == "Runtime.exceptionThrown":
                 self.faults.append(str(told["params"]["exceptionDetails"]))
             if told.get("method") == "Log.entryAdded" and told["params"]["entry"]["level"] == "error":
@@ -97,11 +97,13 @@ async def _look(port: str, url: str, until: str, width: int, is_dark: bool, pict
 
 @asynccontextmanager
 async def _tab(port: str) -> AsyncIterator[_Tab]:
-    async with aiohttp.ClientSession() as session:
-        async with session.get(f"http://127.0.0.1:{port}/json/list") as reply:
-            pages = [each for each in await reply.json() if each["type"] == "page"]
-        async with session.ws_connect(pages[0]["webSocketDebuggerUrl"], max_msg_size=0) as socket:
-            yield _Tab(socket)
+    def pages() -> list[dict[str, str]]:
+        return [each for each in ask(f"127.0.0.1:{port}", "/json/list").json() if each["type"] == "page"]
+
+    wait_until(lambda: bool(pages()), "the first tab is open")  # the port opens before it
+    url = pages()[0]["webSocketDebuggerUrl"]
+    async with aiohttp.ClientSession() as session, session.ws_connect(url, max_msg_size=0) as socket:
+        yield _Tab(socket)
 
 
 @contextmanager

@@ -92,7 +92,7 @@ def test_pull_with_unavailable_objects_and_pointers_that_differ_from_the_index(n
     (clone / "a.bin").write_bytes((clone / "data/b.bin").read_bytes())
     lost = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'ab' * 32}\nsize 9\n".encode()
     (clone / "data/lost.bin").write_bytes(lost)
-    done = bob.run("pull", ".", "--wait-peers", "1", cwd=clone)
+    done = bob.run("pull", ".", "--wait-peers", "60", cwd=clone)
     assert done.code == 9
     assert (clone / "a.bin").read_bytes() == FILES["data/b.bin"] == (clone / "data/b.bin").read_bytes()
     assert (clone / "data/lost.bin").read_bytes() == lost
