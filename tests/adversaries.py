@@ -73,8 +73,11 @@ class Stage:
             node.close()
 
 
-def pull(node: Megalfs, *argv: object, target: str = "got.bin", wait_s: float = 3) -> Done:
-    """Pulls to `target` in the node's directory, only from the given sources."""
+def pull(node: Megalfs, *argv: object, target: str = "got.bin", wait_s: float = 30) -> Done:
+    """Pulls to `target` in the node's directory, only from the given sources.
+
+    A test passes a short `wait_s` only if the wait must run out.
+    """
     return node.run("pull", *argv, "-o", target, "--no-discover", "--json", "--wait-peers", wait_s)
 
 

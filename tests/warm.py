@@ -38,6 +38,8 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 COLD = ("PYTHON", "LD_", "LC_", "LANG")  # what the interpreter and the linker read when they start
+PATIENCE = REPOSITORY / "tests" / "patient" / "sitecustomize.py"
+PATIENT = {"PYTHONPATH": f"{REPOSITORY}{os.pathsep}{PATIENCE.parent}"}  # commands with it run that file first
 ENTRIES = {
     "megalfs": "megalfs.cli.main",
     "git-remote-p2p": "megalfs.git.repos.remote_helper",
@@ -126,7 +128,7 @@ def can_be_warm(environ: Mapping[str, str]) -> bool:
     theirs = {name: value for name, value in environ.items() if name.startswith(COLD)}
     for each in (ours, theirs):
         each.pop("PYTHONDONTWRITEBYTECODE", None)
-        if each.get("PYTHONPATH", "") in ("", str(REPOSITORY)):
+        if each.get("PYTHONPATH", "") in ("", str(REPOSITORY), PATIENT["PYTHONPATH"]):
             each.pop("PYTHONPATH", None)
     return sys.platform == "linux" and theirs.items() <= ours.items()
 
@@ -332,6 +334,8 @@ def _main(sock: str, until: str, place: str) -> None:
     gc.freeze()
     name, *argv = Server(socket.socket(fileno=int(sock)), int(until), place).serve()
     _open_streams()
+    if PATIENT.items() <= os.environ.items():
+        exec(PATIENCE.read_text(), {})
     sys.argv = [str(Path(sys.executable).parent / name), *argv]
     sys.orig_argv = [sys.executable, *sys.argv]
     try:

@@ -543,15 +543,14 @@ def test_pull_json(new_node: NewNode, model: Path) -> None:
     assert all(record["event"] == "progress" for record in done.records[:-1])
 
 
-def test_progress_is_reported_twice_a_second(new_node: NewNode, model: Path) -> None:
+def test_a_pull_reports_its_progress(new_node: NewNode, model: Path) -> None:
     server = new_node("seeder").seed(model)
     argv = ["pull", server.link, "--no-discover", "--limit-down", "1M", "--json", "-o", "copy.bin"]
     done = new_node("leecher").ok(*argv)
     events = [record for record in done.records if record["event"] == "progress"]
     keys = {"bytes_total", "bytes_verified", "bytes_fetched", "bytes_reused"}
     assert all(event.keys() >= keys for event in events)
-    seconds = float(str(done.records[-1]["seconds"]))
-    assert len(events) >= 2 * seconds - 1
+    assert events  # `test_cli_ui.py` checks their pace on a simulated clock
     verified = [int(str(event["bytes_verified"])) for event in events]
     assert verified == sorted(verified)
 
@@ -571,12 +570,12 @@ def test_pull_ends_on_a_signal(new_node: NewNode, model: Path, number: signal.Si
     server = new_node("seeder").seed(model)
     leecher = new_node("leecher")
     pull = leecher.start("pull", server.link, "--no-discover", "--limit-down", "200K", "--json")
-    wait_until(lambda: any(int(str(r["bytes_fetched"])) > 0 for r in pull.records), "bytes fetched")
+    wait_until(lambda: any(int(str(r["bytes_verified"])) > 0 for r in pull.records), "verified bytes")
     done = pull.stop(number)
     assert done.code == code
     word = "terminated" if code == 143 else "interrupted"
     assert re.fullmatch(
-        rf"megalfs: {word}; \S+ KiB are kept, the same command resumes from there\n", done.err
+        rf"megalfs: {word}; [\d.]+ (B|KiB|MiB) are kept, the same command resumes from there\n", done.err
     )
     assert not (leecher.directory / "model.bin").exists()
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
+import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pyte
 import pytest
@@ -148,6 +151,36 @@ def test_json_view() -> None:
         "peers": 0,
         "seconds": 1.0,
     }
+
+
+def test_json_progress_is_flushed_twice_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transfer is busy for ten simulated seconds, and reports nothing new. The records come all the same."""
+    now_s, flushed = 0.0, list[tuple[float, int]]()
+
+    class Closed(threading.Event):
+        def wait(self, timeout: float | None = None) -> bool:
+            nonlocal now_s
+            assert timeout
+            now_s += timeout
+            return now_s > 10
+
+    class Pipe(io.StringIO):
+        def flush(self) -> None:
+            flushed.append((now_s, self.getvalue().count("\n")))
+
+    monkeypatch.setattr("megalfs.cli.progress.time", SimpleNamespace(monotonic=lambda: now_s))
+    out = Pipe()
+    progress = ProgressBar(Ui(is_json=True, out=out, err=io.StringIO()), "pull")
+    progress._is_closed = Closed()
+    progress.update(Snapshot(phase="fetching", bytes_total=10))
+    with progress:
+        progress._thread.join()
+    times, counts = zip(*flushed, strict=True)
+    assert max(b - a for a, b in itertools.pairwise([0, *times, 10])) <= 0.5
+    records = [json.loads(line) for line in out.getvalue().splitlines()]
+    assert list(counts) == list(range(1, len(records) + 1)), "each record is flushed alone"
+    assert [record["seconds"] for record in records] == pytest.approx(times)
+    assert {record["bytes_total"] for record in records} == {10}
 
 
 def test_quiet_shows_no_progress() -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from machines import Lan, Machine, Screen, lan
 from processes import wait_until
+from warm import PATIENT
 
 __all__ = ["lan"]
 
@@ -198,6 +199,7 @@ def test_a_key_that_is_not_listed(lan: Lan) -> None:
     ann.start(f"env MEGALFS_ALLOW_KEYS={listed} megalfs seed model.bin", until="megalfs pull")
     link = ann.ok("megalfs publish model.bin --name minilm -q").out.strip()
     own = bob.ok("megalfs auth init").out.strip()
+    bob.environ |= PATIENT
     for target in (link, "minilm"):
         refused = bob.run(f"megalfs pull {target} --peer ann --no-discover --wait-peers 4")
         assert refused.code == 7, refused.err

@@ -22,6 +22,7 @@ from megalfs.node.relay import Relay
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 TICKET = LANE_MAGIC + bytes(TICKET_BYTES - len(LANE_MAGIC))
+DEADLINE_S = 600.0  # only `House.skip` reaches it
 
 
 def client_hello(*protocols: str, name: str | None = None) -> bytes:
@@ -52,7 +53,8 @@ class Echo(asyncio.Protocol):
 class House:
     """A front door on loopback, and the connections that came through it."""
 
-    def __init__(self) -> None:
+    def __init__(self, watchdog: asyncio.Timeout) -> None:
+        self._watchdog = watchdog
         self.sock = socket.create_server(("127.0.0.1", 0))
         self.sock.setblocking(False)
         self.address = self.sock.getsockname()
@@ -77,6 +79,14 @@ class House:
         self.https_count += 1
         return ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
+    def skip(self, seconds: float) -> None:
+        """Moves the loop's clock forward. The test keeps the time that it has left."""
+        loop, end = asyncio.get_running_loop(), self._watchdog.when()
+        assert end is not None
+        clock = loop.time
+        loop.time = lambda: clock() + seconds  # type: ignore[method-assign]
+        self._watchdog.reschedule(end + seconds)
+
     async def call(self, *parts: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connects and sends, with a pause between parts."""
         reader, writer = await asyncio.open_connection(*self.address)
@@ -89,9 +99,10 @@ class House:
 
 def in_house(scene: Callable[[House], Awaitable[None]]) -> None:
     async def run() -> None:
-        house = House()
+        watchdog = asyncio.timeout(60)
+        house = House(watchdog)
         try:
-            async with asyncio.timeout(30):
+            async with watchdog:
                 await scene(house)
         finally:
             await house.door.close()
@@ -142,7 +153,7 @@ def test_a_client_hello_is_parsed() -> None:
 
 
 def test_incomplete_openings_time_out_and_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", 0.5)
+    monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", DEADLINE_S)
 
     async def scene(house: House) -> None:
         beginnings = (b"", b"GET / HTTP/1.1\r\nHost:", b"\0ML", b"\x16\x03\x01\x02", client_hello(ALPN)[:-1])
@@ -152,6 +163,8 @@ def test_incomplete_openings_time_out_and_do_not_block_others(monkeypatch: pytes
         reader, writer = await house.call(REQUEST)
         assert await reader.readexactly(len(REQUEST)) == REQUEST
         writer.close()
+        assert len(house.door._waiting) >= len(silent)
+        house.skip(DEADLINE_S)
         for reader, writer in silent:
             # the kernel resets a connection with unread bytes
             with contextlib.suppress(ConnectionResetError):
@@ -163,17 +176,31 @@ def test_incomplete_openings_time_out_and_do_not_block_others(monkeypatch: pytes
 
 
 def test_an_https_client_without_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", 0.5)
+    monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", DEADLINE_S)
     context = contexts_of(SigningKey(b"c" * 32), ALPN_HTTP).client
+    heard = asyncio.Queue[bytes]()
+
+    class Watched(front_door._Secured):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            super().connection_made(transport)
+            heard.put_nowait(b"")
+
+        def data_received(self, data: bytes) -> None:
+            super().data_received(data)
+            heard.put_nowait(data)
+
+    monkeypatch.setattr(front_door, "_Secured", Watched)
 
     async def scene(house: House) -> None:
         for said in (b"", REQUEST[:-1]):
             reader, writer = await asyncio.open_connection(*house.address, ssl=context, server_hostname="")
             writer.write(said)
+            while await heard.get() != said:
+                pass
+            house.skip(DEADLINE_S)
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == b""
             writer.close()
-        monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", 60.0)  # this client must not time out
         reader, writer = await asyncio.open_connection(*house.address, ssl=context, server_hostname="")
         writer.write(REQUEST)
         assert await reader.readexactly(len(REQUEST)) == REQUEST

@@ -33,7 +33,6 @@ from megalfs.store.ingest import publish
 from megalfs.store.root import Root
 
 NEWCOMERS = 24
-CLOSE_S = 5  # a handshake with a silent peer takes 10 s
 
 
 def node_in(directory: Path, key: SigningKey = SigningKey(bytes(32))) -> PeerNode:  # noqa: B008 - a value
@@ -42,7 +41,11 @@ def node_in(directory: Path, key: SigningKey = SigningKey(bytes(32))) -> PeerNod
     return PeerNode(store, load(flags={}, environ={}), key)
 
 
-def test_a_silent_expected_peer_does_not_delay_shutdown(tmp_path: Path) -> None:
+def test_a_silent_expected_peer_does_not_delay_shutdown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megalfs.net.p2p.connection.HANDSHAKE_S_MAX", 3600.0)  # would outlast the test
+
     async def run() -> bytes:
         node, loop = node_in(tmp_path), asyncio.get_running_loop()
         with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -53,9 +56,8 @@ def test_a_silent_expected_peer_does_not_delay_shutdown(tmp_path: Path) -> None:
             caller, _ = await loop.sock_accept(mute)
             with caller:
                 assert (await loop.sock_recv(caller, 4096))[0] == 0x16  # a TLS handshake record
-                started = loop.time()
-                await node.close()
-                assert loop.time() - started < CLOSE_S
+                async with asyncio.timeout(60):
+                    await node.close()
                 return await loop.sock_recv(caller, 1)
 
     assert asyncio.run(run()) == b""

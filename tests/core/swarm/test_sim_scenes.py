@@ -108,6 +108,15 @@ def test_three_seeders_serve_one_leecher_together() -> None:
     assert shares == pytest.approx([0.25, 0.25, 0.5], abs=0.05)
 
 
+def test_a_narrow_seeder_gets_a_share_that_follows_its_capacity() -> None:
+    world, narrow, (leecher,) = broadcast(1, 8 * MBIT, chunks=48)
+    leecher.host.down = 10 * RATE
+    quick = [world.add_seeder(up=32 * MBIT, down=RATE) for _ in range(2)]
+    world.connect_all()
+    world.run(limit=60)
+    assert 0 < 2 * narrow.host.sent < min(node.host.sent for node in quick)
+
+
 def test_two_seeders_share_the_first_copy() -> None:
     world, seeder, nodes = broadcast(8, RATE, chunks=300)
     other = world.add_seeder(up=RATE, down=RATE)

@@ -6,6 +6,7 @@ import pytest
 from gateways import behind_gateway, capture, change_gateway
 from machines import Lan, Machine, lan
 from processes import wait_until
+from warm import PATIENT
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.relaying import server_name
@@ -27,6 +28,7 @@ def test_peers_behind_nat_connect_directly_or_encrypted_through_a_relay(lan: Lan
     for each in (ann, bob):
         each.ok("git config --global user.name A; git config --global user.email a@example.org")
         each.ok("megalfs lfs install")
+        each.environ |= PATIENT
     hub_key, ann_key, bob_key = map(key_of, (hub, ann, bob))
     hub.start("megalfs node start", until="serving on")
     ann.start(f"megalfs -v node start --bootstrap-node {hub_key}@hub:9000", until="waits for calls")
@@ -47,6 +49,7 @@ def test_peers_behind_nat_connect_directly_or_encrypted_through_a_relay(lan: Lan
     # The gateways now use random ports, and drop all UDP.
     for number in (1, 2):
         change_gateway(lan, number, ports="fully-random", more="meta l4proto udp drop;")
+    del bob.environ["PYTHONPATH"]  # hole punching fails from here on, and must give up in time
     bob.ok("megalfs node stop; rm -r met .megalfs/lfs .megalfs/index*")
     with capture(hub) as heard:
         bob.ok(f"git clone -q {url} relayed")
@@ -74,6 +77,8 @@ def test_large_clones_bypass_the_relay_across_gateways_and_behind_one(lan: Lan) 
     ann, bob, cat = (
         behind_gateway(lan, name, number) for name, number in (("ann", 1), ("bob", 2), ("cat", 1))
     )
+    for each in (ann, bob, cat):
+        each.environ |= PATIENT
     ann.ok("git config --global user.name A; git config --global user.email a@example.org")
     hub_key, ann_key = map(key_of, (hub, ann))
     hub.start("megalfs node start", until="serving on")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import json
@@ -18,6 +19,7 @@ from machines import Lan, lan
 from manifests import publish
 from msgspec import Struct
 from msgspec.structs import replace
+from nodes import place, running
 from processes import Running, ask
 from strangers import EVIL, call
 
@@ -150,14 +152,27 @@ def test_bytes_that_are_not_in_memory_are_read_in_a_thread(tmp_path: Path) -> No
         assert not is_in_memory(file.fileno(), 0, 1 << 20)
 
 
-def test_a_node_answers_while_a_thousand_signatures_are_checked(tracker: Running) -> None:
+def test_a_node_answers_while_a_thousand_signatures_are_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Five of the checks wait for an answer of the node. None would come if they ran on its event loop."""
     names = [record_of(f"n{number}") for number in range(1000)]
-    posting = threading.Thread(target=announce, args=(tracker.address, names))
-    posting.start()
-    answers = 0
-    while posting.is_alive():
-        answers += ask(tracker.address, "/healthz").status == 200
-    assert answers >= 5  # one or two, when the event loop is busy with the names
+    parse, answers = SignedName.parse, list[int]()
+
+    async def run() -> None:
+        async with running(tmp_path, is_tracker=True) as tracker:
+            address = str(place(tracker))
+
+            def ask_and_parse(record: bytes) -> SignedName:
+                if record in names[::200]:
+                    answers.append(ask(address, "/healthz").status)
+                return parse(record)
+
+            monkeypatch.setattr(SignedName, "parse", ask_and_parse)
+            await asyncio.to_thread(announce, address, names)
+
+    asyncio.run(run())
+    assert answers == [200] * 5
 
 
 def test_a_dead_resolver_does_not_block_other_clients(lan: Lan) -> None:

@@ -16,13 +16,18 @@ from pathlib import Path
 import pytest
 from adversaries import Stage, adopt, error_of, flip, litter, manifest_of
 from helpers_store import make_store
+from msgspec.structs import replace
 from processes import Done, Megalfs, Running, wait_until
+from proxy import proxy
+from warm import PATIENT
 
+from megalfs.core.link import Link
 from megalfs.errors import PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.store.write_group import NewFile, record_group, write_group
 
 COUNT = 700  # several requests, and more than one group
+MOST_BYTES = 6_000_000  # of their 7 MB: a pull that gets no more cannot end before a test interrupts it
 
 
 def make_tree(directory: Path, count: int = COUNT) -> dict[str, bytes]:
@@ -81,7 +86,12 @@ def seeder(tree: Path) -> Iterator[Running]:
 
 
 def pull_tree(node: Megalfs, link: str, *argv: object) -> Done:
-    return node.run("pull", link, *argv, "--no-discover", "--json", "--wait-peers", "2")
+    return node.run("pull", link, *argv, "--no-discover", "--json", "--wait-peers", "30")
+
+
+def link_alone(seeder: Running) -> str:
+    """The seeder's link without its address."""
+    return str(replace(Link.parse(seeder.link), peers=()))
 
 
 def requests_of(seeder: Running) -> int:
@@ -129,10 +139,12 @@ def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage, t
 def test_a_killed_pull_resumes_with_the_missing_files(stage: Stage, tree: Path, seeder: Running) -> None:
     contents = found_in(tree)
     leecher = stage.node("leecher")
-    slow = leecher.start("pull", seeder.link, "--peer", seeder.address, "--no-discover", "--limit-down", "2M")
     many = leecher.directory / "many"
-    wait_until(lambda: len(whole_in(many)) > 100, "some files")
-    slow.kill()
+    with proxy(seeder.address, stall_after=MOST_BYTES) as held:
+        argv = [link_alone(seeder), "--peer", held.address, "--no-discover", "--limit-down", "2M"]
+        slow = leecher.start("pull", *argv)
+        wait_until(lambda: len(whole_in(many)) > 100, "some files")
+        slow.kill()
     kept = sum(map(len, whole_in(many).values()))
     done = pull_tree(leecher, seeder.link, "--peer", seeder.address)
     assert done.code == 0, done.err
@@ -245,14 +257,13 @@ def test_an_older_node_is_asked_file_by_file(stage: Stage) -> None:
 
 def test_a_seeder_that_goes_away_ends_the_pull_soon(stage: Stage, tree: Path) -> None:
     seeder = stage.node("seeder").seed(tree)
-    leecher = stage.node("leecher")
-    slow = leecher.start(
-        "pull", seeder.link, "--peer", seeder.address, "--no-discover", "--limit-down", "2M", "--json",
-        "--wait-peers", "1",
-    )  # fmt: skip
+    leecher = stage.node("leecher", **PATIENT)
     many = leecher.directory / "many"
-    wait_until(lambda: len(whole_in(many)) > 100, "some files")
-    seeder.kill()
+    with proxy(seeder.address, stall_after=MOST_BYTES) as held:
+        argv = [link_alone(seeder), "--peer", held.address, "--no-discover", "--limit-down", "2M"]
+        slow = leecher.start("pull", *argv, "--json", "--wait-peers", "1")
+        wait_until(lambda: len(whole_in(many)) > 100, "some files")
+        seeder.kill()
     error = error_of(slow.wait(timeout_s=60), 9)
     assert len(error["files"]) > 100
 

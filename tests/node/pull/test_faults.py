@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,14 +27,12 @@ from adversaries import (
     serve_liar,
     serve_odd,
 )
-from processes import Megalfs, Running, wait_until
+from processes import RUN_S_MAX, Megalfs, Running, wait_until
 from proxy import proxy
 
 import megalfs
 from megalfs.core.manifest import Manifest
 from megalfs.node import hub
-
-SECONDS_MORE_MAX = 20.0
 
 
 @dataclass(frozen=True)
@@ -75,22 +74,20 @@ def start_pull(node: Megalfs, *argv: object) -> Running:
 
 
 def test_a_pull_survives_a_killed_a_lying_and_a_stalled_peer(scene: Scene) -> None:
+    """`core/swarm/test_sim_scenes.py` bounds the time that a stalled peer costs."""
     mortal = scene.stage.node("mortal").serve("seed", scene.model, "--limit-up", "2M")
-    leecher = scene.stage.node("leecher")
-    started_s = time.monotonic()
+    leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="600")  # a stall would outlast the test
     with proxy(scene.seeder.address, stall_after=MIB) as stalled:
         addresses = [mortal.address, scene.liar.address, stalled.address, scene.slow.address]
         pulling = start_pull(leecher, scene.oid, *(part for each in addresses for part in ("--peer", each)))
         wait_until(lambda: bytes_of(pulling) > MIB, "some bytes")
         mortal.kill()
         done = pulling.wait()
-        seconds = time.monotonic() - started_s
     assert done.code == 0, done.err
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     rejected = done.records[-1]["rejected"]
     assert set(rejected) == {scene.liar.address}  # type: ignore[call-overload]
     assert f"{scene.liar.address} sent" in done.err
-    assert seconds < len(scene.content) / 2e6 + SECONDS_MORE_MAX
     assert litter(leecher.directory) == []
 
 
@@ -117,14 +114,22 @@ def test_tampered_lanes_cost_time_and_no_peer_is_blamed(
     assert "is dropped" not in caplog.text
 
 
-def test_a_peer_that_is_stalled_from_the_first_byte(scene: Scene) -> None:
+def test_a_peer_that_is_stalled_from_the_first_byte(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its handshake would outlast the test, so the pull ends only if it does not wait for this peer."""
+    monkeypatch.setattr("megalfs.net.p2p.connection.HANDSHAKE_S_MAX", 3600.0)
     leecher = scene.stage.node("leecher")
+    target = leecher.directory / "got.bin"
+
+    async def run(*peers: str) -> None:
+        async with asyncio.timeout(RUN_S_MAX):
+            summary = await megalfs.pull_async(
+                scene.oid, target, peer=peers, root=leecher.root, discover=False, wait_peers=3600
+            )
+        assert summary.tally.rejected == {}
+
     with proxy(scene.seeder.address, stall_after=0) as stalled:
-        started_s = time.monotonic()
-        summary = pulled(leecher, scene.oid, "--peer", stalled.address, "--peer", scene.seeder.address)
-        assert time.monotonic() - started_s < SECONDS_MORE_MAX
-    assert summary["rejected"] == {}
-    assert (leecher.directory / "got.bin").read_bytes() == scene.content
+        asyncio.run(run(stalled.address, scene.seeder.address))
+    assert target.read_bytes() == scene.content
 
 
 def test_only_liars(scene: Scene) -> None:
@@ -188,7 +193,7 @@ def test_a_peer_that_takes_no_part_is_not_waited_for(scene: Scene) -> None:
 
 def test_no_peer(scene: Scene) -> None:
     leecher = scene.stage.node("leecher")
-    error = error_of(pull(leecher, scene.oid, "--peer", "127.0.0.1:9"), 5)
+    error = error_of(pull(leecher, scene.oid, "--peer", "127.0.0.1:9", wait_s=3), 5)
     assert error["rejected"] == {}
     assert not (leecher.directory / "got.bin").exists()
     assert litter(leecher.directory) == []
@@ -200,7 +205,7 @@ def test_a_silent_peer_is_dialled_once(scene: Scene, size: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as mute:
         link = f"megalfs:{scene.oid}{size}"
         place = "{}:{}".format(*mute.getsockname())
-        done = pull(scene.stage.node("leecher"), link, "--peer", place, "--wait-peers", "1")
+        done = pull(scene.stage.node("leecher"), link, "--peer", place, wait_s=3)
         assert done.code == 5
         mute.setblocking(False)
         mute.accept()[0].close()
@@ -228,10 +233,10 @@ def test_wrong_bytes_do_not_survive_a_resume(scene: Scene) -> None:
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_a_signal_loses_nothing(scene: Scene, number: signal.Signals, code: int) -> None:
     leecher = scene.stage.node("leecher")
-    argv = [scene.oid, "--peer", scene.slow.address]
-    pulling = start_pull(leecher, *argv)
-    wait_until(lambda: bytes_of(pulling, "bytes_verified") > 2 * MIB, "some bytes")
-    done = pulling.stop(number)
+    with proxy(scene.slow.address, stall_after=8 * MIB) as held:  # the pull cannot end before the signal
+        pulling = start_pull(leecher, scene.oid, "--peer", held.address)
+        wait_until(lambda: bytes_of(pulling, "bytes_verified") > 2 * MIB, "some bytes")
+        done = pulling.stop(number)
     assert done.code == code
     assert "Traceback" not in done.err
     assert len([line for line in done.err.splitlines() if line]) == 1, done.err
@@ -305,19 +310,33 @@ def test_a_directory_that_cannot_be_made(scene: Scene) -> None:
 
 
 def test_three_seeders_share_the_work_and_a_limit_is_kept(scene: Scene) -> None:
-    """Each peer's share follows its capacity. The most limited peer stays within its limit."""
+    """All three send, and the most limited peer stays within its limit.
+
+    `core/swarm/test_sim_scenes.py` shows that each peer's share follows its capacity.
+    """
     limits = {"quick": "4M", "as quick": "4M", "narrow": "1M"}
     seeders = {
         name: scene.stage.node(name).serve("seed", scene.model, "--limit-up", limit)
         for name, limit in limits.items()
     }
     leecher = scene.stage.node("leecher")
-    argv = [part for each in seeders.values() for part in ("--peer", each.address)]
-    summary = pulled(leecher, scene.oid, *argv)
+    with ExitStack() as stack:
+        # Two seeders cannot finish the pull while the third waits for a CPU.
+        paths = {
+            name: stack.enter_context(proxy(each.address, stall_after=5 * MIB))
+            for name, each in seeders.items()
+        }
+        argv = [part for each in paths.values() for part in ("--peer", each.address)]
+        pulling = start_pull(leecher, scene.oid, *argv)
+        wait_until(lambda: all(each.passed > MIB // 2 for each in paths.values()), "all three send")
+        for each in paths.values():
+            each.stall_after = None
+        done = pulling.wait()
+    assert done.code == 0, done.err
+    summary = done.records[-1]
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     given: dict[str, int] = summary["bytes_by_peer"]  # type: ignore[assignment]
-    shares = {name: given.get(seeder.address, 0) for name, seeder in seeders.items()}
+    shares = {name: given.get(path.address, 0) for name, path in paths.items()}
     assert all(shares.values()), shares
-    assert 2 * shares["narrow"] < min(shares["quick"], shares["as quick"]), shares
     seconds = float(str(summary["seconds"]))
     assert shares["narrow"] <= 1e6 * (seconds + 1), "an idle limiter allows a burst of one second"

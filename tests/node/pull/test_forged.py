@@ -174,7 +174,7 @@ def test_a_withheld_piece_of_a_true_manifest(scene: Scene, thief: Running) -> No
 
 def test_a_pull_fails_if_its_only_peer_withholds_a_piece(scene: Scene, thief: Running) -> None:
     leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
-    done = pull(leecher, scene.link(scene.true, thief.address))
+    done = pull(leecher, scene.link(scene.true, thief.address), wait_s=3)
     assert done.code in {3, 5}, done.err
     assert not (leecher.directory / "got.bin").exists()
 
@@ -241,7 +241,7 @@ def test_a_trusted_signature_replaces_the_proof_unless_proof_is_always(scene: Sc
 
 def test_a_refuted_manifest_is_remembered_as_false(scene: Scene) -> None:
     manifest, forger = scene.forger("state")
-    leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
+    leecher = scene.stage.node("leecher")
     pulled(leecher, scene.link(manifest, forger))
     with Store(Root.open(leecher.root, create=False)) as store:
         assert manifest.id not in store.manifests(scene.true.oid)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from gateways import behind_gateway, capture
 from machines import Lan, lan
 from processes import wait_until
+from warm import PATIENT
 
 from megalfs.core.link import Link
 
@@ -23,6 +24,8 @@ def test_machines_behind_nat_pull_and_serve_through_a_relay(lan: Lan) -> None:
     hub.ok("megalfs auth new-cluster secret")
     for each in (hub, ann, bob):
         each.environ["MEGALFS_CLUSTER_SECRET"] = str(hub.home / "secret")
+    for each in (ann, bob):
+        each.environ |= PATIENT
     hub.start("megalfs tracker", until="tracker on")
     ann.ok(f"mkdir model; head -c {LARGE_BYTES} /dev/urandom > model/large; echo {SMALL} > model/small")
     seeding = ann.start("megalfs seed model --tracker http://hub:7427", until="megalfs pull")

@@ -63,13 +63,14 @@ def begin(stage: Stage, origin: Origin, content: bytes, count: int) -> list[Runn
     ]
     nodes = [stage.node(f"node {number}") for number in range(count)]
     pulls = [node.start(*argv, "-o", "got.bin", "--json", "--listen", "127.0.0.1:0") for node in nodes]
-    wait_until(lambda: all(peers_of(each) >= count - 1 for each in pulls), "all have met")
+    # Each node has the other nodes and the origin as its sources.
+    wait_until(lambda: all(sources_of(each) >= count for each in pulls), "all have met")
     origin.sent, origin.limiter.rate = 0, RATE
     return pulls
 
 
-def peers_of(pulling: Running) -> int:
-    """How many sources it has now."""
+def sources_of(pulling: Running) -> int:
+    """How many sources it has now, including origins."""
     return max((int(str(each.get("peers", 0))) for each in pulling.records[-1:]), default=0)
 
 

@@ -157,7 +157,7 @@ def test_oddities_alone(scene: Scene, oddity: str, code: int) -> None:
     with plain_origin({"/model": scene.content}) as origin:
         origin.oddity = oddity
         link = scene.link.partition(",peer=")[0]
-        error = error_of(pull(leecher, link, "--origin", origin.url("/model")), code)
+        error = error_of(pull(leecher, link, "--origin", origin.url("/model"), wait_s=3), code)
         assert origin.address in error["message"]
     assert not (leecher.directory / "got.bin").exists()
 
@@ -189,7 +189,7 @@ def test_a_redirect_to_another_host_gets_no_credentials(scene: Scene) -> None:
     with plain_origin({"/model": scene.content}) as real, plain_origin({}) as front, ExitStack() as marks:
         reach.name([front.url("/")])
         argv = [scene.oid, "--origin", front.url("/x")]
-        pull(scene.stage.node("not redirected"), *argv, "--wait-peers", "1")
+        pull(scene.stage.node("not redirected"), *argv, wait_s=3)
         # a redirect to this machine is followed only to a node of this user
         assert not real.asked
         marks.callback(reach.listening(int(real.address.partition(":")[2])))
@@ -328,7 +328,7 @@ def test_a_proxy_is_named_when_it_refuses(scene: Scene) -> None:
         ),
     ):
         leecher = scene.stage.node("proxy", NO_PROXY="", **environ)
-        assert words in error_of(pull(leecher, *argv), code)["message"]
+        assert words in error_of(pull(leecher, *argv, wait_s=3), code)["message"]
     with plain_origin({"/model": scene.content}) as origin:
         leecher = scene.stage.node("no proxy", NO_PROXY="127.0.0.0/8", http_proxy="http://127.0.0.1:9")
         pulled(leecher, scene.oid, "--origin", origin.url("/model"))

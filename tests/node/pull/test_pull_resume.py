@@ -24,8 +24,11 @@ from adversaries import (
     pulled,
 )
 from processes import Megalfs, Running, free_port, wait_until
+from proxy import proxy
+from warm import PATIENT
 
 from megalfs.config import load
+from megalfs.core.pull import plan
 from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot
 from megalfs.formats.hostport import HostPort
@@ -84,11 +87,18 @@ def verified(pulling: Running) -> int:
     return max((int(str(r.get("bytes_verified", 0))) for r in pulling.records), default=0)
 
 
-def interrupted(scene: Scene, node: Megalfs, *, at: int) -> int:
-    """Pulls from the slow seeder, kills the pull at this many verified bytes, and returns its last count."""
-    pulling = start(node, scene.oid, *scene.slow)
-    wait_until(lambda: verified(pulling) >= at, f"{at} bytes verified")
-    pulling.kill()
+def interrupted(scene: Scene, node: Megalfs, *, at: int, held: int = 0) -> int:
+    """Pulls from the slow seeder, kills the pull at this many verified bytes, and returns its last count.
+
+    The path stalls a sixth of the file later, so a late kill still finds the pull running.
+
+    Args:
+        held: the bytes that an earlier pull left.
+    """
+    with proxy(scene.slow[1], stall_after=at - held + len(scene.content) // 6) as path:
+        pulling = start(node, scene.oid, "--peer", path.address)
+        wait_until(lambda: verified(pulling) >= at, f"{at} bytes verified")
+        pulling.kill()
     assert not (node.directory / "got.bin").exists()
     return verified(pulling)
 
@@ -135,7 +145,7 @@ def test_kill_again_and_again(scene: Scene) -> None:
     node = scene.stage.node("killed often")
     at = 0
     for _ in range(3):
-        at = interrupted(scene, node, at=at + rng.randrange(2 * MIB, 5 * MIB))
+        at = interrupted(scene, node, at=at + rng.randrange(2 * MIB, 5 * MIB), held=at)
     summary = pulled(node, scene.oid, *scene.quick)
     assert summary["bytes_fetched"] <= len(scene.content) - 0.95 * at, f"seed {SEED}"
     assert is_right(scene, node)
@@ -151,17 +161,20 @@ def partial_of(node: Megalfs) -> tuple[Path, Path]:
 @pytest.mark.parametrize(("loss", "code"), [("killed", 5), ("removed", 3)])
 def test_the_last_source_is_lost(scene: Scene, loss: str, code: int) -> None:
     """No source is left. The received bytes stay, the error says so, and the same command resumes."""
-    node, seeder = scene.stage.node("left alone"), scene.stage.node("mortal")
+    node, seeder = scene.stage.node("left alone", **PATIENT), scene.stage.node("mortal")
     model = seeder.directory / "model.safetensors"
     model.write_bytes(scene.content)
     running = seeder.serve("seed", model, "--limit-up", "8M")
-    pulling = start(node, scene.oid, "--peer", running.address, "--wait-peers", "1")
-    wait_until(lambda: verified(pulling) >= 8 * MIB, "some bytes")
-    if loss == "killed":
-        running.kill()
-    else:
-        model.unlink()
-    error = error_of(pulling.wait(), code)
+    with proxy(running.address, stall_after=14 * MIB) as path:  # the pull cannot end before the loss
+        pulling = start(node, scene.oid, "--peer", path.address, "--wait-peers", "1")
+        wait_until(lambda: verified(pulling) >= 8 * MIB, "some bytes")
+        if loss == "killed":
+            running.kill()
+            path.close()
+        else:
+            model.unlink()
+            path.stall_after = None
+        error = error_of(pulling.wait(), code)
     assert error["bytes_kept"] >= 0.9 * verified(pulling)
     assert "are kept, the same command resumes" in pulling.err
     summary = pulled(node, scene.oid, *scene.quick)
@@ -169,8 +182,12 @@ def test_the_last_source_is_lost(scene: Scene, loss: str, code: int) -> None:
     assert is_right(scene, node)
 
 
-def test_a_lost_source_is_waited_for_longer_than_a_first_one(scene: Scene) -> None:
+def test_a_lost_source_is_waited_for_longer_than_a_first_one(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The only seeder restarts. That takes longer than a pull waits for a peer that it has never reached."""
+    step = plan.next_step  # the first answer may take longer than `wait_peers_s` on a busy machine
+    monkeypatch.setattr(plan, "next_step", lambda view: plan.Wait() if view.is_asking else step(view))
     seeder = scene.stage.node("restarts")
     address = f"127.0.0.1:{free_port()}"
     first = seeder.serve("seed", scene.model, "--limit-up", "8M", listen=address)
@@ -215,11 +232,11 @@ def test_git_ignores_partials(scene: Scene) -> None:
         if subprocess.run(["git", *command], cwd=node.directory, check=False, capture_output=True).returncode:
             continue  # this git has no --orphan
         tree = node.directory / "linked" if command[0] == "worktree" else node.directory
-        pulling = node.start(
-            "pull", scene.oid, *scene.slow, "-o", tree / "got.bin", "--no-discover", "--json"
-        )
-        wait_until(lambda pulling=pulling: verified(pulling) >= MIB, "some bytes")
-        pulling.kill()
+        with proxy(scene.slow[1], stall_after=8 * MIB) as path:  # the pull cannot end before the kill
+            argv = [scene.oid, "--peer", path.address, "-o", tree / "got.bin", "--no-discover", "--json"]
+            pulling = node.start("pull", *argv)
+            wait_until(lambda pulling=pulling: verified(pulling) >= MIB, "some bytes")
+            pulling.kill()
         assert litter(tree)
         listed = subprocess.run(
             ["git", "status", "--porcelain", "-uall"], cwd=tree, check=True, capture_output=True, text=True
@@ -291,12 +308,15 @@ def test_only_a_server_without_ranges_is_left(scene: Scene, oddity: str) -> None
 
 def test_a_kill_of_a_plain_stream(scene: Scene) -> None:
     node = scene.stage.node("stream")
-    with plain_origin({"/model": scene.content}) as origin:
-        argv = [scene.oid, "--origin", origin.url("/model")]
+    with (
+        plain_origin({"/model": scene.content}) as origin,
+        proxy(origin.address, stall_after=16 * MIB) as path,
+    ):
+        argv = [scene.oid, "--origin", f"http://{path.address}/model"]
         pulling = start(node, *argv, "--limit-down", "8M")
         wait_until(lambda: verified(pulling) > 6 * MIB, "some bytes")
         pulling.kill()
-        before = verified(pulling)
+        before, path.stall_after = verified(pulling), None
         summary = pulled(node, *argv)
         assert summary["bytes_fetched"] <= len(scene.content) - 0.95 * before
     assert is_right(scene, node)

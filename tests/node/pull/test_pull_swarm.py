@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import re
 import socket
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -118,24 +117,14 @@ def verified(pulling: Running) -> int:
 # The output of a pull.
 
 
-def test_json_progress_is_flushed_twice_a_second(scene: Scene) -> None:
+def test_json_output_has_progress_and_a_summary(scene: Scene) -> None:
+    """`cli/test_cli_ui.py` checks the pace and the flushes on a simulated clock."""
     node = scene.stage.node("json")
-    pulling = start(scene, node, scene.link)
-    times: list[float] = []
-
-    def is_over() -> bool:
-        while len(times) < len(pulling.records):
-            times.append(time.monotonic())
-        return pulling.process.poll() is not None
-
-    wait_until(is_over, "the pull is over")
-    done = finished(scene, node, pulling)
+    done = finished(scene, node, start(scene, node, scene.link))
     progress = [record for record in done.records if record["event"] == "progress"]
     assert all(record.keys() >= PROGRESS_KEYS for record in progress)
-    assert {record["bytes_total"] for record in progress[2:]} == {len(scene.content)}
-    seconds = float(str(done.records[-1]["seconds"]))
-    assert len(progress) >= 2 * seconds - 1
-    assert max(b - a for a, b in itertools.pairwise(times)) < 2.0  # 0.5 on a machine that is not busy
+    totals = [record["bytes_total"] for record in progress]
+    assert set(itertools.dropwhile(lambda total: total == 0, totals)) == {len(scene.content)}
     last = done.records[-1]
     assert last.keys() >= DONE_KEYS
     by_peer: dict[str, int] = last["bytes_by_peer"]  # type: ignore[assignment]

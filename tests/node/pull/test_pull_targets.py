@@ -116,7 +116,7 @@ def test_a_pointer_with_the_wrong_size_is_not_filled(scene: Scene) -> None:
     path = leecher.directory / "model.safetensors"
     path.write_text(POINTER.format(oid=scene.oid("model.safetensors"), size=12_345_678))
     before = path.read_bytes()
-    done = leecher.run("pull", path, *scene.peer, "--no-discover", "--json", "--wait-peers", "1")
+    done = leecher.run("pull", path, *scene.peer, "--no-discover", "--json", "--wait-peers", "30")
     error = error_of(done, 4)
     assert error["rejected"] == {}  # a peer with the right bytes is not blamed
     assert path.read_bytes() == before
@@ -128,7 +128,7 @@ def test_one_unknown_name_does_not_stop_the_other_targets(scene: Scene) -> None:
     work = leecher.directory / "work"
     work.mkdir()
     targets = ("nobody-knows-this", scene.oid("tiny.json"), scene.oid("one-chunk.bin"))
-    argv = ("pull", *targets, *scene.peer, "-o", work, "--no-discover", "--wait-peers", "1")
+    argv = ("pull", *targets, *scene.peer, "-o", work, "--no-discover", "--wait-peers", "30")
     error = error_of(leecher.run(*argv, "--json"), 9)
     assert [file["size"] for file in error["files"]] == [
         len(scene.contents[name]) for name in ("tiny.json", "one-chunk.bin")
@@ -366,7 +366,7 @@ def test_a_partly_failed_pull_lists_the_finished_files(scene: Scene) -> None:
     oids = ["0" * 64, scene.oid("tiny.json")]
     path = str(leecher.directory / oids[1])
     for extra in ([], ["--json"]):
-        done = leecher.run("pull", *oids, *scene.peer, "--no-discover", "--wait-peers", "3", *extra)
+        done = leecher.run("pull", *oids, *scene.peer, "--no-discover", "--wait-peers", "30", *extra)
         assert done.code == 9
         if extra:
             assert done.records[-1]["files"] == [{"oid": oids[1], "path": path, "size": 15}]
@@ -497,7 +497,7 @@ def test_an_expired_name(scene: Scene) -> None:
 
 def test_an_unknown_name_is_reported(scene: Scene) -> None:
     error_of(pull(scene.stage.node("no name"), "nobody/knows", *scene.peer), 3)
-    error_of(pull(scene.stage.node("no peer"), "nobody/knows", "--peer", "127.0.0.1:9"), 5)
+    error_of(pull(scene.stage.node("no peer"), "nobody/knows", "--peer", "127.0.0.1:9", wait_s=3), 5)
 
 
 def test_a_named_tree_after_an_interrupted_pull(scene: Scene) -> None:

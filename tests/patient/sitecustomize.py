@@ -1,0 +1,21 @@
+"""Lifts two deadlines that a busy machine can miss. Python runs this file in commands with `warm.PATIENT`.
+
+1. A pull waits for each peer's first answer. A test can then pass a short `--wait-peers` for the waits that run out.
+2. Hole punching goes on until the other end has had its turn.
+"""
+
+from __future__ import annotations
+
+from megalfs.core.pull import plan
+from megalfs.net.p2p import relayed
+
+_next_step = plan.next_step
+
+
+def _next_step_after_answers(view: plan.PullView) -> object:
+    step = _next_step(view)
+    return plan.Wait() if isinstance(step, plan.GiveUp) and view.is_asking else step
+
+
+plan.next_step = _next_step_after_answers
+relayed.PUNCH_S_MAX = 30.0
