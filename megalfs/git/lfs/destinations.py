@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -74,7 +74,7 @@ class Destinations:
         self._remotes = remotes
         self._named = named
         self._directory = first.directory(is_push=True)
-        self._links = UploadLinks(client)
+        self.links = UploadLinks(client)
         servers = first.push_servers() if first.action is None else []
         self.servers = [each for each in servers if each not in named.homes and named.is_server(each)]
         self.has_home = bool(named.homes or first.action)
@@ -82,7 +82,7 @@ class Destinations:
 
     async def close(self) -> None:
         """Stops asking servers for links."""
-        await self._links.close()
+        await self.links.close()
 
     async def send(self, parcel: Parcel) -> bool:
         """Returns whether another machine has the object now. Raises MegalfsError if the push must fail."""
@@ -127,7 +127,7 @@ class Destinations:
             await send(home, parcel)
 
     async def _to_server(self, server: str, parcel: Parcel) -> None:
-        if (upload := await self._links.take(server, parcel.transfer)) is not None:
+        if (upload := await self.links.take(server, parcel.transfer)) is not None:
             await self._deliver(upload, parcel)
 
     async def _deliver(self, upload: UploadTarget, parcel: Parcel) -> None:
@@ -174,10 +174,14 @@ class UploadLinks:
         """Stops asking."""
         await self._tasks.close()
 
+    async def sizes(self, transfer: Transfer) -> Mapping[Oid, int]:
+        """The sizes of the objects that the push will probably send."""
+        self._listing = self._listing or self._tasks.start(asyncio.to_thread(_pushed_sizes, transfer))
+        return await asyncio.shield(self._listing)
+
     async def take(self, server: str, transfer: Transfer) -> UploadTarget | None:
         """As `LfsClient.upload_to`."""
-        self._listing = self._listing or self._tasks.start(asyncio.to_thread(_pushed_sizes, transfer))
-        sizes = await asyncio.shield(self._listing)
+        sizes = await self.sizes(transfer)
         if server not in self._unasked:
             self._unasked[server] = dict(sizes)
         if (server, transfer.oid) not in self._asked:
@@ -199,7 +203,7 @@ class UploadLinks:
 
 
 def _pushed_sizes(transfer: Transfer) -> dict[Oid, int]:
-    """The sizes of the objects that the push will probably send. Blocks."""
+    """The sizes of the objects in the pushed commits. Blocks."""
     with suppress(MegalfsError):
         if transfer.git_dir is not None and transfer.commits:
             return {

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator
+from itertools import islice
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.errors import (
@@ -20,6 +21,8 @@ from megalfs.git.lfs.client import LfsClient
 from megalfs.git.lfs.destinations import Destinations, Parcel
 from megalfs.git.lfs.downloads import PROGRESS_S
 from megalfs.git.lfs.holders import is_at_peer
+from megalfs.git.lfs.objects import object_path
+from megalfs.store.ingest import GROUP_FILES
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,6 +51,9 @@ class _Push(Struct):
     alone_bytes: int = 0
     asked: int = 0  # objects that peers were asked for
     found: int = 0  # those that a peer had
+    unstored: dict[Oid, None] | None = None  # the small objects of the pushed commits that no group has taken
+    stored: set[Oid] = field(default_factory=set)  # imported in a group
+    storing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class _Reached(Struct):
@@ -154,7 +160,6 @@ class LfsUploads:
         return self._sessions.setdefault(transfer.session, _Push(remotes, destinations))
 
     async def _upload(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
-        await self._remotes.expect(transfer, [transfer.oid])
         stored = asyncio.create_task(self._store(push, transfer, path, reached))
         try:
             is_sent = await push.destinations.send(Parcel(transfer, path, stored, reached.deliver))
@@ -172,9 +177,34 @@ class LfsUploads:
         push.files += 1
 
     async def _store(self, push: _Push, transfer: Transfer, path: Path, reached: _Reached) -> None:
+        if push.destinations.servers and not transfer.locked and transfer.size <= BULK_BYTES_MAX:
+            await self._store_group(push, transfer)
+            if transfer.oid in push.stored:
+                return
+        await self._remotes.expect(transfer, [transfer.oid])
         async with self._locks[transfer.oid.raw[0] % LOCKS]:
             await self._intake.take_in(path, transfer.oid, size=transfer.size, progress=reached.hash)
         self._trackers.holds(transfer, push.remotes)
+
+    async def _store_group(self, push: _Push, transfer: Transfer) -> None:
+        """Imports the next small objects of the push with this one, so that the index syncs once for all.
+
+        An object's own transfer reports its error.
+        """
+        async with push.storing:
+            if push.unstored is None:
+                sizes = await push.destinations.links.sizes(transfer)
+                push.unstored = {oid: None for oid, size in sizes.items() if size <= BULK_BYTES_MAX}
+            if transfer.oid not in push.unstored:
+                return
+            group = list(dict.fromkeys((transfer.oid, *islice(push.unstored, GROUP_FILES - 1))))
+            for oid in group:
+                del push.unstored[oid]
+            await self._remotes.expect(transfer, group)
+            errors = await self._intake.take_all({oid: object_path(transfer.storage, oid) for oid in group})
+            stored = set(group) - errors.keys()
+            push.stored |= stored
+            self._trackers.holds(transfer, push.remotes, stored)
 
     async def _is_elsewhere(self, push: _Push, oid: Oid) -> bool:
         """Whether a peer has the whole object. If the first answers of a push agree, they count for the rest."""

@@ -147,6 +147,7 @@ def test_each_upload_ends_and_done_means_stored(
     forge = Forge(rng, fault_share)
     monkeypatch.setattr(aiohttp, "ClientSession", lambda **_: forge)
     monkeypatch.setattr(Intake, "take_in", lambda *_, **__: asyncio.sleep(rng.choice([0, 0.1, 20])))
+    monkeypatch.setattr(Intake, "take_all", lambda *_: asyncio.sleep(rng.choice([0, 0.1, 20]), {}))
     monkeypatch.setattr("megalfs.git.lfs.destinations._pushed_sizes", lambda _: dict.fromkeys(CONTENTS, 4))
     monkeypatch.setattr("megalfs.git.lfs.uploads.PROGRESS_S", None)  # its timer would hide a hang
     done = run(push_twice(store, tmp_path, forge, rng, fault_share))

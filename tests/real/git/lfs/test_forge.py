@@ -118,6 +118,18 @@ def test_push_and_clone_with_each_git(gitea: Gitea, new_person: Callable[..., Pe
         )
 
 
+def test_a_damaged_object_among_many_small_ones_fails_the_push(team: Team) -> None:
+    files = {f"{number}.bin": team.name.encode() + content(number, 3000) for number in range(12)}
+    team.ann.commit(team.work, files)
+    oid = oid_of(damaged := files.pop("7.bin"))
+    (team.work / ".git/lfs/objects" / oid[:2] / oid[2:4] / oid).write_bytes(damaged[::-1])
+    done = team.ann.try_git("push", "-q", "origin", "main", cwd=team.work)
+    [line] = [line for line in done.err.splitlines() if "megalfs: " in line and "wrong SHA-256" in line]
+    assert (done.code, "7.bin" in line) == (1, True)
+    assert ask(team.ann.address, f"/v1/file/{oid}").status == 404
+    assert all(ask(team.ann.address, f"/v1/file/{oid_of(data)}").body == data for data in files.values())
+
+
 def give_token(team: Team, bob: Person, clone: Path, place: str) -> None:
     gitea = team.gitea
     login = f"{gitea.user}:{gitea.token}"
