@@ -271,6 +271,11 @@ class Renewals:
         failed = (now + pause_s, min(2 * pause_s, self._interval_s))
         self._due[entry] = (now + self._interval_s, RETRY_S) if is_ok else failed
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last attempt for any entry has failed."""
+        return any(pause_s > RETRY_S for _, pause_s in self._due.values())
+
     def pause_s(self, now: float) -> float:
         """The time until the next entry is due."""
         return max(0.0, min((at - now for at, _ in self._due.values()), default=self._interval_s))

@@ -19,6 +19,7 @@ from megalfs.net import socks
 
 PACKET_BYTES_MAX = 2048
 REPLY_S_MAX = 1.5
+STALL_S = 0.1  # a timer that fires this late shows that the process was not running
 SEARCH_S_MAX = 10.0
 RESOLVE_S_MAX = 3.0
 SEARCH_TRIES = 3  # if no node replies: the only packet may have been lost
@@ -161,7 +162,10 @@ class DhtClient(asyncio.DatagramProtocol):
         reply = self._open[node, tag] = self._loop.create_future()
         try:
             self._transport.sendto(bencode.encode(packet), (node.host, node.port))
+            stalled_at = self._loop.time() + REPLY_S_MAX + STALL_S
             await asyncio.wait([reply], timeout=REPLY_S_MAX)
+            if self._loop.time() > stalled_at:  # the reply may be waiting in our socket
+                await asyncio.wait([reply], timeout=REPLY_S_MAX)
             return reply.result() if reply.done() else None
         finally:
             del self._open[node, tag]

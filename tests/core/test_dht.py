@@ -189,6 +189,16 @@ def test_an_entry_lives_only_while_it_is_wanted(interval_s: float, life_s: float
     assert attempts < 4 * 86400 / interval_s
 
 
+def test_one_written_entry_does_not_hide_another_that_failed() -> None:
+    renewals = Renewals(1800)
+    renewals.want([b"one", b"two"])
+    renewals.done(0, b"one", is_ok=False)
+    renewals.done(0, b"two", is_ok=True)
+    assert renewals.is_failing
+    renewals.done(5, b"one", is_ok=True)
+    assert not renewals.is_failing
+
+
 @pytest.mark.parametrize(("count", "items"), [(1, 1), (40, 3), (500, 9)])
 def test_a_card_is_a_chain_of_items(count: int, items: int) -> None:
     card = Card(

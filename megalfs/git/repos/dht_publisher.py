@@ -177,9 +177,10 @@ class DhtPublisher:
                 is_ok, problem = False, str(error)
                 if problem not in self._problems.values():
                     log.warning("%s", problem)
-            if renewals in dict(self._jobs()):
-                self._problems[renewals] = problem
             renewals.done(self._node.now(), entry, is_ok=is_ok)
+            is_unsolved = not problem and renewals is self._announcements and renewals.is_failing
+            if renewals in dict(self._jobs()) and not is_unsolved:
+                self._problems[renewals] = problem
 
         due = [
             write(renewals, job, entry)
