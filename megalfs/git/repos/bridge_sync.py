@@ -57,14 +57,17 @@ class BridgeSync:
         bridge = Bridge(self._repos, relay, self._proxies)
         while True:
             news.clear()
-            now = time.time()  # noqa: TID251 - the log outlives this process
             try:
                 if relay not in await asyncio.to_thread(self._repos.bridges):  # removed, or private now
                     del self._news[relay]
                     return
-                if notice := await asyncio.to_thread(bridge.due, now):
-                    await in_daemon_thread(bridge.send, notice, now)
+                if notice := await asyncio.to_thread(bridge.due, _now()):
+                    await in_daemon_thread(bridge.send, notice, _now())
                     continue
             except MegalfsError as error:
                 log.warning("the relay %s: %s", relay.url, error)
             await wait_at_most(self._node.settings.sync_interval_s, news)
+
+
+def _now() -> float:
+    return time.time()  # noqa: TID251 - the log outlives this process
