@@ -189,12 +189,12 @@ def test_a_redirect_to_another_host_gets_no_credentials(scene: Scene) -> None:
     with plain_origin({"/model": scene.content}) as real, plain_origin({}) as front, ExitStack() as marks:
         reach.name([front.url("/")])
         argv = [scene.oid, "--origin", front.url("/x")]
-        pull(scene.stage.node("not redirected"), *argv, wait_s=3)
+        front.oddity, front.location = "redirect", real.url("/model")
+        assert pull(scene.stage.node("not redirected"), *argv, wait_s=3).code
         # a redirect to this machine is followed only to a node of this user
         assert not real.asked
         marks.callback(reach.listening(int(real.address.partition(":")[2])))
         front.asked.clear()
-        front.oddity, front.location = "redirect", real.url("/model")
         origin = Origin(
             front.url("/x"), proxies={}, headers={"Authorization": "Bearer secret", "Cookie": "a=b"}
         )
