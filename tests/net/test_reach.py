@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 from adversaries import plain_origin
 from msgspec import Struct
-from processes import Megalfs, ask, free_port
+from processes import Megalfs, ask, free_port, wait_until
 from strangers import call
+from warm import PATIENT
 
 from megalfs.core.places import is_loopback, place_fault
 from megalfs.core.topology import Labels
@@ -70,6 +71,7 @@ def test_a_port_stays_marked_when_a_node_starts_while_another_ends(monkeypatch: 
 
 def test_links_and_trackers_cannot_make_us_dial_local_services(new_node: Callable[[str], Megalfs]) -> None:
     puller, wait = new_node("puller"), ("--no-discover", "--no-share", "--wait-peers", "1")
+    puller.environ |= PATIENT
     tracker = new_node("tracker").serve("tracker")
     with plain_origin({}) as inner:
         host, _, port = inner.address.partition(":")
@@ -90,8 +92,9 @@ def test_links_and_trackers_cannot_make_us_dial_local_services(new_node: Callabl
         assert puller.run("pull", OID, "--tracker", f"http://{tracker.address}", *wait).code != 0
         assert ask(tracker.address, f"/v1/peers/{OID}").json()["peers"]
         assert not inner.called
-        puller.run("pull", OID, "--peer", inner.address, *wait)  # the user's peer is dialled
-        assert inner.called
+        pulling = puller.start("pull", OID, "--peer", inner.address, "--no-discover", "--no-share")
+        wait_until(lambda: inner.called > 0, "the user's peer is dialled")
+        pulling.kill()
 
 
 def test_a_name_that_resolves_to_loopback_is_rejected_at_dial_time(monkeypatch: pytest.MonkeyPatch) -> None:

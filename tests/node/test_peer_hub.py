@@ -118,6 +118,7 @@ def test_a_peer_that_dials_twice_chooses_which_session_stays(tmp_path: Path) -> 
         await here.announcer.ask(f"http://127.0.0.1:{there.port}", Oid(bytes(32)))
         assert not again.is_closed
         assert await here.hub.connect("localhost", there.port) is again, "one session is enough"
+        first.close("the test is over")  # the hub no longer lists it, and would wait for its reader
         await here.close()
         await there.close()
 

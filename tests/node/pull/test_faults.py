@@ -77,11 +77,18 @@ def test_a_pull_survives_a_killed_a_lying_and_a_stalled_peer(scene: Scene) -> No
     """`core/swarm/test_sim_scenes.py` bounds the time that a stalled peer costs."""
     mortal = scene.stage.node("mortal").serve("seed", scene.model, "--limit-up", "2M")
     leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="600")  # a stall would outlast the test
-    with proxy(scene.seeder.address, stall_after=MIB) as stalled:
-        addresses = [mortal.address, scene.liar.address, stalled.address, scene.slow.address]
+    with (
+        proxy(scene.seeder.address, stall_after=MIB) as stalled,
+        proxy(mortal.address, stall_after=4 * MIB) as dying,  # the pull cannot end before the liar has sent
+        proxy(scene.slow.address, stall_after=4 * MIB) as lasting,
+    ):
+        addresses = [dying.address, scene.liar.address, stalled.address, lasting.address]
         pulling = start_pull(leecher, scene.oid, *(part for each in addresses for part in ("--peer", each)))
         wait_until(lambda: bytes_of(pulling) > MIB, "some bytes")
         mortal.kill()
+        dying.cut_after = 0
+        wait_until(lambda: f"{scene.liar.address} sent wrong bytes" in pulling.err, "the liar is caught")
+        lasting.stall_after = None
         done = pulling.wait()
     assert done.code == 0, done.err
     assert (leecher.directory / "got.bin").read_bytes() == scene.content

@@ -90,10 +90,7 @@ def thief(scene: Scene) -> Running:
 
 def for_each(scene: Scene, kinds: Iterable[str], check: Callable[[Megalfs, Manifest, str], None]) -> None:
     """Runs one check for several kinds of forgery at once: they wait more than they compute."""
-    cases = [
-        (kind, scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1"), *scene.forger(kind))
-        for kind in kinds
-    ]
+    cases = [(kind, scene.stage.node("leecher"), *scene.forger(kind)) for kind in kinds]
     with ThreadPoolExecutor(len(cases)) as pool:
         running = {kind: pool.submit(check, *rest) for kind, *rest in cases}
     failed = {kind: error for kind, future in running.items() if (error := future.exception()) is not None}
@@ -166,7 +163,7 @@ def test_a_forged_manifest_with_a_withheld_piece_is_abandoned(scene: Scene) -> N
 
 
 def test_a_withheld_piece_of_a_true_manifest(scene: Scene, thief: Running) -> None:
-    leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
+    leecher = scene.stage.node("leecher")
     summary = pulled(leecher, scene.link(scene.true, thief.address, scene.seeder.address))
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     assert summary["rejected"] == {}
@@ -201,7 +198,7 @@ def test_a_signature_by_a_stranger_adds_nothing(scene: Scene) -> None:
         key = store.root.load_key()
         assert key is not None
     forger = signed_forger(scene, "signer", sign_manifest(key, manifest.id), manifest)
-    leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
+    leecher = scene.stage.node("leecher")
     summary = pulled(leecher, scene.link(manifest, forger.address, scene.seeder.address))
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
     assert summary["rejected"] == {}
@@ -214,7 +211,7 @@ def test_an_invalid_signature_of_a_trusted_key_is_ignored(scene: Scene) -> None:
     public = Root.open(key.root, create=False).public_key()
     assert public is not None
     forger = signed_forger(scene, "garbler", ManifestSignature(public, bytes(64)), manifest)
-    leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
+    leecher = scene.stage.node("leecher")
     link = scene.link(manifest, forger.address, scene.seeder.address)
     pulled(leecher, link, "--key", did)
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
@@ -255,6 +252,6 @@ def test_a_liar_that_adopts_a_manifest_of_another_size(scene: Scene) -> None:
     other = replace(manifest_of(path), oid=scene.true.oid)
     adopt(short.root, path, other)
     running = short.serve("node", "start")
-    leecher = scene.stage.node("leecher", MEGALFS_MANIFEST_SWITCH_S="1")
+    leecher = scene.stage.node("leecher")
     pulled(leecher, scene.link(other, running.address, scene.seeder.address))
     assert (leecher.directory / "got.bin").read_bytes() == scene.content

@@ -5,12 +5,13 @@ from __future__ import annotations
 import itertools
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import pytest
 from adversaries import MIB, Stage, litter, make_model
 from processes import Done, Megalfs, Running, free_port, wait_until
+from proxy import proxy
 
 RATE = "1500K"  # slow enough that a second process starts while the first still pulls, on a busy machine too
 PROGRESS_KEYS = {"event", "bytes_total", "bytes_verified", "bytes_fetched", "bytes_reused"}
@@ -28,7 +29,6 @@ class Scene:
     oid: str
     link: str
     seeder: Running
-    tracker: str
     quick: Running
 
 
@@ -40,7 +40,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     tracker = f"http://{stage.node('tracker').serve('tracker').address}"
     seeder = stage.node("seeder").serve("seed", model, "--limit-up", RATE, "--tracker", tracker)
     quick = stage.node("quick").seed(model)
-    yield Scene(stage, model.read_bytes(), str(seeder.records[0]["oid"]), seeder.link, seeder, tracker, quick)
+    yield Scene(stage, model.read_bytes(), str(seeder.records[0]["oid"]), seeder.link, seeder, quick)
     stage.close()
 
 
@@ -58,45 +58,43 @@ def finished(scene: Scene, node: Megalfs, pulling: Running) -> Done:
     return done
 
 
-def from_others(done: Done, seeder: Running) -> int:
-    """Bytes from sources other than the seeder."""
+def check_help(scene: Scene, *, giver_argv: Sequence[object], taker_argv: Sequence[object]) -> None:
+    """Runs two pulls. The taker must get over 1 MiB from the giver, while both still pull.
+
+    Until then, the seeder's bytes stop at 5 MiB for the giver and at 2 MiB for the taker. Neither can end first.
+    """
+    nodes = [scene.stage.node(name) for name in ("giver", "taker")]
+    with (
+        proxy(scene.seeder.address, stall_after=5 * MIB) as wide,
+        proxy(scene.seeder.address, stall_after=2 * MIB) as narrow,
+    ):
+        giver = start(scene, nodes[0], scene.oid, "--peer", wide.address, *giver_argv)
+        taker = start(scene, nodes[1], scene.oid, "--peer", narrow.address, *taker_argv)
+        wait_until(lambda: verified(taker) > narrow.passed + MIB, "the taker has pieces from the giver")
+        wide.stall_after = narrow.stall_after = None
+        finished(scene, nodes[0], giver)
+        done = finished(scene, nodes[1], taker)
     by_peer: dict[str, int] = done.records[-1]["bytes_by_peer"]  # type: ignore[assignment]
-    return sum(count for name, count in by_peer.items() if name != seeder.address)
+    assert sum(count for name, count in by_peer.items() if name != narrow.address) > MIB
 
 
 def test_leechers_that_meet_at_a_tracker_help_each_other(scene: Scene) -> None:
-    nodes = [scene.stage.node(f"leecher {number}") for number in range(2)]
-    argv = [scene.oid, "--tracker", scene.tracker, "--listen", "127.0.0.1:0", "--linger", "6"]
-    pulls = [start(scene, node, *argv) for node in nodes]
-    done = [finished(scene, node, pulling) for node, pulling in zip(nodes, pulls, strict=True)]
-    assert sum(from_others(each, scene.seeder) for each in done) > MIB
+    tracker = scene.stage.node("meeting place").serve("tracker")  # the other one would reveal the seeder
+    argv = ["--tracker", f"http://{tracker.address}", "--listen", "127.0.0.1:0", "--linger", "1"]
+    check_help(scene, giver_argv=argv, taker_argv=argv)
 
 
 def test_a_second_leecher_gets_pieces_from_the_first(scene: Scene) -> None:
     """The first still pulls; the second names it beside the seeder."""
-    first, second = scene.stage.node("first"), scene.stage.node("second")
-    port = free_port()
-    listen = ["--listen", f"127.0.0.1:{port}", "--linger", "6"]
-    one = start(scene, first, scene.link, *listen)
-    wait_until(lambda: verified(one) > 2 * MIB, "the first has begun")
-    two = start(scene, second, scene.link, "--peer", f"127.0.0.1:{port}")
-    done = finished(scene, second, two)
-    finished(scene, first, one)
-    assert from_others(done, scene.seeder) > MIB
+    first = f"127.0.0.1:{free_port()}"
+    check_help(scene, giver_argv=["--listen", first], taker_argv=["--peer", first])
 
 
 def test_an_unreachable_leecher_serves_over_its_outgoing_connection(scene: Scene) -> None:
-    """The first does not listen at all; it dials the second, which gets pieces over that connection."""
-    hidden, open_ = scene.stage.node("hidden"), scene.stage.node("open")
-    port = free_port()
-    two = start(scene, open_, scene.link, "--listen", f"127.0.0.1:{port}", "--linger", "6")
-    wait_until(lambda: verified(two) > 0, "the open one has begun")
-    # The leecher cannot be dialled, since it advertises a closed port.
-    argv = [scene.link, "--peer", f"127.0.0.1:{port}", "--advertise", "127.0.0.1:9"]
-    one = start(scene, hidden, *argv)
-    done = finished(scene, open_, two)
-    finished(scene, hidden, one)
-    assert from_others(done, scene.seeder) > 0
+    """The first advertises a closed port. It dials the second, which gets pieces over that connection."""
+    second = f"127.0.0.1:{free_port()}"
+    hidden = ["--peer", second, "--advertise", f"127.0.0.1:{free_port()}"]
+    check_help(scene, giver_argv=hidden, taker_argv=["--listen", second])
 
 
 def test_two_leechers_that_never_meet(scene: Scene) -> None:

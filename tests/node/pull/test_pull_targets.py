@@ -12,12 +12,16 @@ from pathlib import Path
 
 import pytest
 from adversaries import MIB, Stage, error_of, litter, model_bytes, plain_origin, pull, pulled
+from msgspec.structs import replace
 from processes import Done, Megalfs, Running, wait_until
+from proxy import proxy
 
+from megalfs.core.link import Link
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.signing import SigningKey
 from megalfs.formats.ids import Oid
 from megalfs.store.blobs import Store
+from megalfs.store.partial_state import read_state
 from megalfs.store.root import Root
 
 POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {size}\n"
@@ -197,11 +201,19 @@ def test_an_interrupted_tree_resumes_at_dest(new_node: Callable[[str], Megalfs])
     (node.directory / "tree").mkdir()
     (node.directory / "tree" / "model.bin").write_bytes(model_bytes(6 * MIB))
     server = node.serve("seed", "tree")
-    argv = ["pull", server.link, "--no-discover", "-o", "dest"]
-    slow = leecher.start(*argv, "--limit-down", "1M", "--json")
-    wait_until(lambda: any(int(str(r["bytes_verified"])) for r in slow.records if "name" in r), "bytes")
-    slow.kill()
-    done = leecher.ok(*argv, "--json").records[-1]
+
+    def has_saved_progress() -> bool:
+        states = map(read_state, (leecher.directory / "dest").glob(".model.bin.*.megalfs-state"))
+        return any(state is not None and (state.bits().count or state.records) for state in states)
+
+    with proxy(server.address, stall_after=5 * MIB) as held:  # the pull cannot end before the kill
+        link = replace(Link.parse(server.link), peers=())
+        argv = ["pull", link, "--peer", held.address, "--no-discover", "-o", "dest", "--json"]
+        first = leecher.start(*argv)
+        wait_until(has_saved_progress, "some progress is saved")
+        first.kill()
+        held.stall_after = None
+        done = leecher.ok(*argv).records[-1]
     assert [path.name for path in (leecher.directory / "dest").iterdir()] == ["model.bin"]
     assert int(str(done["bytes_fetched"])) < 6 * MIB
 
