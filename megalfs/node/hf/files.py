@@ -54,6 +54,7 @@ PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may
 BLOCK_BYTES = 4 << 20
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
+TAIL_BYTES = 1024  # sent one by one while the proof is open; enough for an hour
 FIRST_S = 0.3
 SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
@@ -236,11 +237,13 @@ class HubFiles:
                 tuple[int, int, bytes]
             ] = []  # offset, size and SHA-256 of sent bytes that bypassed the disk
             began_at, stored_to = self._node.now(), 0
+            tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
             async with self._reading(wanted) as reading:
                 while offset < stop:
                     patience_s = AHEAD_S if is_ahead else FIRST_S if offset == start else SILENCE_S
+                    until = tail if offset < tail else stop if await _ends_soon(reading) else offset + 1
                     try:
-                        block = await self._next(reading, wanted, upstream, (offset, stop), patience_s)
+                        block = await self._next(reading, wanted, upstream, (offset, until), patience_s)
                     except (MegalfsError, OSError) as error:
                         if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
                             await self._passing.take_over(wanted, reading.fileno(), offset)
@@ -256,7 +259,7 @@ class HubFiles:
                         raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
                     async with self.one_copy(wanted, reading.fileno(), is_last=offset == size):
                         yield block
-                    if len(block) < BLOCK_BYTES and offset < stop - 1:
+                    if len(block) < BLOCK_BYTES and offset < min(tail, stop - 1):
                         await asyncio.sleep(GATHER_S)
 
     async def _next(
@@ -384,6 +387,15 @@ class HubFiles:
         finally:
             with contextlib.suppress(OSError):
                 kept.unlink(missing_ok=True)
+
+
+async def _ends_soon(reading: Coming) -> bool:
+    """Whether a download ends before its client needs another byte. On a fast link, hashing can lag by minutes."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(SILENCE_S):
+            await reading.ended()
+            return True
+    return False
 
 
 def _has_blocks(fd: int, blocks: list[tuple[int, int, bytes]]) -> bool:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
-from threading import Thread
+from threading import Event, Thread
 from urllib.parse import quote
 
 import pytest
@@ -21,7 +21,7 @@ from megalfs.core.node_key import NodeKey
 from megalfs.errors import SpaceError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.limiter import RateLimiter
-from megalfs.node.hf import xet
+from megalfs.node.hf import gateway, xet
 from megalfs.node.node import PeerNode
 from megalfs.store.partial import Partial
 
@@ -185,6 +185,39 @@ def test_a_client_with_wrong_bytes_starts_again(
                 assert (resumed.status, resumed.body == content) == (200, True)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+def test_a_client_gets_bytes_while_it_waits_for_the_proof(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, *, has_peer: bool
+) -> None:
+    """Clients time out after 10 s of silence. Here the download cannot end until three single bytes are sent."""
+    commit, write, sizes, may_end = Partial.commit, gateway._write, list[int](), Event()
+    content = WEIGHTS[:200_000]
+    upstream.add("acme/minilm", {"model.safetensors": content})
+
+    def commit_late(partial: Partial, **options: bool) -> object:
+        assert may_end.wait(60)
+        return commit(partial, **options)
+
+    async def write_and_count(request: object, response: object, block: bytes) -> None:
+        sizes.append(len(block))
+        if sizes[-3:] == [1, 1, 1]:
+            may_end.set()
+        await write(request, response, block)
+
+    monkeypatch.setattr(Partial, "commit", commit_late)
+    monkeypatch.setattr(gateway, "_write", write_and_count)
+    monkeypatch.setattr("megalfs.node.hf.files.SILENCE_S", 0.05)
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "bob") as bob:
+            peers = (HostPort("127.0.0.1", bob.port),) if has_peer else ()
+            async with hub_node(tmp_path / "ann", upstream.url, peers=peers) as node:
+                assert (await get(node, FILE)).body == content
+
+    asyncio.run(run())
+    assert may_end.is_set()
 
 
 @pytest.mark.parametrize("is_wrong", [False, True])
