@@ -167,19 +167,23 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
 
 
 def listening(port: int) -> Callable[[], None]:
-    """Marks `port` as a node's, for this user's other processes. Returns a function that removes the mark."""
+    """Marks `port` as a node's, for this user's other processes. Returns a function that removes the mark.
+
+    Another node may keep the port's mark: it is slow to end, or uses that port at another address. Ours then gets a
+    suffix. Versions up to b3f75ce read only the mark without one.
+    """
     if socks.server():  # an attacker could link two nodes of this user by making one dial the other
         return lambda: None
     path = _mark_of(port)
     with suppress(OSError):
         path.parent.parent.mkdir(mode=0o700, exist_ok=True)
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        for _ in range(MARK_TRIES):  # the port's previous owner may be about to remove its mark
-            fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        for mark in (*[path] * MARK_TRIES, path.with_suffix(f".{os.urandom(4).hex()}")):
+            fd = os.open(mark, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             with suppress(BlockingIOError):
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if os.fstat(fd).st_nlink:
-                    return partial(_unmark, path, fd)
+                    return partial(_unmark, mark, fd)
             os.close(fd)
             time.sleep(MARK_PAUSE_S)
     return lambda: None
@@ -198,6 +202,13 @@ def _is_ours(port: int) -> bool:
         found = path.parent.lstat()  # any user may create directories in /var/tmp
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o022:
             return False
+        return _is_locked(path) or any(map(_is_locked, path.parent.glob(f"{path.name}.*")))
+    except OSError:
+        return False
+
+
+def _is_locked(path: Path) -> bool:
+    try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     except OSError:
         return False

@@ -412,8 +412,8 @@ class PeerNode:
         await self.hub.close()
         await self.relay.close()
         await self.door.close()
-        for unmark in self._unmark:
-            unmark()
+        while self._unmark:  # a second call must not remove the mark of the port's next owner
+            self._unmark.pop()()
         if self._starting is not None:
             await asyncio.gather(self._starting, return_exceptions=True)
         if self._http is not None:

@@ -69,6 +69,17 @@ def test_a_port_stays_marked_when_a_node_starts_while_another_ends(monkeypatch: 
         reach.check_place(place, place.host)
 
 
+def test_a_port_stays_marked_when_an_older_node_ends_much_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = HostPort("127.0.0.1", free_port())
+    monkeypatch.setattr(reach, "MARK_PAUSE_S", 0)
+    end_first, stop = reach.listening(place.port), reach.listening(place.port)
+    end_first()
+    reach.check_place(place, place.host)
+    stop()
+    with pytest.raises(PolicyError):
+        reach.check_place(place, place.host)
+
+
 def test_links_and_trackers_cannot_make_us_dial_local_services(new_node: Callable[[str], Megalfs]) -> None:
     puller, wait = new_node("puller"), ("--no-discover", "--no-share", "--wait-peers", "1")
     puller.environ |= PATIENT
