@@ -54,7 +54,7 @@ PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may
 BLOCK_BYTES = 4 << 20
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
-TAIL_BYTES = 1024  # sent one by one while the proof is open; enough for an hour
+TAIL_BYTES = 1024  # while the file is hashed, one is sent every SILENCE_S; they last for an hour
 FIRST_S = 0.3
 SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
@@ -241,7 +241,9 @@ class HubFiles:
             async with self._reading(wanted) as reading:
                 while offset < stop:
                     patience_s = AHEAD_S if is_ahead else FIRST_S if offset == start else SILENCE_S
-                    until = tail if offset < tail else stop if await _ends_soon(reading) else offset + 1
+                    until = tail
+                    if offset >= tail:
+                        until = stop if await _ends_soon(reading) else offset + 1
                     try:
                         block = await self._next(reading, wanted, upstream, (offset, until), patience_s)
                     except (MegalfsError, OSError) as error:

@@ -268,7 +268,7 @@ def test_refusals_include_the_servers_message(
 def test_answers_may_be_compressed(url: str) -> None:
     packed = gzip.compress(json.dumps(batch(download={"href": f"{url}/a"}).document).encode())
     Scripted.answer = lambda asked: Reply(headers={"Content-Encoding": "gzip"}, body=packed)
-    with_client(lambda client: client.find(url, Oid.parse(OID), 1))
+    assert with_client(lambda client: client.find(url, Oid.parse(OID), 1)).href == f"{url}/a"
 
 
 def test_a_download_link_that_expires_is_renewed(url: str) -> None:
