@@ -25,7 +25,7 @@ from megalfs.core.manifest import Manifest
 from megalfs.core.messages import PeerAddress
 from megalfs.core.node_key import NodeKey
 from megalfs.core.pull.plan import AttemptView
-from megalfs.core.pull.ranking import Candidate
+from megalfs.core.pull.ranking import Candidate, PeerAnswer
 from megalfs.core.swarm.params import SwarmParams
 from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, MegalfsError
@@ -62,7 +62,8 @@ EXCHANGED_MAX = 200
 READABLE_CHUNKS_MAX = 64  # chunks examined in one call of `readable`
 RECONNECT_S_MIN = 0.5
 RECONNECT_S_MAX = 8.0
-# A peer that offers the blob counts as unusable after this many dials in a row without progress.
+# A peer that offers the blob counts as unusable after this many joins in a row without progress. A dial that gets
+# no session does not count: that peer is away, and the plan limits the wait for it.
 DIAL_FAILURES_MAX = 3
 
 
@@ -80,7 +81,8 @@ class _Dial(Struct):
     task: asyncio.Task[None] | None = None
     pause_s: float = RECONNECT_S_MIN
     not_before: float = 0.0
-    failures: int = 0  # dials in a row without progress
+    failures: int = 0  # joins in a row without progress
+    is_away: bool = False  # the peer's latest answer was not an offer
     deferred_at: float | None = None  # set if the peer is expected to dial first
 
 
@@ -338,6 +340,14 @@ class Attempt:
 
     # --- sources -------------------------------------------------------------------------------------------
 
+    def hear(self, answers: Mapping[HostPort, PeerAnswer]) -> None:
+        """Notes the peers' latest answers. A peer that offers the blob again starts afresh, and is dialled at once."""
+        for address, dial in self._dials.items():
+            answer = answers.get(address, PeerAnswer.ASKING)
+            if dial.is_away and answer is PeerAnswer.OFFERS:
+                dial.failures, dial.pause_s, dial.not_before = 0, RECONNECT_S_MIN, 0.0
+            dial.is_away = answer not in {PeerAnswer.ASKING, PeerAnswer.OFFERS}
+
     def recruit(
         self, peers: Sequence[HostPort], *, origins: Mapping[str, Mapping[str, str]], is_alone: bool = False
     ) -> None:
@@ -402,7 +412,7 @@ class Attempt:
 
     async def _join(self, address: HostPort, dial: _Dial) -> None:
         """Dials a peer, joins its session, and waits until the peer leaves. Then sets the delay for the next dial."""
-        progress_at = self._progress_at
+        progress_at, joined_at = self._progress_at, None
         try:
             session = await self._node.hub.connect(address.host, address.port)
             joined_at = self._loop.time()
@@ -413,7 +423,10 @@ class Attempt:
             log.info("peer %s: %s", address, error)
         finally:
             dial.task = None
-            dial.failures = 0 if self._progress_at > progress_at else dial.failures + 1
+            if self._progress_at > progress_at:
+                dial.failures = 0
+            elif joined_at is not None:
+                dial.failures += 1
             dial.not_before = self._loop.time() + dial.pause_s
             dial.pause_s = min(2 * dial.pause_s, RECONNECT_S_MAX)
             self._changed()

@@ -254,6 +254,7 @@ class Pull:
             view = self._view()
             peers = plan.recruits(view, attempt.candidate, is_growing=isinstance(attempt.manifest, Growing))
             is_alone = not (peers or view.has_trackers or view.uses_lan)
+            attempt.hear(view.answers)
             attempt.recruit(peers, origins=self._sources.origins, is_alone=is_alone)
             step = plan.watch(view, attempt.view())
             if isinstance(step, plan.GiveUp):

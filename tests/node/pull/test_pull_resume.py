@@ -188,7 +188,6 @@ def test_a_lost_source_is_waited_for_longer_than_a_first_one(
     """The only seeder restarts. That takes longer than a pull waits for a peer that it has never reached."""
     step = plan.next_step  # the first answer may take longer than `wait_peers_s` on a busy machine
     monkeypatch.setattr(plan, "next_step", lambda view: plan.Wait() if view.is_asking else step(view))
-    monkeypatch.setattr("megalfs.node.pull.attempt.DIAL_FAILURES_MAX", 100)  # the restart may be slow too
     seeder = scene.stage.node("restarts")
     address = f"127.0.0.1:{free_port()}"
     first = seeder.serve("seed", scene.model, "--limit-up", "8M", listen=address)
