@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -68,6 +69,8 @@ class Pull:
         self._attempt: Attempt | None = None
         self._plain: PlainPull | None = None
         self._tally = Tally()  # of attempts that have ended
+        # Pieces that differ from an unproven manifest, by a source that did not offer it. They count once it is proven.
+        self._differing: defaultdict[ManifestId, Counter[str]] = defaultdict(Counter)
         self._latest = Snapshot(name=request.name, bytes_total=request.size or 0)
         self._progress_at = self._sources.started_at
         self.notes = self._manifests.notes
@@ -209,6 +212,9 @@ class Pull:
         elif outcome is Outcome.STARVED:
             log.info("manifest %s: no source has the missing pieces", manifest.id)
             manifests.starved.add(manifest.id)
+        else:
+            for source, count in self._differing.pop(manifest.id, Counter()).items():
+                self._tally.refused(source, count)
         return outcome is Outcome.PROVEN
 
     async def _attempt_manifest(self, candidate: Candidate, manifest: Manifest) -> Outcome:
@@ -235,6 +241,8 @@ class Pull:
                 await self._commit(attempt)
             return outcome
         finally:
+            if outcome is not Outcome.PROVEN:
+                self._differing[manifest.id].update(attempt.acquit_origins())
             self._latest, self._tally, self._attempt = self.snapshot(), self.tally(), None
             self._progress_at = _now() - attempt.idle_s
             self._file.remember(manifest, partial)
@@ -300,7 +308,7 @@ class Pull:
         sources = self._sources.plain()
         partial = await asyncio.to_thread(self._file.open, manifest)
         try:
-            await self._run_plain(partial, sources)
+            plain = await self._run_plain(partial, sources)
         except IntegrityError as error:
             log.info("%s", error)
             return False
@@ -308,6 +316,7 @@ class Pull:
             raise self._failure(error) from error
         finally:
             self._file.remember(manifest, partial)
+        self._differing[manifest.id].update(plain.differing)
         return await self._try(candidate_of(manifest))
 
     async def _stream_whole(self) -> None:

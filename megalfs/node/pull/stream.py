@@ -88,6 +88,7 @@ class PlainPull(Struct):
     Attributes:
         patient_until: an unavailable source is retried until this `time.monotonic` value.
         readers: the last source's access list for the blob. Empty if the blob is public.
+        differing: the sources whose bytes differ from the manifest. They are not rejected, since it may be false.
     """
 
     oid: Oid
@@ -100,6 +101,7 @@ class PlainPull(Struct):
     stop: threading.Event = field(default_factory=threading.Event)
     verified: int = 0
     readers: tuple[str, ...] = ()
+    differing: list[str] = field(default_factory=list)
     _origin: Origin | None = None
 
     async def run(self, sources: Sequence[PlainSource]) -> None:
@@ -121,9 +123,7 @@ class PlainPull(Struct):
                 except SizeError:
                     raise
                 except IntegrityError as error:
-                    if not isinstance(error, OtherSizeError):
-                        self.tally.refused(source.name)
-                    log.warning("%s", error)
+                    self._note_wrong(source, error)
                     errors[source.url] = error
                     hopeful.remove(source)
                 except _REFUSALS as error:
@@ -144,6 +144,17 @@ class PlainPull(Struct):
                     hint="check the network cards, and the devices between the two machines",
                 )
         raise worst(list(errors.values()))
+
+    def _note_wrong(self, source: PlainSource, error: IntegrityError) -> None:
+        """Rejects a source only if the oid shows that its bytes are wrong."""
+        is_certain = self.partial.manifest is None
+        log.log(logging.WARNING if is_certain else logging.INFO, "%s", error)
+        if isinstance(error, OtherSizeError):
+            return
+        if is_certain:
+            self.tally.refused(source.name)
+        else:
+            self.differing.append(source.name)
 
     async def _in_thread(self, source: PlainSource) -> None:
         """Pulls from one source; when cancelled, ends the thread first: the file it writes is about to be closed."""
