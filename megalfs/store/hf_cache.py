@@ -89,6 +89,17 @@ class HfCache(Struct, frozen=True):
                     return Path(os.path.realpath(place))
         return None
 
+    def stray(self, repo: HfRepo, commit: str, file: HfFile) -> Path | None:
+        """The real path of the file that a snapshot shows to clients, unless that is the blob.
+
+        A cache without symlinks has such files. An editor also makes one when it replaces a symlink.
+        """
+        with suppress(OSError, ValueError):
+            place = Path(os.path.realpath(self.snapshot(repo, commit) / file.path))
+            if place.is_file() and place != Path(os.path.realpath(self.blob(repo, file))):
+                return place
+        return None
+
     def has_bytes(self, repo: HfRepo, file: HfFile) -> bool:
         """Whether a file's blob has any bytes, right or wrong. A power cut may leave an empty one."""
         with suppress(OSError):
@@ -110,6 +121,14 @@ class HfCache(Struct, frozen=True):
         if blob.is_symlink() and not blob.exists():
             drop_link(blob)
         return blob
+
+    def make_shown(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
+        """The path for writing a file into a snapshot, in place of a stray one.
+
+        Raises:
+            MegalfsError: the path is refused, or leads through a symlink.
+        """
+        return make_parent(self._make(repo, f"snapshots/{commit}"), file.path)
 
     def show(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
         """Links an existing blob into the snapshot of a commit. Returns its path there.

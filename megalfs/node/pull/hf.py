@@ -30,6 +30,7 @@ from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
+from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_foreign, is_local_download
 from megalfs.store.ingest import publish_many
 from megalfs.store.path_marks import is_found, note_found, note_writing
@@ -196,11 +197,17 @@ class HfPull:
         text = f"{str(place)!r} differs from '{shown}' of {repo}, and megalfs did not write it"
         return PolicyError(text, hint="--force replaces it; in Python, force_download=True")
 
-    def _foreign_blob(self, file: HfFile) -> Path | None:
-        """A file's blob in the cache, if it has any bytes and megalfs did not write it."""
-        cache, repo = self._access.cache, self._target.repo
-        place = Path(os.path.realpath(cache.blob(repo, file)))
-        return place if cache.has_bytes(repo, file) and is_foreign(self._node.store, place) else None
+    def _foreign_copy(self, file: HfFile) -> Path | None:
+        """The cached file that clients read, if it has any bytes and megalfs did not write it."""
+        assert self._listing is not None
+        repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
+        if (place := cache.stray(repo, commit, file)) is None:
+            place, has_bytes = Path(os.path.realpath(cache.blob(repo, file))), cache.has_bytes(repo, file)
+        elif place != Path(os.path.realpath(cache.snapshot(repo, commit))) / file.path:
+            return place  # the user's symlink leads there
+        else:
+            has_bytes = _size_of(place) != 0
+        return place if has_bytes and is_foreign(self._node.store, place) else None
 
     def _in_the_way(self, file: HfFile) -> Path | None:
         """A found file that the pull would overwrite: another version, or a small file that its user has edited."""
@@ -209,8 +216,8 @@ class HfPull:
             place = self._directory / file.path
             if not is_found(store.root, place):
                 return None
-        elif file.oid is None and (blob := self._foreign_blob(file)) is not None:
-            place = blob
+        elif file.oid is None and (theirs := self._foreign_copy(file)) is not None:
+            place = theirs
         else:
             return None
         if file.oid is not None:  # a file that the index does not know is hashed by its job
@@ -231,12 +238,15 @@ class HfPull:
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
         # A large file is hashed by its job. The owner is checked first, since another pull may add the blob meanwhile.
         is_guarded = file.oid is not None and self._directory is None and not self._options.force
-        theirs = self._foreign_blob(file) if is_guarded else None
+        theirs = self._foreign_copy(file) if is_guarded else None
         found = cache.find(repo, commit, file)
         if self._directory is None:
             shown = cache.snapshot(repo, commit) / file.path
             is_of_client = file.oid is None  # a large file is marked as found when it is hashed
-            if found is None or not cache.is_in_place(found, repo, commit, file):
+            if (stray := cache.stray(repo, commit, file)) is not None:
+                found = stray if _size_of(stray) == file.size else None
+                target = shown if theirs is not None else self._stray_target(file, found)
+            elif found is None or not cache.is_in_place(found, repo, commit, file):
                 target = cache.make_blob(repo, file)
             elif file.oid is not None:
                 target = cache.blob(repo, file)
@@ -272,6 +282,16 @@ class HfPull:
             wanted, target, is_pointer=self._directory is None, shown=shown, found=found, refusal=refusal
         )
 
+    def _stray_target(self, file: HfFile, found: Path | None) -> Path:
+        """The target of a file that the snapshot holds apart from its blob. Writing the blob would change nothing."""
+        assert self._listing is not None
+        if file.oid is None and found is not None and file.has_content(found.read_bytes()):
+            return found
+        target = self._access.cache.make_shown(self._target.repo, self._listing.commit.id, file)
+        if file.oid is None:  # the job of a large file removes the symlink once the hash differs
+            drop_link(target)
+        return target
+
     def _read_small(self, file: HfFile, target: Path) -> bytes:
         """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
@@ -281,3 +301,9 @@ class HfPull:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)
         return content
+
+
+def _size_of(path: Path) -> int | None:
+    with suppress(OSError):
+        return path.stat().st_size
+    return None

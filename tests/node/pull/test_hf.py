@@ -15,7 +15,7 @@ from stand_in_hub import READER, StandInHub
 
 from megalfs.config import Settings
 from megalfs.core.hf import HfRepo
-from megalfs.errors import UsageError
+from megalfs.errors import PartialError, UsageError
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf_target import HfAccess, HfTarget
 from megalfs.node.pull.request import PullOptions, PullSummary
@@ -217,6 +217,43 @@ def test_a_cached_model_is_reused_in_every_cache_layout(tmp_path: Path, hub: Sta
     assert found.tally.bytes_fetched == 0
     assert hub.bytes_sent == 0
     assert {path: stamp for path, stamp in state_of(cache).items() if "/trees/" not in path} == before
+
+
+@pytest.mark.parametrize("layout", ["without links", "link replaced", "link redirected"])
+@pytest.mark.parametrize("is_same_size", [True, False])
+@pytest.mark.parametrize("name", ["config.json", "onnx/model.bin"])
+def test_an_edited_file_in_a_snapshot_is_replaced_only_by_force(
+    tmp_path: Path, hub: StandInHub, name: str, layout: str, *, is_same_size: bool
+) -> None:
+    files = {path: FILES[path] for path in ("config.json", "onnx/model.bin")}
+    shown = fill_cache(tmp_path / "hf" / "hub", "acme/tiny", hub.add("acme/tiny", files)) / name
+    edited, mine = files[name][::-1] if is_same_size else b"edited", tmp_path / "mine"
+    mine.write_bytes(edited)
+    if layout == "without links":
+        shown.resolve().unlink()
+    shown.unlink()
+    if layout == "link redirected":
+        shown.symlink_to(mine)
+    else:
+        shown.write_bytes(edited)
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
+    with pytest.raises(PartialError, match=f"'{name}' of acme/tiny.*did not write it") as refused:
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access))
+    assert "--force" in str(refused.value.hint)
+    assert (shown.read_bytes(), hub.bytes_sent) == (edited, 0)
+    for is_forced in (True, False):
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=is_forced))
+        assert (shown.read_bytes(), mine.read_bytes()) == (files[name], edited)
+
+
+def test_an_empty_file_in_a_cache_without_links_is_repaired(tmp_path: Path, hub: StandInHub) -> None:
+    snapshot = fill_cache(tmp_path / "hf" / "hub", "acme/minilm", hub.repositories["models/acme/minilm"])
+    for path in FILES:
+        (snapshot / path).resolve().replace(snapshot / path)
+        (snapshot / path).write_bytes(b"")
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
+    pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access))
+    assert {path: (snapshot / path).read_bytes() for path in FILES} == FILES
 
 
 def test_a_damaged_file_that_models_share_is_not_written_to(tmp_path: Path, hub: StandInHub) -> None:
