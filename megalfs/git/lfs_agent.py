@@ -121,9 +121,9 @@ class Wire:
             if isinstance(message, dict):
                 return message
 
-    def send(self, message: dict[str, object]) -> None:
-        """Writes one message."""
-        line = dumps(message) + b"\n"
+    def send(self, *messages: dict[str, object]) -> None:
+        """Writes messages together, so that git-lfs wakes once."""
+        line = b"".join([dumps(message) + b"\n" for message in messages])
         try:
             while line:
                 line = line[os.write(self._out, line) :]
@@ -183,8 +183,8 @@ def host_directory(root: str) -> str:
 def read_text(path: str) -> str:
     """A small file; empty when it cannot be read."""
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
-            return file.read(CONFIG_BYTES_MAX)
+        with open(path, "rb") as file:
+            return file.read(CONFIG_BYTES_MAX).decode("utf-8", "replace")
     except OSError:
         return ""
 
@@ -540,11 +540,11 @@ class Agent:
             )
             return
         self._remote = str(message.get("remote") or "")
-        argv = read_text(f"/proc/{git_lfs_pid()}/cmdline").split("\0")[1:]
-        if argv[:1] == ["prune"]:
-            self._verify(argv)
-            return
-        if not self._wire.has_answered_init:
+        if not self._wire.has_answered_init:  # the shell never answers for `git lfs prune`
+            argv = read_text(f"/proc/{git_lfs_pid()}/cmdline").split("\0")[1:]
+            if argv[:1] == ["prune"]:
+                self._verify(argv)
+                return
             self._wire.send({})
         # After the answer: a fork takes a millisecond that git-lfs need not wait for.
         try:
@@ -570,11 +570,13 @@ class Agent:
     def _transfer(self, event: str, message: dict[str, object]) -> None:
         oid, size = str(message.get("oid")), message.get("size")
         total = size if isinstance(size, int) else 0
-        # git-lfs gives the other seven agents no work until the first reports a byte.
         progress = AgentProgress(self._wire, oid, total)
-        progress.reach(1)
         try:
-            reply = self._find_ready(event, oid) or self._ask(event, message, progress)
+            if (reply := self._find_ready(event, oid)) is None:
+                progress.reach(
+                    1
+                )  # git-lfs gives the other seven agents no work until the first reports a byte
+                reply = self._ask(event, message, progress)
             if "error" in reply:
                 raise FailedError(str(reply["error"]))
             self._ready = str(reply.get("ready") or self._ready)
@@ -585,18 +587,19 @@ class Agent:
             text = f"megalfs: {file_name(oid)} ({oid}): {error}"
             self._wire.send({"event": "complete", "oid": oid, "error": {"code": 2, "message": text}})
             return
-        progress.reach(total)
         place = {"path": reply["path"]} if event == "download" else {}
-        self._wire.send({"event": "complete", "oid": oid, **place})
+        self._wire.send(*progress.news(total), {"event": "complete", "oid": oid, **place})
 
     def _take(self, path: str) -> None:
         """Gives an object the permissions that it has in this repository."""
-        if not os.path.isfile(path):
+        try:
+            mode = os.stat(path).st_mode
+        except OSError:
             raise FailedError(
                 f"the node put the file at {path!r}, but git cannot see it: the node has different mounts, "
                 "such as those of another job or container; type: megalfs node stop"
-            )
-        if os.stat(path).st_mode & 0o777 != self._mode:
+            ) from None
+        if mode & 0o777 != self._mode:
             os.chmod(path, self._mode)
 
     def _find_ready(self, event: str, oid: str) -> dict[str, object] | None:
@@ -605,7 +608,7 @@ class Agent:
         if not self._ready or "/" in oid:
             return None
         if event == "download":
-            return {"path": path} if os.path.isfile(path) else None
+            return {"path": path} if os.access(path, os.F_OK) else None
         try:
             os.unlink(path)
         except OSError:
@@ -683,11 +686,15 @@ class AgentProgress:
 
     def reach(self, count: int) -> None:
         """Reports that `count` bytes are done."""
+        self._wire.send(*self.news(count))
+
+    def news(self, count: int) -> list[dict[str, object]]:
+        """The message that `count` bytes are done, unless git-lfs knows that. The caller must send it."""
         count = min(count, self._total)
-        if count > self._bytes:
-            since, self._bytes = count - self._bytes, count
-            news = {"event": "progress", "oid": self._oid, "bytesSoFar": count, "bytesSinceLast": since}
-            self._wire.send(news)
+        if count <= self._bytes:
+            return []
+        since, self._bytes = count - self._bytes, count
+        return [{"event": "progress", "oid": self._oid, "bytesSoFar": count, "bytesSinceLast": since}]
 
 
 def session_name() -> str:

@@ -29,7 +29,8 @@ class ActionLink(Struct):
         """Resolves the link against the URL that answered; raises TemporaryError if it has expired."""
         if is_over(self.expires_in, self.expires_at):
             raise TemporaryError(f"the link to {shown_url(self.href)} has expired")
-        return Action(urljoin(base, self.href), self.header or {}, authenticated)
+        is_whole = self.href.startswith(("http://", "https://"))
+        return Action(self.href if is_whole else urljoin(base, self.href), self.header or {}, authenticated)
 
 
 def is_over(expires_in: float | None, expires_at: str | None) -> bool:

@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlsplit
 
@@ -39,9 +40,11 @@ from megalfs.git.lfs.requests import (
     Reader,
     Requests,
     SilentError,
+    directory_of,
     merged,
 )
 from megalfs.git.lfs.server_url import without_ssh
+from megalfs.git.lfs.short_gets import ShortGets
 from megalfs.git.lfs.transfer import Action
 from megalfs.net import reach
 from megalfs.net.routes import LinkHeaders
@@ -129,9 +132,23 @@ class LfsClient:
             raise NotFoundError(f"{endpoint} has no object {oid}")
         return self._with_own_login(endpoint, action)
 
+    async def find_all(self, endpoint: str, sizes: Mapping[Oid, int]) -> dict[Oid, Action]:
+        """The download links for up to `OBJECTS_PER_REQUEST` objects, in their order. They cannot be renewed.
+
+        An object without a usable link is left out; `find` tells why. Raises MegalfsError if the request fails.
+        """
+        answer = await self._answer(endpoint, "download", sizes)
+        entries = {each.oid: each for each in answer.objects if each.error is None}
+        found = {}
+        for oid in sizes:
+            with suppress(MegalfsError):
+                if (entry := entries.get(str(oid))) and (action := entry.action("download", answer.url)):
+                    found[oid] = self._with_own_login(endpoint, action)
+        return found
+
     async def check(self, endpoint: str) -> None:
         """Raises MegalfsError unless the server has the repository and lets the user read it."""
-        await self._answer(endpoint, "download", EMPTY, 0)
+        await self._answer(endpoint, "download", {EMPTY: 0})
 
     async def ping(self, endpoint: str) -> None:
         """Raises MegalfsError unless an LFS server answers without a login."""
@@ -145,6 +162,10 @@ class LfsClient:
     async def get(self, action: Action, read: Reader) -> bytes:
         """Downloads an object in one request. Returns the result of `read`; raises MegalfsError."""
         return await self._send("download", "GET", action, lambda: None, ANSWER_S_MAX, read)
+
+    def short_gets(self) -> ShortGets:
+        """Connections for many short downloads, which obey the same Retry-After as this client."""
+        return ShortGets(self._requests)
 
     async def upload_to(self, endpoint: str, oid: Oid, size: int) -> UploadTarget | None:
         """Where to upload an object; None if the server already has it."""
@@ -258,7 +279,7 @@ class LfsClient:
         self, endpoint: str, operation: str, oid: Oid, size: int
     ) -> tuple[BatchAnswer, BatchEntry]:
         """The batch response and its entry for one object; raises MegalfsError if the entry is an error."""
-        answer = await self._answer(endpoint, operation, oid, size)
+        answer = await self._answer(endpoint, operation, {oid: size})
         name = str(oid)
         entry = next((each for each in answer.objects if each.oid == name), None)
         if entry is None or answer.hash_algo not in {None, "", "sha256"} or entry.size < 0:
@@ -267,16 +288,16 @@ class LfsClient:
             raise _error_of(entry.error, endpoint)
         return answer, entry
 
-    async def _answer(self, endpoint: str, operation: str, oid: Oid, size: int) -> BatchAnswer:
-        """The response to a batch request that includes this object. Concurrent queries share a request."""
+    async def _answer(self, endpoint: str, operation: str, sizes: Mapping[Oid, int]) -> BatchAnswer:
+        """The response to a batch request that includes these objects. Concurrent queries share a request."""
         key = (endpoint, operation, git_user().ref)
         if self._silent_until.get(endpoint, 0.0) > asyncio.get_running_loop().time():
             raise TemporaryError(f"{endpoint} did not answer a moment ago")
         group = self._open_groups.get(key)
-        if group is None or len(group.wanted) >= OBJECTS_PER_REQUEST:
+        if group is None or len(group.wanted) + len(sizes) > OBJECTS_PER_REQUEST:
             group = self._open_groups[key] = _BatchGroup()
             group.task = asyncio.create_task(self._send_group(key, group))
-        group.wanted[oid] = size
+        group.wanted.update(sizes)
         assert group.task is not None
         return await asyncio.shield(group.task)
 
@@ -324,7 +345,7 @@ class LfsClient:
         answer = replace(read(content, server, BatchAnswer), url=_batch_url(server))
         if reach.is_named(server):  # git-lfs would also follow the links of the user's server
             links = (each.actions or each.links or {} for each in answer.objects)
-            reach.name(link.href for found in links for link in found.values())
+            reach.name({directory_of(link.href) for found in links for link in found.values()})
         return answer
 
 
@@ -352,16 +373,17 @@ async def blocks_of(path: Path, reached: Callable[[int], None]) -> AsyncIterator
 
 
 def _is_same(one: str, other: str) -> bool:
-    return urlsplit(one)[:2] == urlsplit(other)[:2]
+    return _server_at(one) == _server_at(other)
 
 
 def _is_logged_in(action: Action) -> bool:
     """Whether a link needs no login or already has one: in a header or, for some servers, in the URL."""
     is_in_header = any(name.lower() == "authorization" for name in action.headers)
-    return action.authenticated or is_in_header or "token" in parse_qs(urlsplit(action.href).query)
+    query = action.href.partition("?")[2]
+    return action.authenticated or is_in_header or ("token" in query and "token" in parse_qs(query))
 
 
 def _server_at(href: str) -> str:
     """The root URL of a link's host. The user is asked for a login under this URL."""
-    parts = urlsplit(href)
+    parts = urlsplit(directory_of(href))
     return f"{parts.scheme}://{parts.netloc}/"

@@ -139,7 +139,7 @@ class Downloads:
             return None
         await self._remotes.expect(transfer, [oid])
         target = self._objects.target(oid, storage)
-        if not await self._whole.fetch(remotes.servers, oid, transfer.size, target):
+        if await self._whole.fetch(remotes.servers, {oid: transfer.size}, target.parent):
             return None
         self._trackers.holds(transfer, remotes)
         return await asyncio.to_thread(self._objects.link_out, target, oid, storage, is_ours=True)

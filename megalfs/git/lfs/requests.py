@@ -92,6 +92,16 @@ class Requests:
         if self._session is not None:
             await self._session.close()
 
+    def pause(self, url: str, after_s: float) -> None:
+        """Delays all requests to the host of a URL, unless the time is above `LATER_S_MAX`."""
+        if after_s <= LATER_S_MAX:
+            self._not_before[_host(url)] = asyncio.get_running_loop().time() + max(after_s, self.pause_s(url))
+
+    def pause_s(self, url: str) -> float:
+        """How long a request to this URL must still wait."""
+        until = self._not_before.get(_host(url)) if self._not_before else None
+        return 0.0 if until is None else max(0.0, until - asyncio.get_running_loop().time())
+
     async def json(self, method: str, url: str, body: object, headers: Mapping[str, str]) -> bytes:
         """Sends JSON with the API's headers, and returns the answer; raises as `request`."""
         content = json.dumps(body).encode()
@@ -112,10 +122,8 @@ class Requests:
         Raises:
             MegalfsError: the server refused, or did not answer.
         """
-        loop = asyncio.get_running_loop()
-        host = _host(url)
         for pause_s in (*RETRY_S, None):
-            if (left_s := self._not_before.get(host, 0.0) - loop.time()) > 0:
+            if left_s := self.pause_s(url):
                 await asyncio.sleep(left_s)
             try:
                 return await self._follow(method, url, body, headers, patience_s, read or _whole)
@@ -131,8 +139,7 @@ class Requests:
                         f"{error}; the server asks for a retry in {error.after_s:.0f} s"
                     ) from error
                 if error.after_s is not None:
-                    until = loop.time() + error.after_s
-                    self._not_before[host] = max(until, self._not_before.get(host, 0.0))
+                    self.pause(url, error.after_s)
                 else:
                     await asyncio.sleep(pause_s)
                 log.info("%s; retrying in %.1f s", error, pause_s if error.after_s is None else error.after_s)
@@ -183,7 +190,7 @@ class Requests:
                     timeout=timeout,
                     allow_redirects=False,
                     ssl=route.context or True,
-                    proxy=_proxy(url, route.proxies or {}),
+                    proxy=proxy_for(url, route.proxies or {}),
                 )
             async with response:
                 if not 200 <= response.status < 300:
@@ -219,11 +226,17 @@ def merged(*headers: Mapping[str, str]) -> dict[str, str]:
     return dict(found.values())
 
 
+def directory_of(url: str) -> str:
+    """A URL without its last segment. Many links share it, so `urlsplit` finds it in its cache."""
+    head = url.partition("?")[0].rpartition("/")[0]
+    return f"{head}/" if head.count("/") >= 2 else url
+
+
 def _host(url: str) -> tuple[str, str]:
-    return urlsplit(url)[:2]
+    return urlsplit(directory_of(url))[:2]
 
 
-def _proxy(url: str, proxies: Mapping[str, str]) -> str | None:
+def proxy_for(url: str, proxies: Mapping[str, str]) -> str | None:
     """The proxy for a URL, including the proxy's login."""
     if Proxy.of(urlsplit(url), proxies) is None:
         return None

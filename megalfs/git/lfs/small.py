@@ -26,7 +26,7 @@ from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
-from megalfs.net.tasks import Tasks
+from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.pull.small import BulkPull, BulkTarget, find_peers
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 GATHER_S = 0.003  # the other agents of one git-lfs ask within that time
-LAG_S = 0.03
+LAG_S = 0.1  # git-lfs follows a prefetch at this distance
 AHEAD_MIN = 4  # requests before prefetching starts: a few files do not indicate a checkout
 AHEAD_BYTES = 16 << 20
 AHEAD_FILES = 1000
@@ -152,8 +152,8 @@ class SmallObjects:
             return None
         if (coming := run.coming.get(transfer.oid)) is not None:
             await coming.wait()
-            if len(run.coming) > GROUP_FILES:  # the agent then finds its next objects without asking
-                await asyncio.sleep(LAG_S)
+            if run.ahead and run.coming:  # the agent then finds its next objects without asking
+                await wait_at_most(LAG_S, next(reversed(run.coming.values())))
         path = run.ready / str(transfer.oid)
         return path if path.is_file() else None
 
@@ -213,7 +213,7 @@ class SmallObjects:
         run.next = run.tasks.start(work)
 
     async def _fetch_ahead(self, run: _Run, transfer: Transfer, remotes: LfsServers) -> None:
-        loop = asyncio.get_running_loop()
+        loop, loop_thread = asyncio.get_running_loop(), threading.get_ident()
         await asyncio.sleep(GATHER_S)
         group, run.wanted, run.next = run.wanted, {}, None
         run.seen.update(group)
@@ -230,15 +230,19 @@ class SmallObjects:
                     left.pop(oid, None)
                     if is_near:
                         self._link_ready(run, oid, ahead.get(oid))
-                        loop.call_soon_threadsafe(claims.release, oid)
+                        if threading.get_ident() == loop_thread:
+                            claims.release(oid)
+                        else:
+                            loop.call_soon_threadsafe(claims.release, oid)
 
             def take_local() -> None:
                 for oid in ahead:
-                    own = self._objects.directory / str(oid)
-                    if own.exists() and self._node.store.holds(oid, at=own):
+                    own = f"{self._objects.directory}/{oid}"  # pathlib takes longer than the call
+                    if os.access(own, os.F_OK) and self._node.store.holds(oid, at=Path(own)):
                         arrived(oid)
 
-            await asyncio.to_thread(take_local)
+            if ahead:
+                await asyncio.to_thread(take_local)
             await self._pull(run, transfer, remotes, dict(left), arrived)
             if transfer.action is None and left and remotes.servers:
                 await self._ask_servers(transfer, remotes, dict(left), arrived)
@@ -281,12 +285,7 @@ class SmallObjects:
         """Gets the objects that no peer had from the repository's LFS servers."""
         await self._remotes.expect(transfer, list(group))
         directory = self._objects.target(transfer.oid, transfer.storage).parent
-
-        async def bring(oid: Oid, size: int) -> None:
-            if await self._whole.fetch(remotes.servers, oid, size, directory / str(oid)):
-                arrived(oid)
-
-        await asyncio.gather(*(bring(oid, size) for oid, size in group.items()))
+        await self._whole.fetch(remotes.servers, group, directory, arrived)
 
     async def _take_ahead(
         self, run: _Run, transfer: Transfer, remotes: LfsServers, bring: Callable[[Oid], None]

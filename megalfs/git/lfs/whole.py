@@ -2,6 +2,9 @@
 
 Setting up a swarm takes longer than such a download. git-lfs gets each file as soon as it is written. The files are
 synced, cut into chunks and recorded in the store a moment later, many at once.
+
+git-lfs checks the SHA-256 of every file that an agent gives it. So if there is no other source to fall back on, a
+longer object is hashed only when it is recorded. The node serves no file before that.
 """
 
 from __future__ import annotations
@@ -10,34 +13,52 @@ import asyncio
 import hashlib
 import logging
 import os
-import secrets
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.link import S3_SCHEME
 from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError
+from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.store.files import call_libc, sync, write_all
-from megalfs.store.ingest import publish, publish_many
+from megalfs.store.ingest import publish, publish_many, take_up
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
 
     from megalfs.formats.ids import Oid
     from megalfs.git.lfs.client import LfsClient
+    from megalfs.git.lfs.short_gets import ShortGets
+    from megalfs.git.lfs.transfer import Action
     from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
 
 WHOLE_BYTES_MAX = 8 << 20
 REQUESTS_AT_ONCE = 8  # as many as git-lfs makes
+SERIES_MIN = 32  # fewer objects are not worth new connections
 SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for the work tree that git is writing
 RECORD_AFTER_S = 2.0  # or when git-lfs has all its objects
+
+
+class _Wanted(Struct, frozen=True):
+    """One download. `is_proven` means that its SHA-256 is checked before git-lfs gets it."""
+
+    oid: Oid
+    size: int
+    directory: str
+    is_proven: bool
+
+    @property
+    def path(self) -> Path:
+        return Path(self.directory, str(self.oid))
 
 
 class WholeDownloads:
@@ -48,77 +69,146 @@ class WholeDownloads:
         self._client = client
         self._requests = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._tasks = Tasks()
-        self._unrecorded: list[Path] = []
+        self._unrecorded: list[_Wanted] = []
         self._is_due = asyncio.Event()
 
-    async def fetch(self, servers: Sequence[str], oid: Oid, size: int, target: Path) -> bool:
-        """Returns whether the proven object is at the target. If not, a pull can retry and explain."""
+    async def fetch(
+        self,
+        servers: Sequence[str],
+        sizes: Mapping[Oid, int],
+        directory: Path,
+        arrived: Callable[[Oid], None] = lambda _: None,
+    ) -> dict[Oid, int]:
+        """Downloads objects in their order, to files that are named by their oid.
+
+        Returns the objects that did not arrive. A pull can retry those, and explain.
+        """
+        left = dict(sizes)
         if self._node.limits.down(Tier.ORIGIN).rate is not None:
-            return False
+            return left
+
+        async def work(links: asyncio.Queue[tuple[Oid, Action] | None], short: ShortGets | None) -> None:
+            while (link := await links.get()) is not None:
+                oid, action = link
+                is_proven = sizes[oid] <= BULK_BYTES_MAX or len(servers) > 1
+                if await self._get(_Wanted(oid, sizes[oid], str(directory), is_proven), action, short):
+                    del left[oid]
+                    arrived(oid)
+
         for server in (each for each in servers if not each.startswith(S3_SCHEME)):
-            try:
-                action = await self._client.find(server, oid, size)
-                if size > BULK_BYTES_MAX and action.href.endswith(f"/v1/file/{oid}"):
-                    return False  # a node has a manifest, so local chunks can be reused
-                async with self._requests:
-                    await self._client.get(action, partial(_save, oid, size, target))
-            except MegalfsError as error:
-                log.info("%s: %s", server, error)
-                continue
-            self._node.swarms.totals.bytes_received += size
-            self._node.swarms.totals.bytes_origin += size
-            if not self._unrecorded:
-                self._is_due.clear()
-                self._tasks.start(self._record_later())
-            self._unrecorded.append(target)
-            return True
-        return False
+            # The next batch request is sent while half of the previous links are still unused.
+            links: asyncio.Queue[tuple[Oid, Action] | None] = asyncio.Queue(OBJECTS_PER_REQUEST // 2)
+            with closing(self._client.short_gets()) as gets:
+                async with asyncio.TaskGroup() as group:
+                    short = gets if len(left) >= SERIES_MIN else None
+                    workers = [group.create_task(work(links, short)) for _ in range(REQUESTS_AT_ONCE)]
+                    await self._find(server, dict(left), links.put)
+                    for _ in workers:
+                        await links.put(None)
+        return left
 
     async def record(self) -> None:
         """Returns when the store knows every file that has been written."""
         self._is_due.set()
         await asyncio.shield(self._tasks.join())
 
+    async def _find(
+        self, server: str, sizes: Mapping[Oid, int], use: Callable[[tuple[Oid, Action]], Awaitable[None]]
+    ) -> None:
+        """Asks for the links of objects, one batch after another."""
+        oids = list(sizes)
+        for start in range(0, len(oids), OBJECTS_PER_REQUEST):
+            batch = {oid: sizes[oid] for oid in oids[start : start + OBJECTS_PER_REQUEST]}
+            try:
+                found = await self._client.find_all(server, batch)
+            except MegalfsError as error:
+                log.info("%s: %s", server, error)
+                return
+            for oid, action in found.items():
+                # A node has a manifest, so a pull from it can reuse local chunks.
+                if sizes[oid] <= BULK_BYTES_MAX or not action.href.endswith(f"/v1/file/{oid}"):
+                    await use((oid, action))
+
+    async def _get(self, wanted: _Wanted, action: Action, short: ShortGets | None) -> bool:
+        try:
+            async with self._requests:
+                if short and (body := await short.get(action, wanted.oid, wanted.size)) is not None:
+                    with _incoming(wanted) as fd:
+                        write_all(fd, body, 0)
+                else:
+                    await self._client.get(action, partial(_save, wanted))
+        except (MegalfsError, OSError) as error:
+            log.info("%s: %s", wanted.oid, error)
+            return False
+        self._node.swarms.totals.bytes_received += wanted.size
+        self._node.swarms.totals.bytes_origin += wanted.size
+        if not self._unrecorded:
+            self._is_due.clear()
+            self._tasks.start(self._record_later())
+        self._unrecorded.append(wanted)
+        return True
+
     async def _record_later(self) -> None:
         await wait_at_most(RECORD_AFTER_S, self._is_due)
-        paths, self._unrecorded = self._unrecorded, []
-        await asyncio.to_thread(self._publish, paths)
+        written, self._unrecorded = self._unrecorded, []
+        await asyncio.to_thread(self._publish, written)
         self._node.announcer.wake()
 
-    def _publish(self, paths: Sequence[Path]) -> None:
-        synced: set[Path] = set()
-        for path in paths if self._node.settings.durable else ():
-            if path.parent not in synced:
-                with suppress(FileNotFoundError), path.open("rb") as file:
-                    if len(paths) > SYNCED_SINGLY_MAX and call_libc("syncfs", file.fileno()) == 0:
-                        synced.add(path.parent)
-                    else:
-                        sync(file.fileno())
+    def _publish(self, written: Sequence[_Wanted]) -> None:
+        """Records files. Each gets a second try, since git-lfs may move its link while the file is hashed."""
+        store = self._node.store
+        if self._node.settings.durable:
+            _sync([each.path for each in written])
+        for each in (each for each in written if not each.is_proven):
+            if not (take_up(store, each.path, each.oid) or take_up(store, each.path, each.oid)):
+                each.path.unlink(missing_ok=True)
+        paths = [each.path for each in written if each.is_proven]
         try:
-            list(publish_many(self._node.store, paths))
-        except MegalfsError:  # git-lfs moved its link of a file while that was hashed
+            list(publish_many(store, paths))
+        except MegalfsError:
             for path in paths:
                 with suppress(MegalfsError):
-                    publish(self._node.store, path)
+                    publish(store, path)
 
 
-async def _save(oid: Oid, size: int, target: Path, response: ClientResponse) -> bytes:
-    """Writes a body, and renames it to the target if it is the object. Returns its SHA-256."""
-    part, hasher, offset = target.with_name(f".{oid}.{secrets.token_hex(4)}.incoming"), hashlib.sha256(), 0
-    fd = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
-    try:
+def _sync(paths: Sequence[Path]) -> None:
+    synced: set[Path] = set()
+    for path in paths:
+        if path.parent not in synced:
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                if len(paths) > SYNCED_SINGLY_MAX and call_libc("syncfs", file.fileno()) == 0:
+                    synced.add(path.parent)
+                else:
+                    sync(file.fileno())
+
+
+async def _save(wanted: _Wanted, response: ClientResponse) -> bytes:
+    """Writes a body to the object's file; raises IntegrityError."""
+    hasher, offset = hashlib.sha256(), 0
+    with _incoming(wanted) as fd:
         async for block, _ in response.content.iter_chunks():
             write_all(fd, block, offset)
-            hasher.update(block)
+            if wanted.is_proven:
+                hasher.update(block)
             offset += len(block)
-            if offset > size:
+            if offset > wanted.size:
                 break
-        if offset != size or hasher.digest() != oid.raw:
-            raise IntegrityError(f"the server sent data that does not match {oid}")
-        part.replace(target)
+        if offset != wanted.size or (wanted.is_proven and hasher.digest() != wanted.oid.raw):
+            raise IntegrityError(f"the server sent data that does not match {wanted.oid}")
+    return b""
+
+
+@contextmanager
+def _incoming(wanted: _Wanted) -> Iterator[int]:
+    """A new file, which gets the object's name unless the block raises."""
+    name = str(wanted.oid)
+    part = f"{wanted.directory}/.{name}.{os.urandom(4).hex()}.incoming"
+    fd = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+    try:
+        yield fd
+        os.replace(part, f"{wanted.directory}/{name}")  # noqa: PTH105 - pathlib takes longer than the call
     except BaseException:
-        part.unlink()
+        Path(part).unlink()
         raise
     finally:
         os.close(fd)
-    return oid.raw

@@ -413,6 +413,31 @@ def test_many_small_files_need_few_batch_requests(new_person: NewPerson) -> None
         server.server_close()
 
 
+@requires_git_lfs
+def test_wrong_bytes_of_a_longer_object_reach_neither_git_nor_the_store(new_person: NewPerson) -> None:
+    """The node leaves the first check to git-lfs."""
+    data, wrong = content(11, 2 << 20), content(12, 2 << 20)
+    CountingServer.objects[oid_of(data)] = wrong
+    with ThreadingHTTPServer(("127.0.0.1", 0), CountingServer) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            ann = new_person("ann").install()
+            work = ann.new_repository(server=f"http://127.0.0.1:{server.server_address[1]}/lfs")
+            ann.commit(work, {"a.bin": data})
+            shutil.rmtree(work / ".git/lfs/objects")
+            failed = ann.try_git("lfs", "fetch", cwd=work)
+            assert failed.code != 0
+            assert oid_of(data) in failed.err
+            assert not objects_in(work / ".git")
+            wait_until(lambda: not (ann.root / "lfs" / oid_of(data)).exists(), "the node drops the file")
+            assert oid_of(wrong) not in ann.ok("ls", "--json").out
+            CountingServer.objects[oid_of(data)] = data
+            ann.git("lfs", "fetch", cwd=work)
+            until_served(ann, data)
+        finally:
+            server.shutdown()
+
+
 class BusyServer(BaseHTTPRequestHandler):
     """An LFS server that refuses each request once, and says when to retry."""
 
