@@ -39,7 +39,8 @@ _ALIASES = {
     **{f"url.{AGENT_URL}{scheme}/": spelled_url(f"{scheme}://") for scheme in SCHEMES},
 }
 _LOGIN = f"credential.http://{NOBODY}"
-_PARTS = (f"lfs.customtransfer.{AGENT}", f"lfs.{AGENT_URL}", "lfs.megalfs::", _LOGIN, *_ALIASES)
+_CONFIG_HOOK = f"hook.{AGENT}"
+_PARTS = (f"lfs.customtransfer.{AGENT}", f"lfs.{AGENT_URL}", "lfs.megalfs::", _LOGIN, _CONFIG_HOOK, *_ALIASES)
 LFSCONFIG = ".lfsconfig"
 MEDIA_TYPE = "application/vnd.git-lfs+json"
 # git-lfs starts eight agents in turn, and waits until each has answered `init`. So the shell answers, and Python starts
@@ -82,6 +83,8 @@ def _wanted(scope: Scope) -> Mapping[str, str]:
         f"{agent}.args": f"-c {shlex.quote(_agent_script(scope))} sh $PPID",
         f"{agent}.concurrent": "true",
         f"{agent}.prepush": _locks_script(),
+        f"{_CONFIG_HOOK}.event": "pre-push",
+        f"{_CONFIG_HOOK}.command": _config_hook_script(),
         f"{by_url}.standalonetransferagent": AGENT,
         # Until a clone's first transfer, lock requests go to AGENT_URL. git-lfs then asks for a login first, and the
         # credential helper configures the clone.
@@ -116,6 +119,15 @@ def _locks_script() -> str:
     """The script for the pre-push hook (`watch_locks`). It fails if another user has locked a pushed file."""
     python, stub = shlex.quote(sys.executable), shlex.quote(str(stub_path()))
     return f'test -x {python} && test -f {stub} && exec {python} -I -S {stub} pre-push "$1"; exit 0'
+
+
+def _config_hook_script() -> str:
+    """The hook that git 2.54 and later run for every push. It checks locks where `watch_locks` has added no check."""
+    spelled = "|".join(spelled_url(f"{scheme}:") for scheme in SCHEMES)
+    return (
+        f"f() {{ grep -qsE '({spelled})//' {LFSCONFIG} && command -v git-lfs >/dev/null && "
+        f'! grep -qs {AGENT}.prepush "$(git rev-parse --git-path hooks/pre-push)" && {_locks_script()}; }}; f'
+    )
 
 
 def _settling_script(scope: Scope) -> str:

@@ -203,6 +203,30 @@ def test_locks_stop_a_push(team: Team) -> None:
     assert [name for name in team.files if (clone / name).stat().st_mode & 0o222] == ["b.bin"]
 
 
+@pytest.mark.parametrize("git_bin", ["newest"], indirect=True)
+def test_a_new_git_checks_locks_before_any_transfer_and_with_other_hooks(team: Team, git_bin: Path) -> None:
+    ann, work, bob = team.ann, team.work, team.member("bob")
+    bob.environ["PATH"] = f"{git_bin}:{bob.environ['PATH']}"
+    ann.git("config", "--file", ".lfsconfig", "lfs.locksverify", "true", cwd=work)
+    team.push(ann, work, "b.bin")
+    ann.git("lfs", "lock", "plan.txt", cwd=work)
+    clone = bob.directory / "clone"
+    bob.git("clone", "-q", team.url, clone, environ=SKIP)
+    (clone / "plan.txt").unlink()
+    bob.commit(clone, {"plan.txt": b"changed"})
+    for settings in ([], ["-c", "core.hooksPath=own-hooks"]):
+        refused = bob.try_git(*settings, "push", cwd=clone)
+        assert refused.code != 0
+        assert f"plan.txt is locked by {team.gitea.user}" in refused.err
+    ann.git("lfs", "unlock", "plan.txt", cwd=work)
+    bob.git("-c", "core.hooksPath=own-hooks", "push", cwd=clone)
+    # The hook leaves other repositories alone.
+    bob.git("init", "-q", "plain")
+    bob.commit(bob.directory / "plain", {"a.txt": b"a"})
+    bob.git("push", team.url, "main:plain", cwd=bob.directory / "plain")
+    assert not (bob.directory / "plain/.git/lfs/megalfs").exists()
+
+
 def test_forks_and_a_pull_request(gitea: Gitea, new_person: Callable[..., Person]) -> None:
     team = Team(gitea, new_person, is_private=False)
     assert "git config lfs.url FORK.git/info/lfs" in team.notes
