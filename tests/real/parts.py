@@ -72,8 +72,8 @@ MUNGE = debian("munge", "munged")
 SLURM = debian("slurm-wlm", "slurmctld")
 SLURMD = debian("slurm-wlm", "slurmd")
 GITEA = conda("gitea", "gitea=1.25")
-# The oldest git that conda-forge has, and a new one; the tests run beside the one of this machine too.
-GITS = {"oldest": conda("git", "git=2.35.3"), "newest": conda("git", "git>=2.55")}
+# The oldest git that can share repositories, and a new one. The tests also run with the git of this machine.
+GITS = {"oldest": conda("git", "git=2.31.0"), "newest": conda("git", "git>=2.55")}
 LIBTORRENT = pip("python", "libtorrent>=2.0.9,<2.2")
 MICROSOCKS = debian("microsocks", "microsocks")
 TOR = debian("tor", "tor")
