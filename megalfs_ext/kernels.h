@@ -151,8 +151,8 @@ typedef struct {
     bool (*can_run)(void);
 } sha256_kernel;
 
-sha256_one_fn sha256_one_portable, sha256_one_avx2, sha256_one_shani;
-sha256_two_fn sha256_two_portable, sha256_two_avx2, sha256_two_shani;
+sha256_one_fn sha256_one_portable, sha256_one_avx2, sha256_one_avx512, sha256_one_shani;
+sha256_two_fn sha256_two_portable, sha256_two_avx2, sha256_two_avx512, sha256_two_shani;
 sha256_sixteen_fn sha256_sixteen_avx2, sha256_sixteen_avx512;
 sha256_beside_fn sha256_beside_avx512;
 bool sha256_avx2_can_run(void), sha256_shani_can_run(void);

@@ -7,18 +7,15 @@
 
 #if MEGALFS_X86
 #define TARGET __attribute__((target("avx2,bmi,bmi2")))
-#include "transpose_avx2.h"
+#include "sha256_schedule.h"
 
 bool sha256_avx2_can_run(void)
 {
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("bmi") && __builtin_cpu_supports("bmi2");
 }
 
-enum { LANES = 8, AHEAD = 4 * SHA256_BLOCK };
-typedef uint32_t words __attribute__((vector_size(4 * LANES)));
+enum { AHEAD = 4 * SHA256_BLOCK };
 
-/* These work on one word and on eight.  */
-#define ROR(x, by) ((x) >> (by) | (x) << (32 - (by)))
 #define SIGMA(x, i, j, k) (ROR(x, i) ^ ROR(x, j) ^ ROR(x, k))
 
 /* Keeps the additions in source order, which has the shortest path from one round to the next.  */
@@ -55,25 +52,6 @@ typedef uint32_t words __attribute__((vector_size(4 * LANES)));
         state[0] += a, state[1] += b, state[2] += c, state[3] += d; \
         state[4] += e, state[5] += f, state[6] += g, state[7] += h; \
     }
-
-/* The inputs of all rounds for the eight blocks at in[lane] + at.  */
-TARGET static void schedule(words wk[64], const uint8_t *const in[LANES], size_t at)
-{
-    const __m256i big_endian = _mm256_broadcastsi128_si256(_mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203));
-    __m256i loaded[16];
-    words w[64];
-    load_eight(loaded, in, at);
-    for (int t = 0; t < 16; t++) {
-        w[t] = (words)_mm256_shuffle_epi8(loaded[t], big_endian);
-        wk[t] = w[t] + SHA256_K[t];
-    }
-    for (int t = 16; t < 64; t++) {
-        words early = w[t - 15], late = w[t - 2];
-        w[t] = w[t - 16] + w[t - 7] + (ROR(early, 7) ^ ROR(early, 18) ^ early >> 3) +
-               (ROR(late, 17) ^ ROR(late, 19) ^ late >> 10);
-        wk[t] = w[t] + SHA256_K[t];
-    }
-}
 
 TARGET void sha256_one_avx2(uint32_t state[8], const uint8_t *blocks, size_t count)
 {

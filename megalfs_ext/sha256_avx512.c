@@ -1,10 +1,9 @@
 /* SHA-256 with AVX-512: sixteen chains at a time, one in each 32-bit lane.
  *
- * A single chain gets no faster, but sixteen need about 1,800 instructions for 16 x 64 bytes: 900 cycles on two
- * ports. That beats two interleaved SHA-NI chains on CPUs with a slow sha256rnds2. On Golden Cove it takes 2.9
- * cycles, so two chains reach at most 1.37 times the speed of one (2.1 GB/s), and sixteen lanes reach twice that
- * of one. Rotations and three-input logic are single instructions. The 8 state words and 16 message words fit the
- * 32 registers.  */
+ * Sixteen chains need about 1,800 instructions for 16 x 64 bytes: 900 cycles on two ports. That beats two
+ * interleaved SHA-NI chains on CPUs with a slow sha256rnds2. On Golden Cove it takes 2.9 cycles, so two chains
+ * reach at most 1.37 times the speed of one (2.1 GB/s), and sixteen lanes reach twice that of one. Rotations and
+ * three-input logic are single instructions. The 8 state words and 16 message words fit the 32 registers.  */
 #include "kernels.h"
 
 #if MEGALFS_X86
