@@ -43,6 +43,7 @@ NETWORK_MAGIC = {
 }  # fmt: skip
 SIDECAR_BYTES_MAX = 64 << 20  # the JSON beside a blob lists its places; 64 MiB is 300,000 of them
 _RENAME_NOREPLACE = 1
+_RENAME_EXCHANGE = 2
 _AT_FDCWD = -100
 _FOLLOWS_ALWAYS = os.link not in os.supports_follow_symlinks  # macOS cannot link a symlink itself
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -238,6 +239,12 @@ def _renameat2(source: str | Path, target: str | Path, dir_fd: int | None) -> bo
     if code in (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
         return False
     raise OSError(code, os.strerror(code), str(target))
+
+
+def exchange(one: Path, other: Path) -> bool:
+    """Swaps two names at once; False if that failed. Unlike a rename onto a file, it does not wait for the disk."""
+    names = os.fsencode(one), os.fsencode(other)
+    return call_libc("renameat2", _AT_FDCWD, names[0], _AT_FDCWD, names[1], _RENAME_EXCHANGE) == 0
 
 
 def call_libc(name: str, *arguments: object) -> int:

@@ -1,7 +1,6 @@
 """Supplies the bytes of the Hub's large files: from this disk, from a running download, or passed through.
 
 The clients' cache is the store: a file is downloaded to where clients look for it, and served to peers from there.
-A client that receives the file renames its own copy over the node's. The node then puts its proven copy back.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ import os
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
-from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
@@ -25,6 +23,7 @@ from megalfs.errors import IntegrityError, MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import HubRefusalError
 from megalfs.net.tasks import Tasks
+from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
 from megalfs.node.hf.stream import HubStream
@@ -34,7 +33,7 @@ from megalfs.node.pull.reading import Reading
 from megalfs.node.pull.request import Located, PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import sync
-from megalfs.store.hf_found import KEPT_SUFFIX, is_foreign, is_in_cache
+from megalfs.store.hf_found import is_foreign, is_in_cache
 from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import note_writing
 
@@ -48,8 +47,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LINGER_S = 60.0  # a download goes on this long after its last client has left
-SETTLE_S = 20.0  # a client renames its copy into the cache within this time
-LOOK_S = 0.01
 PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may not want the file
 BLOCK_BYTES = 4 << 20
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
@@ -105,6 +102,7 @@ class _Download(Struct, eq=False):
     size: int
     readers: int = 0
     refutations: int = 0  # the refutations noticed so far
+    kept: list[KeptCopy] = []  # one for each client that got the last byte
 
 
 class HubFiles:
@@ -323,6 +321,8 @@ class HubFiles:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINGER_S):
                 await download.reading.ended()
+        for kept in download.kept:
+            await kept.is_named.wait()
         if not download.readers and self._coming.get(wanted.oid) is download:
             self.is_spoiled(wanted.oid)  # records a refutation that no client saw
             del self._coming[wanted.oid]
@@ -370,25 +370,18 @@ class HubFiles:
         Args:
             fd: the proven file that is sent.
         """
-        blob = self._cache.blob(wanted.repo, wanted.file)
-        kept = await asyncio.to_thread(_keep, blob, fd) if is_last else None
+        kept = KeptCopy(self._cache.blob(wanted.repo, wanted.file)) if is_last else None
+        if kept is not None and await asyncio.to_thread(kept.hold, fd):
+            # While a download is open, other clients read its descriptor and need no name.
+            if (download := self._coming.get(wanted.oid)) is not None:
+                download.kept.append(kept)
+                kept.free()
+            self._tasks.start(kept.settle())
         try:
             yield
         finally:
             if kept is not None:
-                self._tasks.start(self._settle(blob, kept))
-
-    async def _settle(self, blob: Path, kept: Path) -> None:
-        try:
-            async with asyncio.timeout(SETTLE_S):
-                while not await asyncio.to_thread(_is_covered, blob, kept):  # noqa: ASYNC110 - no event exists
-                    await asyncio.sleep(LOOK_S)
-                await asyncio.to_thread(kept.replace, blob)
-        except (TimeoutError, OSError):  # the client has another cache, or has left
-            pass
-        finally:
-            with contextlib.suppress(OSError):
-                kept.unlink(missing_ok=True)
+                kept.is_sent.set()
 
 
 async def _ends_soon(reading: Coming) -> bool:
@@ -402,24 +395,3 @@ async def _ends_soon(reading: Coming) -> bool:
 
 def _has_blocks(fd: int, blocks: list[tuple[int, int, bytes]]) -> bool:
     return all(hashlib.sha256(os.pread(fd, size, at)).digest() == digest for at, size, digest in blocks)
-
-
-def _keep(blob: Path, fd: int) -> Path | None:
-    """Makes a second hard link to a file of the cache, if it is the open file."""
-    kept = blob.with_name(f".{blob.name}{KEPT_SUFFIX}")
-    if blob.is_symlink():
-        return None  # clients do not overwrite shared blobs
-    try:
-        if not os.path.samestat(blob.lstat(), os.fstat(fd)):
-            return None  # the cached file may be damaged, so the client's copy must stay
-        kept.unlink(missing_ok=True)
-        os.link(blob, kept, follow_symlinks=False)
-    except OSError:
-        return None
-    return kept
-
-
-def _is_covered(blob: Path, kept: Path) -> bool:
-    """Whether another file of the same size has taken our file's name."""
-    found, ours = blob.lstat(), kept.lstat()
-    return found.st_ino != ours.st_ino and found.st_size == ours.st_size

@@ -1,0 +1,94 @@
+"""The node and a client download a file into one cache. The node's copy stays, whatever the client does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from pathlib import Path
+from random import Random
+
+import pytest
+from hub_nodes import get, hub_node
+from nodes import until
+from stand_in_hub import StandInHub
+
+from megalfs.formats.ids import Oid
+from megalfs.node.hf import kept_copy
+from megalfs.node.node import PeerNode
+
+WEIGHTS = Random(6).randbytes(1 << 20)
+OID = Oid(sha256(WEIGHTS).digest())
+FILE = "/acme/minilm/resolve/main/model.safetensors"
+Scene = Callable[[PeerNode, Path, Path], Awaitable[None]]
+
+
+@pytest.fixture
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
+    """Runs a scene after a client has got the last byte. It gets the blob and the client's copy."""
+    monkeypatch.setattr(kept_copy, "LAG_BYTES", 1000)
+    monkeypatch.setattr(kept_copy, "FREE_S", 600.0)
+    monkeypatch.setattr(kept_copy, "SETTLE_S", 600.0)
+    blob = tmp_path / f"hub/models--acme--minilm/blobs/{OID}"
+    blob.parent.mkdir(parents=True)
+    copy = blob.with_name(f"{OID}.0a1b2c3d.incomplete")
+
+    async def run(url: str, scene: Scene) -> None:
+        async with hub_node(tmp_path, url) as node:
+            assert (await get(node, FILE)).body == WEIGHTS
+            await scene(node, blob, copy)
+
+    def play(scene: Scene, written: bytes = WEIGHTS) -> Path:
+        copy.write_bytes(written)
+        with StandInHub().running() as hub:
+            hub.add("acme/minilm", {"model.safetensors": WEIGHTS})
+            asyncio.run(run(hub.url, scene))
+        assert blob.read_bytes() == WEIGHTS
+        assert not list(blob.parent.glob(".*"))
+        return blob
+
+    return play
+
+
+async def rename(node: PeerNode, blob: Path, copy: Path) -> None:
+    copy.write_bytes(WEIGHTS)
+    theirs = copy.stat().st_ino
+    copy.rename(blob)
+    await until(lambda: blob.stat().st_ino != theirs and not list(blob.parent.glob(".*")))
+    assert node.store.holds(OID, at=blob)
+
+
+@pytest.mark.parametrize("can_exchange", [True, False])
+def test_a_client_renames_onto_a_free_name(play, monkeypatch: pytest.MonkeyPatch, can_exchange: bool) -> None:
+    async def scene(node: PeerNode, blob: Path, copy: Path) -> None:
+        assert not blob.exists()
+        assert (await get(node, FILE)).body == WEIGHTS
+        await rename(node, blob, copy)
+
+    if not can_exchange:
+        monkeypatch.setattr(kept_copy, "exchange", lambda *_: False)
+    play(scene)
+
+
+def test_the_name_comes_back_if_the_client_is_late(play, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scene(node: PeerNode, blob: Path, copy: Path) -> None:
+        await until(blob.exists)
+        await until(lambda: any(blob.parents[1].glob("snapshots/*/model.safetensors")))
+        await rename(node, blob, copy)
+
+    monkeypatch.setattr(kept_copy, "FREE_S", 0.05)
+    play(scene)
+
+
+def test_the_name_comes_back_if_the_node_stops(play) -> None:
+    async def scene(_: PeerNode, blob: Path, __: Path) -> None:
+        assert not blob.exists()
+
+    play(scene)
+
+
+def test_the_name_stays_for_the_leftover_of_another_download(play) -> None:
+    async def scene(_: PeerNode, blob: Path, __: Path) -> None:
+        assert blob.exists()
+
+    play(scene, written=WEIGHTS[:5000])
