@@ -121,7 +121,8 @@ def _show_half_done(context: Context, begun: HalfDone) -> None:
 @contextmanager
 def _readers(store: Store) -> Iterator[Callable[[Oid], list[str]]]:
     """Yields a function that returns a blob's access list. The list is empty for a public blob."""
-    from megalfs.store.repos import REPOS_NAME, Repos
+    from megalfs.store.repos import Repos
+    from megalfs.store.root import REPOS_NAME
 
     if not (store.root.host / REPOS_NAME).exists():
         yield lambda _: []

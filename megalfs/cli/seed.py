@@ -19,8 +19,9 @@ from megalfs.node.local_node import own_addresses
 from megalfs.store.files import one_spelling
 from megalfs.store.hf_found import FoundModels
 from megalfs.store.publishing import PublishedLink, PublishedPath, link_of, size_of
-from megalfs.store.repos import REPOS_NAME, Repos
+from megalfs.store.repos import Repos
 from megalfs.store.republishing import STILL_S, Republisher
+from megalfs.store.root import REPOS_NAME
 from megalfs.store.unpublishing import served_besides
 
 if TYPE_CHECKING:

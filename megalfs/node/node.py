@@ -68,13 +68,14 @@ from megalfs.node.swarms import Swarms
 from megalfs.node.threads import in_daemon_thread
 from megalfs.node.watch import Watch
 from megalfs.store.blobs import Store
-from megalfs.store.repos import REPOS_NAME, Repos
+from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from megalfs.node.control import SeedOptions
     from megalfs.store.hf_found import FoundModels
+    from megalfs.store.repos import Repos
 
 log = logging.getLogger(__name__)
 
@@ -343,6 +344,8 @@ class PeerNode:
     def repos(self) -> Repos:
         """The repositories and access lists, opened on first use."""
         if self._repos is None:
+            from megalfs.store.repos import Repos  # most pulls need none of its many modules
+
             self._repos = Repos(self.store.root, is_ours=self.cluster.has)
         return self._repos
 

@@ -15,12 +15,12 @@ from msgspec import Struct, field
 
 from megalfs.formats.ids import Oid
 from megalfs.store.files import one_spelling
-from megalfs.store.hf_found import give_out
-from megalfs.store.repos import REPOS_NAME, Repos
+from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.store.blobs import Store
+    from megalfs.store.repos import Repos
 
 
 class Audience(Struct):
@@ -49,6 +49,8 @@ class Audience(Struct):
         real = Path(os.path.realpath(path))
         if not readers and not (store.root.host / REPOS_NAME).exists():
             return cls(store, path)
+        from megalfs.store.repos import Repos  # a public root needs none of its many modules
+
         repos = Repos(store.root)
         if readers is None:
             places = [place for start in (typed, path, real) for place in (start, *start.parents)]
@@ -64,6 +66,8 @@ class Audience(Struct):
         if self.repos is None:
             return
         if not self.readers:
+            from megalfs.store.hf_found import give_out
+
             give_out(self.store, oids)
         if self.is_opened:
             for oid in oids:

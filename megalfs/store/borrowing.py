@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.store.record_log import LOG_NAME
-from megalfs.store.repos import REPOS_NAME
+from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
     from megalfs.store.root import Root

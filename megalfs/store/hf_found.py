@@ -28,7 +28,7 @@ from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.ingest import take_up
 from megalfs.store.path_marks import is_found, note_found
-from megalfs.store.repos import REPOS_NAME, Repos
+from megalfs.store.root import REPOS_NAME
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
@@ -274,6 +274,8 @@ def take_up_found(
     def coming(oids: Sequence[Oid]) -> None:
         note_found(store.root, path)
         if not is_shared and store.find(oid) is None:
+            from megalfs.store.repos import Repos  # most pulls need none of its many modules
+
             repos = Repos(store.root)
             try:
                 if not repos.access.readers(OWN):
@@ -289,6 +291,8 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
     """Lifts the restriction from found files, since the user publishes them."""
     if not (store.root.host / REPOS_NAME).exists():
         return
+    from megalfs.store.repos import Repos
+
     repos = Repos(store.root)
     try:
         for oid in oids:

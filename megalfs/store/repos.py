@@ -19,10 +19,9 @@ from megalfs.store.access import AccessRules
 from megalfs.store.known_nodes import KnownNodes
 from megalfs.store.notes import RepoNotes
 from megalfs.store.repo_db import RepoDb, now_s
-from megalfs.store.root import Root
+from megalfs.store.root import REPOS_NAME, Root
 from megalfs.store.states import RepoStates
 
-REPOS_NAME = "repos.sqlite"
 BRIDGE_SCHEMES = ("matrix:", "mastodon:")
 DHT = "dht"  # in place of a relay's URL
 LISTED_MAX = 20_000  # repositories known only from announcements

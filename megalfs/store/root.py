@@ -66,6 +66,7 @@ ROOT_VERSION = 1
 _LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
 MOVED = "moved"  # this file exists until we have checked whether another machine has the same key
 LOCK = "node.lock"
+REPOS_NAME = "repos.sqlite"  # in the host's directory; see repos.py
 KEY_BYTES = 32
 TOKEN_BYTES = 32
 # An Ed25519 key in PKCS#8 is this prefix plus the 32-byte seed (RFC 8410). So openssl reads key.pem, and we need no

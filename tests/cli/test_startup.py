@@ -10,12 +10,12 @@ from processes import environment
 from megalfs.cli.main import FAMILIES, make_parser
 
 
-def test_publish_imports_neither_asyncio_nor_numpy(tmp_path):
+def test_publish_imports_neither_asyncio_nor_numpy_nor_repositories(tmp_path):
     (tmp_path / "file").write_bytes(bytes(300_000))
     code = (
         "import os, sys; from megalfs.cli.main import main;"
         "assert main(['publish', 'file'], os.environ) == 0;"
-        "print({'asyncio', 'numpy'} & set(sys.modules))"
+        "print({'asyncio', 'numpy', 'megalfs.store.repos'} & set(sys.modules))"
     )
     environ = environment(tmp_path, {"MEGALFS_LISTEN": "127.0.0.1:7427"})
     done = subprocess.run(

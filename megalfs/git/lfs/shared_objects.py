@@ -17,7 +17,8 @@ from megalfs.errors import MegalfsError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import is_shown, pointers_of
-from megalfs.store.repos import REPOS_NAME, Repos
+from megalfs.store.repos import Repos
+from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
     from megalfs.core.repos.repoid import RepoId
