@@ -168,10 +168,12 @@ class FoundModels:
         return None
 
     def sweep(self) -> None:
-        """Removes the links that killed nodes left."""
+        """Removes the links that killed nodes left. A file that has no other name gets its own back."""
         for place in self._places:
-            for path in left_in(place):
+            for path, blob in _kept_in(place):
                 with suppress(OSError):
+                    with suppress(FileExistsError):
+                        os.link(path, blob)
                     path.unlink()
 
     def _candidates(self, oid: Oid) -> Iterator[tuple[Path, Stamp]]:
@@ -354,10 +356,16 @@ def repo_of(folder: str) -> HfRepo | None:
 
 def left_in(place: Path) -> Iterator[Path]:
     """The extra hard links that killed nodes left. Removing a running node's link only costs a rehash."""
+    return (path for path, blob in _kept_in(place) if os.path.lexists(blob))
+
+
+def _kept_in(place: Path) -> Iterator[tuple[Path, Path]]:
+    """The links of `node/hf/kept_copy.py`, each with the path of its blob."""
     for folder in _directories(place):
         if _FOLDER.match(folder.name):
             with suppress(OSError):
-                yield from folder.glob(f"blobs/.{'[0-9a-f]' * 64}{KEPT_SUFFIX}")
+                for path in folder.glob(f"blobs/.{'[0-9a-f]' * 64}*{KEPT_SUFFIX}"):
+                    yield path, path.with_name(path.name[1:65])
 
 
 def is_in_cache(path: Path) -> bool:

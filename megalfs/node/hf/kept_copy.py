@@ -25,7 +25,7 @@ LAG_BYTES = 32 << 20  # a client's copy is at most this far behind the bytes tha
 
 
 class KeptCopy:
-    """The node's copy of one blob.
+    """The node's copy of one blob, while one client may replace it.
 
     Attributes:
         is_sent: the owner sets it after the last byte.
@@ -34,7 +34,7 @@ class KeptCopy:
 
     def __init__(self, blob: Path) -> None:
         self._blob = blob
-        self._kept = blob.with_name(f".{blob.name}{KEPT_SUFFIX}")
+        self._kept = blob.with_name(f".{blob.name}.{os.urandom(4).hex()}{KEPT_SUFFIX}")
         self._has_client = False  # a client has almost finished a large copy in this cache
         self._is_free = False
         self.is_sent = asyncio.Event()
@@ -47,7 +47,6 @@ class KeptCopy:
         try:
             if not os.path.samestat(found := self._blob.lstat(), os.fstat(fd)):
                 return False  # the cached file may be damaged, so the client's copy must stay
-            self._kept.unlink(missing_ok=True)
             os.link(self._blob, self._kept, follow_symlinks=False)
         except OSError:
             return False

@@ -19,7 +19,8 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.node.announcer import Announcer
 from megalfs.node.api import run_pull
-from megalfs.node.hf import files, others
+from megalfs.node.hf import others
+from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.pull import command
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions, PullSummary
@@ -105,15 +106,15 @@ def test_a_node_does_not_restore_a_damaged_file_over_its_repair(
     """The right bytes come from a second cache, as for `hf download --force-download`."""
     fill_cache(tmp_path / "srv", "acme/minilm", hub.repositories["models/acme/minilm"])
     (snapshot / "model.safetensors").write_bytes(WEIGHTS[::-1])
-    kept, keep = [], files._keep
-    monkeypatch.setattr(files, "_keep", lambda *args: kept.append(keep(*args)))
+    kept, keep = [], KeptCopy.hold
+    monkeypatch.setattr(KeptCopy, "hold", lambda *args: kept.append(keep(*args)))
 
     async def run() -> None:
         async with hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "srv"),)) as node:
             assert (await get(node, FILE + "model.safetensors")).body == WEIGHTS
 
     asyncio.run(run())
-    assert (kept, hub.bytes_sent) == ([None], 0)
+    assert (kept, hub.bytes_sent) == ([False], 0)
 
 
 def test_a_pull_replaces_an_edited_small_file_only_by_force(

@@ -15,7 +15,9 @@ from stand_in_hub import StandInHub
 
 from megalfs.formats.ids import Oid
 from megalfs.node.hf import kept_copy
+from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.node import PeerNode
+from megalfs.store.hf_found import left_in
 
 WEIGHTS = Random(6).randbytes(1 << 20)
 OID = Oid(sha256(WEIGHTS).digest())
@@ -85,6 +87,36 @@ def test_the_name_comes_back_if_the_node_stops(play) -> None:
         assert not blob.exists()
 
     play(scene)
+
+
+def test_another_client_does_not_remove_the_only_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> None:
+        other, own = KeptCopy(blob), KeptCopy(blob)
+        with blob.open("rb") as file:
+            assert other.hold(file.fileno())
+            assert own.hold(file.fileno())
+        own.free()
+        other.is_sent.set()
+        await other.settle()
+
+    monkeypatch.setattr(kept_copy, "LAG_BYTES", 1000)
+    blob = tmp_path / f"hub/models--acme--minilm/blobs/{OID}"
+    blob.parent.mkdir(parents=True)
+    for path in (blob, blob.with_name(f"{OID}.incomplete")):
+        path.write_bytes(WEIGHTS)
+    asyncio.run(run())
+    # The node was killed here. `gc` leaves the file, and the next node gives it its name.
+    assert not blob.exists()
+    assert not list(left_in(tmp_path / "hub"))
+
+    async def restart() -> None:
+        async with hub_node(tmp_path):
+            await until(lambda: not list(blob.parent.glob(".*")))
+
+    asyncio.run(restart())
+    assert blob.read_bytes() == WEIGHTS
 
 
 def test_the_name_stays_for_the_leftover_of_another_download(play) -> None:
