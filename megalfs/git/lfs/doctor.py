@@ -17,7 +17,7 @@ from msgspec import Struct
 from megalfs.core.link import S3_SCHEME
 from megalfs.errors import MegalfsError
 from megalfs.git.lfs.server_url import plain_url, spelled_in
-from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_current, stub_path
+from megalfs.git.lfs.setup import LFSCONFIG, git, installed, is_complete, is_current, stub_path
 from megalfs.git.lfs.worktree import WorkTree
 from megalfs.net import socks
 from megalfs.net.extras import add_packages
@@ -66,6 +66,8 @@ def _agent() -> Finding:
     if not is_current():
         seen = "git-lfs is configured to use a different or missing installation of megalfs"
         return Finding("lfs-agent", "bad", seen, "megalfs lfs install")
+    if not is_complete():
+        return Finding("lfs-agent", "note", "git lacks some settings of this version", "megalfs lfs install")
     return Finding("lfs-agent", "ok", str(stub_path()))
 
 

@@ -83,8 +83,8 @@ def _wanted(scope: Scope) -> Mapping[str, str]:
         f"{agent}.args": f"-c {shlex.quote(_agent_script(scope))} sh $PPID",
         f"{agent}.concurrent": "true",
         f"{agent}.prepush": _locks_script(),
+        f"{_CONFIG_HOOK}.command": _config_hook_script(),  # first: git fails while an event has no command
         f"{_CONFIG_HOOK}.event": "pre-push",
-        f"{_CONFIG_HOOK}.command": _config_hook_script(),
         f"{by_url}.standalonetransferagent": AGENT,
         # Until a clone's first transfer, lock requests go to AGENT_URL. git-lfs then asks for a login first, and the
         # credential helper configures the clone.
@@ -150,9 +150,14 @@ def _removing_script(scope: Scope) -> str:
 
 
 def is_current() -> bool:
-    """Whether git-lfs would start the agent of this very installation."""
+    """Whether the keys that are set belong to this very installation."""
     found = installed()
-    return any(found == _wanted(scope) for scope in get_args(Scope))
+    return bool(found) and any(found.items() <= _wanted(scope).items() for scope in get_args(Scope))
+
+
+def is_complete() -> bool:
+    """Whether no key is missing. An older version wrote fewer."""
+    return installed().keys() == _wanted("global").keys()
 
 
 def installed(scope: Scope | None = None) -> Mapping[str, str]:
@@ -178,7 +183,7 @@ def uninstall(scope: Scope, root: Path) -> bool:
     found = installed(scope)
     if scope != "local":
         shutil.rmtree(root / CLONES, ignore_errors=True)
-    for key in found:
+    for key in reversed(list(found)):
         git("config", f"--{scope}", "--unset-all", key)
     for section in _PARTS:
         if any(key.rpartition(".")[0] == section for key in found):

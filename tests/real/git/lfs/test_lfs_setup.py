@@ -145,6 +145,8 @@ def test_doctor_finds_setups_for_which_git_lfs_reports_only_eof(new_person: NewP
     assert findings(ann.directory)["lfs-agent"][0] == "note"
     ann.install()
     assert findings(ann.directory)["lfs-agent"][0] == "ok"
+    ann.git("config", "--global", "--remove-section", "hook.megalfs")  # as an older version left it
+    assert findings(ann.directory)["lfs-agent"] == ("note", "git lacks some settings of this version")
     ann.git("config", "--global", "lfs.customtransfer.megalfs.args", "-c ~/bin/megalfs-agent")
     assert findings(ann.directory)["lfs-agent"][0] == "bad"
     ann.git("init", "-q", "ssh")
