@@ -573,9 +573,8 @@ class Agent:
         progress = AgentProgress(self._wire, oid, total)
         try:
             if (reply := self._find_ready(event, oid)) is None:
-                progress.reach(
-                    1
-                )  # git-lfs gives the other seven agents no work until the first reports a byte
+                # git-lfs gives the other seven agents no work until the first reports a byte.
+                progress.reach(1)
                 reply = self._ask(event, message, progress)
             if "error" in reply:
                 raise FailedError(str(reply["error"]))

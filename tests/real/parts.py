@@ -66,6 +66,7 @@ def pip(program: str, *packages: str) -> Part:
 
 
 GIT_LFS = debian("git-lfs", "git-lfs")
+GIT_LFS_NEWEST = conda("git-lfs", "git-lfs>=3.7")
 CHROMIUM = debian("chromium", "chromium")
 PROMETHEUS = debian("prometheus", "prometheus")
 MUNGE = debian("munge", "munged")

@@ -139,7 +139,10 @@ class Downloads:
             return None
         await self._remotes.expect(transfer, [oid])
         target = self._objects.target(oid, storage)
-        if await self._whole.fetch(remotes.servers, {oid: transfer.size}, target.parent):
+        is_last = transfer.directory(is_push=False) is None
+        if await self._whole.fetch(
+            remotes.servers, {oid: transfer.size}, target.parent, is_last_source=is_last
+        ):
             return None
         self._trackers.holds(transfer, remotes)
         return await asyncio.to_thread(self._objects.link_out, target, oid, storage, is_ours=True)

@@ -20,9 +20,10 @@ from msgspec import Struct
 
 from megalfs.errors import MegalfsError
 from megalfs.git.lfs.git_user import git_user
-from megalfs.git.lfs.requests import ANSWER_S_MAX, BUSY, CONNECT_S_MAX, directory_of, merged, proxy_for
-from megalfs.net import reach
+from megalfs.git.lfs.requests import ANSWER_S_MAX, BUSY, directory_of, merged, proxy_for
+from megalfs.net import reach, socks
 from megalfs.net.http import USER_AGENT, retry_after_s
+from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.transfer import Action
 
 SHORT_BYTES_MAX = 128 << 10  # above this, the body costs more than the request
+CONNECT_S_MAX = 1.0  # then aiohttp takes over, which tries several addresses at once
 _TARGET = re.compile(r"/[!$-~]*")
 _FIELD = re.compile(r"[A-Za-z0-9-]+: [ -~]*")
 _STATUS = re.compile(r"HTTP/1\.[01] ([0-9]{3})")
@@ -119,7 +121,7 @@ def _way(directory: str) -> _Way | None:
     with suppress(MegalfsError, ValueError):
         parts, route = urlsplit(directory), user.route(directory)
         is_usual = parts.scheme in {"http", "https"} and "@" not in parts.netloc and parts.port != 0
-        if is_usual and proxy_for(directory, route.proxies or {}) is None:
+        if is_usual and not socks.server() and proxy_for(directory, route.proxies or {}) is None:
             headers = merged({"Host": parts.netloc, "User-Agent": USER_AGENT}, route.headers)
             return _Way(
                 parts, headers, route.context, user.settings.activity_timeout_s(directory, ANSWER_S_MAX)
@@ -130,7 +132,8 @@ def _way(directory: str) -> _Way | None:
 async def _connect(way: _Way) -> _Connection:
     host, is_tls = way.parts.hostname or "", way.parts.scheme == "https"
     port = way.parts.port or (443 if is_tls else 80)
-    sock = await asyncio.to_thread(reach.open_socket, host, port, CONNECT_S_MAX)
+    async with asyncio.timeout(CONNECT_S_MAX):
+        sock = await in_daemon_thread(reach.open_socket, host, port, CONNECT_S_MAX)
     if not is_tls:
         return await asyncio.open_connection(sock=sock)
     return await asyncio.open_connection(

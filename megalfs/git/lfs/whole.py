@@ -28,7 +28,8 @@ from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.store.files import call_libc, sync, write_all
-from megalfs.store.ingest import publish, publish_many, take_up
+from megalfs.store.ingest import publish, publish_many
+from megalfs.store.stamp import ChangedError
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
@@ -45,6 +46,7 @@ WHOLE_BYTES_MAX = 8 << 20
 REQUESTS_AT_ONCE = 8  # as many as git-lfs makes
 SERIES_MIN = 32  # fewer objects are not worth new connections
 SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for the work tree that git is writing
+HASH_TRIES_MAX = 4  # the hand-over links, chmods and renames a file, and each step spoils a running hash
 RECORD_AFTER_S = 2.0  # or when git-lfs has all its objects
 
 
@@ -70,6 +72,7 @@ class WholeDownloads:
         self._requests = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._tasks = Tasks()
         self._unrecorded: list[_Wanted] = []
+        self._were_wrong: set[Oid] = set()  # the next download proves them
         self._is_due = asyncio.Event()
 
     async def fetch(
@@ -78,31 +81,42 @@ class WholeDownloads:
         sizes: Mapping[Oid, int],
         directory: Path,
         arrived: Callable[[Oid], None] = lambda _: None,
+        *,
+        is_last_source: bool = False,
     ) -> dict[Oid, int]:
         """Downloads objects in their order, to files that are named by their oid.
 
         Returns the objects that did not arrive. A pull can retry those, and explain.
+
+        Args:
+            is_last_source: nothing but `servers` has the objects.
         """
         left = dict(sizes)
+        at_node: set[Oid] = set()
+        may_skip = is_last_source and len(servers) == 1
         if self._node.limits.down(Tier.ORIGIN).rate is not None:
             return left
 
         async def work(links: asyncio.Queue[tuple[Oid, Action] | None], short: ShortGets | None) -> None:
             while (link := await links.get()) is not None:
                 oid, action = link
-                is_proven = sizes[oid] <= BULK_BYTES_MAX or len(servers) > 1
-                if await self._get(_Wanted(oid, sizes[oid], str(directory), is_proven), action, short):
+                is_proven = sizes[oid] <= BULK_BYTES_MAX or not may_skip or oid in self._were_wrong
+                if sizes[oid] > BULK_BYTES_MAX and action.href.endswith(f"/v1/file/{oid}"):
+                    at_node.add(oid)  # a node has a manifest, so a pull from it can reuse local chunks
+                elif await self._get(_Wanted(oid, sizes[oid], str(directory), is_proven), action, short):
                     del left[oid]
                     arrived(oid)
 
         for server in (each for each in servers if not each.startswith(S3_SCHEME)):
+            if not (wanted := {oid: size for oid, size in left.items() if oid not in at_node}):
+                break
             # The next batch request is sent while half of the previous links are still unused.
             links: asyncio.Queue[tuple[Oid, Action] | None] = asyncio.Queue(OBJECTS_PER_REQUEST // 2)
             with closing(self._client.short_gets()) as gets:
                 async with asyncio.TaskGroup() as group:
-                    short = gets if len(left) >= SERIES_MIN else None
+                    short = gets if len(wanted) >= SERIES_MIN else None
                     workers = [group.create_task(work(links, short)) for _ in range(REQUESTS_AT_ONCE)]
-                    await self._find(server, dict(left), links.put)
+                    await self._find(server, wanted, links.put)
                     for _ in workers:
                         await links.put(None)
         return left
@@ -121,13 +135,11 @@ class WholeDownloads:
             batch = {oid: sizes[oid] for oid in oids[start : start + OBJECTS_PER_REQUEST]}
             try:
                 found = await self._client.find_all(server, batch)
-            except MegalfsError as error:
+            except (MegalfsError, OSError) as error:
                 log.info("%s: %s", server, error)
                 return
-            for oid, action in found.items():
-                # A node has a manifest, so a pull from it can reuse local chunks.
-                if sizes[oid] <= BULK_BYTES_MAX or not action.href.endswith(f"/v1/file/{oid}"):
-                    await use((oid, action))
+            for link in found.items():
+                await use(link)
 
     async def _get(self, wanted: _Wanted, action: Action, short: ShortGets | None) -> bool:
         try:
@@ -155,20 +167,33 @@ class WholeDownloads:
         self._node.announcer.wake()
 
     def _publish(self, written: Sequence[_Wanted]) -> None:
-        """Records files. Each gets a second try, since git-lfs may move its link while the file is hashed."""
-        store = self._node.store
         if self._node.settings.durable:
             _sync([each.path for each in written])
-        for each in (each for each in written if not each.is_proven):
-            if not (take_up(store, each.path, each.oid) or take_up(store, each.path, each.oid)):
-                each.path.unlink(missing_ok=True)
-        paths = [each.path for each in written if each.is_proven]
+        singly = [each for each in written if not each.is_proven]
         try:
-            list(publish_many(store, paths))
+            list(publish_many(self._node.store, [each.path for each in written if each.is_proven]))
         except MegalfsError:
-            for path in paths:
-                with suppress(MegalfsError):
-                    publish(store, path)
+            singly = list(written)
+        for each in singly:
+            self._publish_one(each)
+
+    def _publish_one(self, wanted: _Wanted) -> None:
+        """Records a file if it is the object, and else removes it."""
+
+        def check(found: Sequence[Oid]) -> None:
+            if list(found) != [wanted.oid]:
+                self._were_wrong.add(wanted.oid)
+                wanted.path.unlink(missing_ok=True)
+                raise IntegrityError(f"the server sent data that does not match {wanted.oid}")
+
+        for _ in range(HASH_TRIES_MAX):
+            try:
+                publish(self._node.store, wanted.path, coming=check)
+            except ChangedError:
+                continue
+            except (MegalfsError, OSError) as error:
+                log.info("%s", error)
+            return
 
 
 def _sync(paths: Sequence[Path]) -> None:

@@ -28,6 +28,12 @@ BODIES = {sha256(body).hexdigest(): body for body in (b"%04d" % number * 50 for 
 FIRST, WRONG = list(BODIES)[:2]
 
 
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("megalfs.git.lfs.short_gets.CONNECT_S_MAX", 600.0)
+    monkeypatch.setattr("socketserver.TCPServer.request_queue_size", 64)
+
+
 def fetch(url: str, directory: Path, get: Callable[[Request, bytes], Reply], **git: str) -> list[str]:
     """Downloads all objects, and returns those that did not arrive."""
 

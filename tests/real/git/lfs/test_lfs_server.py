@@ -27,6 +27,7 @@ from helpers_lfs import (
     until_served,
 )
 from processes import Done, Running, free_port, wait_until
+from real.parts import GIT_LFS, GIT_LFS_NEWEST, Part, need
 
 __all__ = ["new_person"]
 
@@ -414,23 +415,30 @@ def test_many_small_files_need_few_batch_requests(new_person: NewPerson) -> None
 
 
 @requires_git_lfs
-def test_wrong_bytes_of_a_longer_object_reach_neither_git_nor_the_store(new_person: NewPerson) -> None:
-    """The node leaves the first check to git-lfs."""
+@pytest.mark.parametrize("version", [GIT_LFS, GIT_LFS_NEWEST], ids=["installed", "newest"])
+def test_wrong_bytes_of_a_longer_object_reach_neither_git_nor_the_store(
+    new_person: NewPerson, version: Part
+) -> None:
+    """The node leaves the first check to git-lfs, and makes the next one itself."""
     data, wrong = content(11, 2 << 20), content(12, 2 << 20)
     CountingServer.objects[oid_of(data)] = wrong
     with ThreadingHTTPServer(("127.0.0.1", 0), CountingServer) as server:
         threading.Thread(target=server.serve_forever).start()
         try:
             ann = new_person("ann").install()
-            work = ann.new_repository(server=f"http://127.0.0.1:{server.server_address[1]}/lfs")
+            url = f"http://127.0.0.1:{server.server_address[1]}/a.git"
+            work = ann.new_repository(server=f"{url}/info/lfs")
             ann.commit(work, {"a.bin": data})
+            ann.environ["PATH"] = f"{need(version)}:{ann.environ['PATH']}"
+            ann.git("remote", "set-url", "origin", url, cwd=work)
             shutil.rmtree(work / ".git/lfs/objects")
             failed = ann.try_git("lfs", "fetch", cwd=work)
             assert failed.code != 0
-            assert oid_of(data) in failed.err
+            assert oid_of(wrong) in failed.err
             assert not objects_in(work / ".git")
             wait_until(lambda: not (ann.root / "lfs" / oid_of(data)).exists(), "the node drops the file")
             assert oid_of(wrong) not in ann.ok("ls", "--json").out
+            assert f"megalfs: a.bin ({oid_of(data)})" in ann.try_git("lfs", "fetch", cwd=work).err
             CountingServer.objects[oid_of(data)] = data
             ann.git("lfs", "fetch", cwd=work)
             until_served(ann, data)
