@@ -45,7 +45,8 @@ TARGET static inline __m128i next_round(const __m128i *x, __m128i wk)
 TARGET static inline __attribute__((always_inline)) void compress(__m128i state[KEPT], const uint32_t *wk,
                                                                   size_t chains)
 {
-#define WK(t) (chains == 1 ? _mm_cvtsi32_si128((int)wk[(t) * LANES]) : _mm_loadu_si64(wk + (t) * LANES))
+#define WK(t) \
+    (chains == 1 ? _mm_cvtsi32_si128((int)wk[(t) * LANES]) : _mm_loadl_epi64((const __m128i *)(wk + (t) * LANES)))
     __m128i x[5] = {state[0], state[1], state[2], state[3]};
     for (int t = 0; t < 2; t++) { /* a[-1] and a[0] are given */
         SHIFT(x, _mm_blend_epi32(next_round(x + 3, WK(t)), state[4 + t], A_HALF));
