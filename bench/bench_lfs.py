@@ -29,7 +29,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from random import Random
 
-from common import free_port, machine, make_model, table
+from common import free_port, machine, make_model, table, touch_free_memory
 from netns import Host, Network, why_not
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
@@ -44,6 +44,7 @@ CASES = ("loopback", "thin", "second", "small", "forge", "forge-small")
 FILES = 4
 PEERS = 3
 PORT = 7427
+CLONES = 7  # for each push: a clone is short, so it varies more
 EDITS, EDIT_BYTES = 8, 4096
 POINTER_BYTES = 1024
 SMALL_FILES, SMALL_BYTES = 600, 15_000
@@ -206,44 +207,56 @@ def small(directory: Path, runs: int) -> str:
 
 def forge(directory: Path, count: int, size: int, runs: int) -> str:
     """Push and clone with Gitea. The node runs, a tracker is named, and no peer has the files."""
-    times: dict[tuple[str, bool], list[float]] = {}
+    times: dict[str, list[float]] = {}  # git-lfs alone and megalfs take turns
     with running_gitea() as gitea, people(directory, "ann", "hub") as (ann, hub):
         stock = Person(directory / "stock")
-        for run in range(2 * runs):
-            person, name = (stock, ann)[run % 2], f"model-{run}"
-            url, work = gitea.new_repository(name), person.directory / name
-            person.git("clone", "-q", url, work)
-            person.git("lfs", "track", "*.bin", cwd=work)
-            person.commit(work, {f"{n}.bin": Random(f"{run} {n}").randbytes(size) for n in range(count)})
-            tracker = f"127.0.0.1:{free_port()}"
+        stock.prefix = ann.prefix
+        tracker = f"127.0.0.1:{free_port()}"
+
+        def timed(step: str, person: Person, work: Path, *argv: object) -> int:
             if person is ann:
-                ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker}", cwd=work)
-            steps = {
-                "push": ("push", "-q", "origin", "main"),
+                ann.kill_node()
+                hub.close()  # a new tracker does not know the node that pushed
+                shutil.rmtree(hub.root, ignore_errors=True)
+                hub.serve("tracker", listen=tracker)
+                start_fresh(ann)
+            touch_free_memory(directory, 4 * count * size)
+            started = time.monotonic()
+            code = person.try_git(*argv, cwd=work).code
+            times.setdefault(step, []).append(time.monotonic() - started)
+            if person is ann:
+                ann.kill_node()  # its late work must not slow down git-lfs alone
+            return code
+
+        for run in range(runs):
+            works = {person: person.directory / f"{person.directory.name}-{run}" for person in (stock, ann)}
+            for person, work in works.items():
+                person.git("clone", "-q", gitea.new_repository(work.name), work)
+                person.git("lfs", "track", "*.bin", cwd=work)
+                person.commit(
+                    work, {f"{n}.bin": Random(f"{work.name} {n}").randbytes(size) for n in range(count)}
+                )
+            ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker}", cwd=works[ann])
+            for person, work in works.items():
+                assert not timed("push", person, work, "push", "-q", "origin", "main")
+            for person, work in CLONES * list(works.items()):
                 # Without a login, or the forge would hash a password for each file of plain git-lfs.
-                "clone": ("clone", "-q", f"{gitea.url}/{gitea.user}/{name}.git", work / "clone"),
-                "a missing object": ("lfs", "fetch", "origin", "HEAD"),
-            }
-            for step, argv in steps.items():
-                if is_missing := step == "a missing object":
-                    person.commit(work, {"lost.bin": Pointer(Oid(bytes(32)), size).encode()})
-                if person is ann:
-                    ann.kill_node()
-                    hub.close()  # a new tracker does not know the node that pushed
-                    shutil.rmtree(hub.root, ignore_errors=True)
-                    hub.serve("tracker", listen=tracker)
-                    start_fresh(ann)
-                started = time.monotonic()
-                done = person.try_git(*argv, cwd=work)
-                times.setdefault((step, person is ann), []).append(time.monotonic() - started)
-                assert bool(done.code) == is_missing, done.err
-            assert [path.stat().st_size for path in work.glob("clone/*.bin")] == [size] * count
-            shutil.rmtree(work)
+                assert not timed(
+                    "clone", person, work, "clone", "-q", f"{gitea.url}/{gitea.user}/{work.name}.git", "clone"
+                )
+                assert [path.stat().st_size for path in work.glob("clone/*.bin")] == [size] * count
+                shutil.rmtree(work / "clone")
+            for person, work in works.items():
+                person.commit(work, {"lost.bin": Pointer(Oid(bytes(32)), size).encode()})
+                assert timed("a missing object", person, work, "lfs", "fetch", "origin", "HEAD")
+                shutil.rmtree(work)
     rows = []
-    for step in dict.fromkeys(step for step, _ in times):
-        alone, ours = (statistics.median(times[step, each]) for each in (False, True))
-        rows.append([step, f"{alone:.2f}", f"{ours:.2f}", f"{ours / alone:.2f}"])
-    return table([f"{count} files of {size} bytes", "git-lfs alone, s", "with megalfs, s", "ratio"], rows)
+    for step, each in times.items():
+        ratios = [ours / alone for alone, ours in zip(each[::2], each[1::2], strict=True)]
+        figures = (*map(statistics.median, (each[::2], each[1::2], ratios)), min(ratios), max(ratios))
+        rows.append([step, *(f"{figure:.2f}" for figure in figures)])
+    head = ["git-lfs alone, s", "with megalfs, s", "median ratio of a pair", "least", "greatest"]
+    return table([f"{count} files of {size} bytes", *head], rows)
 
 
 # --- the stage ------------------------------------------------------------------------------------------------
