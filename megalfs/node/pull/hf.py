@@ -75,6 +75,8 @@ class HfPull:
         self._jobs: list[tuple[HfFile, Job]] = []
         self._may_give_out = self._is_upstream or self._is_own_node()
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
+        self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
+        self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
         self.notes: list[str] = []
 
     def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
@@ -127,7 +129,11 @@ class HfPull:
         cache, repo, commit = self._access.cache, self._target.repo, self._listing.commit
         for file, job in self._jobs:
             if job.error is None:
+                self._drop_stray_link(file, job)
                 cache.show(repo, commit.id, file)
+            elif (goal := self._blob_links.get(job.target)) is not None:
+                with suppress(OSError):  # the job may have removed the symlink to make room
+                    job.target.symlink_to(goal)
         try:
             if not is_commit(self._target.revision) and self._is_newest(commit):
                 cache.set_ref(repo, self._target.revision, commit.id)
@@ -135,6 +141,14 @@ class HfPull:
             log.warning("%s: programs that are offline may not find %s", error, repo.path)
         with suppress(MegalfsError):  # a read-only cache works without the list
             cache.set_files(repo, commit.id, self._listing.all_files)
+
+    def _drop_stray_link(self, file: HfFile, job: Job) -> None:
+        """Removes the user's symlink from the snapshot, unless it leads to the right bytes."""
+        link = self._stray_links.get(file.path)
+        if link is None or not job.target.exists():
+            return
+        if job.found is None or self._node.store.oid_at(job.found) != job.wanted.oid:
+            drop_link(link)
 
     def _is_own_node(self) -> bool:
         """Whether `HF_ENDPOINT` names this root's node, which is a proxy for `hub_upstream`."""
@@ -198,16 +212,25 @@ class HfPull:
         return PolicyError(text, hint="--force replaces it; in Python, force_download=True")
 
     def _foreign_copy(self, file: HfFile) -> Path | None:
-        """The cached file that clients read, if it has any bytes and megalfs did not write it."""
+        """The cached file that clients read, if it has any bytes and may be its user's."""
         assert self._listing is not None
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
         if (place := cache.stray(repo, commit, file)) is None:
-            place, has_bytes = Path(os.path.realpath(cache.blob(repo, file))), cache.has_bytes(repo, file)
-        elif place != Path(os.path.realpath(cache.snapshot(repo, commit))) / file.path:
+            place = Path(os.path.realpath(cache.blob(repo, file)))
+            return place if cache.has_bytes(repo, file) and self._is_users_blob(file, place) else None
+        if place != Path(os.path.realpath(cache.snapshot(repo, commit))) / file.path:
             return place  # the user's symlink leads there
-        else:
-            has_bytes = _size_of(place) != 0
-        return place if has_bytes and is_foreign(self._node.store, place) else None
+        return place if _size_of(place) != 0 else None
+
+    def _is_users_blob(self, file: HfFile, place: Path) -> bool:
+        """Whether a blob is the user's if it differs from the Hub's file. The index also lists published edits."""
+        store = self._node.store
+        if is_foreign(store, place):
+            return True
+        if file.oid is None:  # damage would have changed the stamp since the record
+            return store.oid_at(place) is not None
+        known = store.index.place_at(place)
+        return known is not None and known[0] != file.oid
 
     def _in_the_way(self, file: HfFile) -> Path | None:
         """A found file that the pull would overwrite: another version, or a small file that its user has edited."""
@@ -277,20 +300,23 @@ class HfPull:
         located = Located() if self._access.is_offline else Located(origins={url: self._access.hub.headers})
         name, is_secret = Path(file.path).name, self._listing.commit.is_restricted
         wanted = Wanted(oid=file.oid, name=name, size=file.size, located=located, is_secret=is_secret)
+        with suppress(OSError):
+            self._blob_links[target] = target.readlink()
         refusal = None if theirs is None else self._refusal(file, theirs)
         return Job(
             wanted, target, is_pointer=self._directory is None, shown=shown, found=found, refusal=refusal
         )
 
     def _stray_target(self, file: HfFile, found: Path | None) -> Path:
-        """The target of a file that the snapshot holds apart from its blob. Writing the blob would change nothing."""
+        """The target of a file that the snapshot holds apart from its blob."""
         assert self._listing is not None
         if file.oid is None and found is not None and file.has_content(found.read_bytes()):
             return found
-        target = self._access.cache.make_shown(self._target.repo, self._listing.commit.id, file)
-        if file.oid is None:  # the job of a large file removes the symlink once the hash differs
-            drop_link(target)
-        return target
+        shown = self._access.cache.make_shown(self._target.repo, self._listing.commit.id, file)
+        if not shown.is_symlink():
+            return shown
+        self._stray_links[file.path] = shown  # it stays until the blob has arrived
+        return self._access.cache.make_blob(self._target.repo, file)
 
     def _read_small(self, file: HfFile, target: Path) -> bytes:
         """Reads a small file that is about to be written to `target`."""

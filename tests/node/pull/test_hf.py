@@ -15,11 +15,12 @@ from stand_in_hub import READER, StandInHub
 
 from megalfs.config import Settings
 from megalfs.core.hf import HfRepo
-from megalfs.errors import PartialError, UsageError
+from megalfs.errors import MegalfsError, PartialError, TemporaryError, UsageError
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf_target import HfAccess, HfTarget
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.store.blobs import Store
+from megalfs.store.ingest import publish
 from megalfs.store.root import Root
 
 WEIGHTS = model_bytes(6 * MIB)
@@ -244,6 +245,51 @@ def test_an_edited_file_in_a_snapshot_is_replaced_only_by_force(
     for is_forced in (True, False):
         pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=is_forced))
         assert (shown.read_bytes(), mine.read_bytes()) == (files[name], edited)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+@pytest.mark.parametrize("name", ["config.json", "onnx/model.bin"])
+def test_a_published_edit_is_replaced_only_by_force(
+    tmp_path: Path, hub: StandInHub, name: str, *, has_links: bool
+) -> None:
+    shown = fill_cache(tmp_path / "hf" / "hub", "acme/tiny", hub.add("acme/tiny", {name: FILES[name]})) / name
+    if not has_links:
+        shown.resolve().replace(shown)
+    shown.write_bytes(b"edited")
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        publish(store, shown)
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
+    with pytest.raises(MegalfsError, match="did not write it"):
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access))
+    assert shown.read_bytes() == b"edited"
+    pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=True))
+    assert shown.read_bytes() == FILES[name]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_shared"), [("config.json", False), ("onnx/model.bin", False), ("onnx/model.bin", True)]
+)
+def test_a_forced_pull_that_fails_keeps_a_link(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, name: str, *, is_shared: bool
+) -> None:
+    repository = hub.add("acme/tiny", {name: FILES[name]})
+    shown = fill_cache(tmp_path / "hf" / "hub", "acme/tiny", repository, is_shared=is_shared) / name
+    if not is_shared:
+        shown.resolve().replace(tmp_path / "mine")
+        shown.unlink()
+        shown.symlink_to(tmp_path / "mine")
+    shown.chmod(0o644)
+    shown.write_bytes(b"edited")
+
+    def fail(*_: object) -> None:
+        raise TemporaryError("the Hub is away")
+
+    monkeypatch.setattr("megalfs.node.hf.others.Others.read_small", fail)
+    monkeypatch.setattr("megalfs.node.pull.blob.Pull.run", fail)
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
+    with pytest.raises(MegalfsError, match="the Hub is away"):
+        pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=True))
+    assert shown.read_bytes() == b"edited"
 
 
 def test_an_empty_file_in_a_cache_without_links_is_repaired(tmp_path: Path, hub: StandInHub) -> None:
