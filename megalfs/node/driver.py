@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
@@ -103,6 +104,9 @@ class SwarmDriver:
         self.parts = manifest.parts
         """The pieces of this swarm."""
         self.totals = Tally()
+        self.differing: Counter[str] = Counter()
+        """Pieces that differ from the unproven manifest, by origin. An origin never offered it, and may be right."""
+        self._is_proven = False
         self.names: dict[PeerId, str] = {}
         self._origin_names: set[str] = set()
         self.is_origin_failing = False
@@ -460,10 +464,22 @@ class SwarmDriver:
 
     def _corrupt(self, peer: PeerId, pieces: list[int]) -> None:
         name = self.names[peer]
-        self.totals.refused(name, len(pieces))
-        log.warning("%s sent wrong bytes for piece %d", name, pieces[0])
+        if name in self._origin_names and not self._is_proven:
+            self.differing[name] += len(pieces)
+            log.info("piece %d from %s differs from an unproven manifest", pieces[0], name)
+        else:
+            self.totals.refused(name, len(pieces))
+            log.warning("%s sent wrong bytes for piece %d", name, pieces[0])
         self.swarm.corrupt(peer, pieces, now=self._loop.time())
         self._step()
+
+    def proven(self, earlier: Counter[str]) -> None:
+        """The manifest is proven: rejects the pieces that differed from it, in this swarm or `earlier`."""
+        self._is_proven = True
+        for name, count in (self.differing + earlier).items():
+            self.totals.refused(name, count)
+            log.warning("%s sent wrong bytes of %s", name, self.manifest.oid)
+        self.differing.clear()
 
     def _stored(self, first: int, count: int) -> None:
         if self._arrival is not None:
@@ -581,7 +597,8 @@ class SwarmDriver:
             self._hub.ban(session, reason)
             self._log_upload(peer)
         elif peer in self._web_seeds:
-            log.warning("origin %s is dropped: %s", self.names[peer], reason)
+            if self.names[peer] not in self.differing:
+                log.warning("origin %s is dropped: %s", self.names[peer], reason)
             self._drop_origin(peer)
             return
         if self._arrival is not None:

@@ -479,14 +479,6 @@ class Attempt:
             return Outcome.PROVEN if self.prover is None or self.prover.proof.is_proven else None
         return None
 
-    def acquit_origins(self) -> dict[str, int]:
-        """Takes the origins' rejected pieces out of the totals, and returns their counts.
-
-        An origin never offered this manifest, so its bytes may be right while the manifest is unproven.
-        """
-        rejected = self.driver.totals.rejected
-        return {name: rejected.pop(name) for name in map(shown_url, self._origins) if name in rejected}
-
     async def stop_writing(self) -> None:
         """No more writes to file or sidecar: the partial is about to be renamed."""
         self._sink.close()

@@ -212,9 +212,6 @@ class Pull:
         elif outcome is Outcome.STARVED:
             log.info("manifest %s: no source has the missing pieces", manifest.id)
             manifests.starved.add(manifest.id)
-        else:
-            for source, count in self._differing.pop(manifest.id, Counter()).items():
-                self._tally.refused(source, count)
         return outcome is Outcome.PROVEN
 
     async def _attempt_manifest(self, candidate: Candidate, manifest: Manifest) -> Outcome:
@@ -238,11 +235,12 @@ class Pull:
             await attempt.start([self.request.target])
             outcome = await self._drive(attempt)
             if outcome is Outcome.PROVEN:
+                attempt.driver.proven(self._differing.pop(manifest.id, Counter()))
                 await self._commit(attempt)
             return outcome
         finally:
             if outcome is not Outcome.PROVEN:
-                self._differing[manifest.id].update(attempt.acquit_origins())
+                self._differing[manifest.id].update(attempt.driver.differing)
             self._latest, self._tally, self._attempt = self.snapshot(), self.tally(), None
             self._progress_at = _now() - attempt.idle_s
             self._file.remember(manifest, partial)

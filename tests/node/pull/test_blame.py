@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from adversaries import MIB, Stage, forge_id, manifest_of, model_bytes, oid_of, plain_origin
@@ -13,8 +14,10 @@ from nodes import running
 from megalfs.core.manifest import Manifest
 from megalfs.core.pull import plan
 from megalfs.core.sources import Sources
+from megalfs.core.swarm.effects import PeerId
 from megalfs.core.tally import Tally
 from megalfs.formats.hostport import HostPort
+from megalfs.node.driver import SwarmDriver
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.placing import Placement
 from megalfs.node.pull.request import Located, PullRequest
@@ -66,6 +69,51 @@ def test_an_origin_in_the_swarm_is_not_blamed_for_a_forged_manifest(tmp_path: Pa
     with plain_origin({"/model": CONTENT}) as origin:
         sources = Sources(origins=(origin.url("/model"),))
         assert asyncio.run(pulled(tmp_path, sources, forge_id(true, CONTENT).manifest)).rejected == {}
+
+
+def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [each.message for each in caplog.records if each.levelname == "WARNING"]
+
+
+def test_a_forged_manifest_causes_no_warning_or_count_for_an_origin(
+    tmp_path: Path, true: Manifest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The node's counter reads the totals while the swarm runs, so it could not take a count back."""
+    counts, corrupt = [], SwarmDriver._corrupt
+
+    def counted(driver: SwarmDriver, peer: PeerId, pieces: list[int]) -> None:
+        corrupt(driver, peer, pieces)
+        counts.append(sum(driver.totals.rejected.values()))
+
+    monkeypatch.setattr(SwarmDriver, "_corrupt", counted)
+    with plain_origin({"/model": CONTENT}) as origin:
+        url = origin.url("/model")
+        asyncio.run(pulled(tmp_path, Sources(origins=(url,)), forge_id(true, CONTENT).manifest))
+    assert set(counts) == {0}
+    assert not [each for each in warnings_of(caplog) if url in each]
+
+
+def test_an_origin_in_the_swarm_is_named_once_the_manifest_is_proven(
+    tmp_path: Path, true: Manifest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The good origin joins only after the bad one has sent its pieces."""
+    add, corrupt, late = SwarmDriver.add_origin, SwarmDriver._corrupt, []
+
+    def add_bad(driver: SwarmDriver, url: str, **more: Any) -> None:
+        add(driver, url, **more)
+        late.append(lambda: add(driver, url.replace("/bad", "/good"), **more))
+
+    def add_good(driver: SwarmDriver, peer: PeerId, pieces: list[int]) -> None:
+        corrupt(driver, peer, pieces)
+        if late:
+            late.pop()()
+
+    monkeypatch.setattr(SwarmDriver, "add_origin", add_bad)
+    monkeypatch.setattr(SwarmDriver, "_corrupt", add_good)
+    with plain_origin({"/bad": CONTENT[::-1], "/good": CONTENT}) as origin:
+        url = origin.url("/bad")
+        assert set(asyncio.run(pulled(tmp_path, Sources(origins=(url,)), true)).rejected) == {url}
+    assert [each for each in warnings_of(caplog) if f"{url} sent wrong bytes" in each]
 
 
 def test_a_source_is_blamed_once_the_manifest_is_proven(
