@@ -144,7 +144,7 @@ class HfCache(Struct, frozen=True):
         if Path(os.path.realpath(link.parent / goal)) != Path(os.path.realpath(blob)):
             goal = str(blob)  # the snapshots were moved without the blobs
         with map_os_errors(f"cannot make {str(link)!r}"):
-            if link.is_symlink():  # its blob was removed
+            if link.is_symlink() and not link.exists():  # a client may be about to open a link that works
                 drop_link(link)
             with suppress(FileExistsError):
                 link.symlink_to(goal)

@@ -370,8 +370,12 @@ class HubFiles:
         Args:
             fd: the proven file that is sent.
         """
-        kept = KeptCopy(self._cache.blob(wanted.repo, wanted.file)) if is_last else None
-        if kept is not None and await asyncio.to_thread(kept.hold, fd):
+        if not is_last:
+            yield
+            return
+        shown = self._cache.snapshot(wanted.repo, wanted.commit.id) / wanted.file.path
+        kept = KeptCopy(self._cache.blob(wanted.repo, wanted.file), shown)
+        if await asyncio.to_thread(kept.hold, fd):
             # While a download is open, other clients read its descriptor and need no name.
             if (download := self._coming.get(wanted.oid)) is not None:
                 download.kept.append(kept)
@@ -380,8 +384,7 @@ class HubFiles:
         try:
             yield
         finally:
-            if kept is not None:
-                kept.is_sent.set()
+            kept.is_sent.set()
 
 
 async def _ends_soon(reading: Coming) -> bool:

@@ -32,8 +32,13 @@ class KeptCopy:
         is_named: `settle` sets it once the blob's name has a file again.
     """
 
-    def __init__(self, blob: Path) -> None:
+    def __init__(self, blob: Path, shown: Path) -> None:
+        """
+        Args:
+            shown: the file's path in its snapshot. A client without symlinks moves its copy there.
+        """
         self._blob = blob
+        self._shown = shown
         self._kept = blob.with_name(f".{blob.name}.{os.urandom(4).hex()}{KEPT_SUFFIX}")
         self._has_client = False  # a client has almost finished a large copy in this cache
         self._is_free = False
@@ -97,9 +102,10 @@ class KeptCopy:
         return True
 
     def _name(self) -> None:
-        """Gives the node's copy the blob's name again, unless another file has it."""
+        """Gives the node's copy the blob's name again, unless the client's copy has arrived."""
         if self._is_free:
             self._is_free = False
             with suppress(OSError):
-                os.link(self._kept, self._blob)
+                if self._shown.is_symlink() or not self._shown.exists():
+                    os.link(self._kept, self._blob)
         self.is_named.set()

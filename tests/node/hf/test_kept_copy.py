@@ -13,10 +13,12 @@ from hub_nodes import get, hub_node
 from nodes import until
 from stand_in_hub import StandInHub
 
+from megalfs.core.hf import HfFile, HfRepo
 from megalfs.formats.ids import Oid
 from megalfs.node.hf import kept_copy
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.node import PeerNode
+from megalfs.store import hf_cache
 from megalfs.store.hf_found import left_in
 
 WEIGHTS = Random(6).randbytes(1 << 20)
@@ -93,7 +95,7 @@ def test_another_client_does_not_remove_the_only_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def run() -> None:
-        other, own = KeptCopy(blob), KeptCopy(blob)
+        other, own = (KeptCopy(blob, tmp_path / "shown") for _ in "12")
         with blob.open("rb") as file:
             assert other.hold(file.fileno())
             assert own.hold(file.fileno())
@@ -117,6 +119,43 @@ def test_another_client_does_not_remove_the_only_link(
 
     asyncio.run(restart())
     assert blob.read_bytes() == WEIGHTS
+
+
+def test_a_client_without_symlinks_leaves_one_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It moves its copy on into the snapshot."""
+
+    async def run() -> None:
+        kept = KeptCopy(blob, shown)
+        with blob.open("rb") as file:
+            assert kept.hold(file.fileno())
+        kept.free()
+        copy.rename(shown)
+        kept.is_sent.set()
+        await kept.settle()
+
+    monkeypatch.setattr(kept_copy, "LAG_BYTES", 1000)
+    monkeypatch.setattr(kept_copy, "FREE_S", 0.0)
+    blob, copy, shown = (tmp_path / name for name in ("blob", "blob.incomplete", "shown"))
+    for path in (blob, copy):
+        path.write_bytes(WEIGHTS)
+    asyncio.run(run())
+    assert list(tmp_path.iterdir()) == [shown]
+
+
+def test_the_node_never_removes_the_link_that_a_client_has_just_made(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def with_client(*args: object) -> Path:
+        link = make_parent(*args)
+        if link.name == file.path:
+            link.symlink_to(blob)
+        return link
+
+    cache, repo, file = hf_cache.HfCache(tmp_path), HfRepo.parse("acme/minilm"), HfFile("a.bin", 1, "ab" * 20)
+    blob, make_parent = cache.make_blob(repo, file), hf_cache.make_parent
+    blob.write_bytes(b"a")
+    monkeypatch.setattr(hf_cache, "make_parent", with_client)
+    assert cache.show(repo, "cd" * 20, file).readlink() == blob
 
 
 def test_the_name_stays_for_the_leftover_of_another_download(play) -> None:
