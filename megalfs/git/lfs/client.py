@@ -11,7 +11,8 @@ import asyncio
 import hashlib
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlsplit
 
@@ -215,8 +216,9 @@ class LfsClient:
             headers["Content-Length"] = str(size)
         for pause_s in (*RETRY_SILENT_S, None):
             try:
-                to = replace(action, headers=headers)
-                await self._send("upload", "PUT", to, lambda: blocks_of(path, reached))
+                with ExitStack() as files:
+                    to = replace(action, headers=headers)
+                    await self._send("upload", "PUT", to, partial(blocks_of, path, reached, files))
             except SilentError:
                 if pause_s is None:
                     raise
@@ -361,10 +363,14 @@ def _batch_url(endpoint: str) -> str:
     return f"{endpoint.rstrip('/')}/objects/batch"
 
 
-async def blocks_of(path: Path, reached: Callable[[int], None]) -> AsyncIterator[bytes]:
-    """Yields the blocks of a file, and reports the bytes read so far to `reached`."""
+async def blocks_of(path: Path, reached: Callable[[int], None], files: ExitStack) -> AsyncIterator[bytes]:
+    """Yields the blocks of a file, and reports the bytes read so far to `reached`.
+
+    Args:
+        files: closes the file of a request that ends early, since nobody closes its generator.
+    """
     count = 0
-    with path.open("rb") as file:
+    with files.enter_context(path.open("rb")) as file:
         is_short = os.fstat(file.fileno()).st_size <= INLINE_BYTES_MAX
         while block := file.read() if is_short else await asyncio.to_thread(file.read, BLOCK_BYTES):
             yield block
