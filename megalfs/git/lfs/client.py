@@ -367,7 +367,7 @@ async def blocks_of(path: Path, reached: Callable[[int], None], files: ExitStack
     """Yields the blocks of a file, and reports the bytes read so far to `reached`.
 
     Args:
-        files: closes the file of a request that ends early, since nobody closes its generator.
+        files: owns the open file. A request that ends early leaves this generator unfinished.
     """
     count = 0
     with files.enter_context(path.open("rb")) as file:

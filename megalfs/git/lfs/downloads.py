@@ -140,6 +140,7 @@ class Downloads:
         await self._remotes.expect(transfer, [oid])
         target = self._objects.target(oid, storage)
         is_last = transfer.directory(is_push=False) is None
+        # `fetch` returns the objects that did not arrive.
         if await self._whole.fetch(
             remotes.servers, {oid: transfer.size}, target.parent, is_last_source=is_last
         ):

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 GATHER_S = 0.003  # the other agents of one git-lfs ask within that time
-LAG_S = 0.1  # git-lfs follows a prefetch at this distance
+LAG_S = 0.1  # an agent waits this long for further objects, so it asks the node less often
 AHEAD_MIN = 4  # requests before prefetching starts: a few files do not indicate a checkout
 AHEAD_BYTES = 16 << 20
 AHEAD_FILES = 1000
