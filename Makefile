@@ -6,7 +6,8 @@ BASE := $(VENV)/.base
 DEPS := $(VENV)/.deps
 READY := $(VENV)/.ready
 RIVALS := $(VENV)/.rivals
-COMPILED := $(wildcard megalfs_ext/*.c megalfs_ext/*.h megalfs/core/*.py megalfs/core/swarm/*.py)
+C_FILES := $(wildcard megalfs_ext/*.c megalfs_ext/*.h megalfs_ext/programs/*.c)
+COMPILED := $(C_FILES) $(wildcard megalfs/core/*.py megalfs/core/swarm/*.py)
 SIM_SEEDS ?= 300
 FUZZ_SECONDS ?= 60
 ROUNDS ?= 500
@@ -28,7 +29,7 @@ help:  ## this list
 setup: $(READY)  ## .venv with megalfs, editable, and the tools that the other targets need
 
 # Enough to run megalfs: no test tools, and the scheduler stays Python. An isolated build would install mypy for nothing.
-$(BASE): pyproject.toml setup.py $(wildcard megalfs_ext/*.c megalfs_ext/*.h)
+$(BASE): pyproject.toml setup.py $(C_FILES)
 	@echo "megalfs: making $(VENV)"
 	@python=$$(scripts/bootstrap) && "$$python" -m venv $(VENV)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile 'setuptools>=77'
@@ -119,5 +120,5 @@ sanitize: $(READY)  ## the kernels' tests under ASan and UBSan, in a build of th
 
 clean:  ## remove build products; .venv and .cache stay
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
-	find megalfs megalfs_ext -name '*.so' -delete; rm -f $(READY) $(BASE)
+	find megalfs megalfs_ext -name '*.so' -delete; rm -f megalfs_ext/agent-starter $(READY) $(BASE)
 	find megalfs megalfs_ext tests bench scripts -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,4 @@
-"""Builds megalfs_ext._kernels with just a C compiler, and compiles the scheduler if mypyc is available.
+"""Builds the kernels and the agents' starter with just a C compiler, and compiles the scheduler if mypyc is available.
 
 Kernels need no per-file flags: each C file enables its instruction set with `__attribute__((target(...)))`. So the same
 command builds on every machine, and the kernel is chosen at run time. MEGALFS_SANITIZE=1 builds with ASan and UBSan.
@@ -12,6 +12,7 @@ necessary. Every wheel includes a manual page and completions for four shells, g
 
 import argparse
 import os
+import platform
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -34,7 +35,10 @@ SCHEDULER = [
 ]
 METADATA_ONLY = {"egg_info", "dist_info", "sdist"}  # pip asks for these first
 LIBRARY = "megalfs.core._scheduler"
+STARTER = "megalfs_ext.agent-starter"  # a program, not a module
 IS_RELEASE = bool(os.environ.get("MEGALFS_RELEASE"))
+OLD_GLIBC = [("MEGALFS_OLD_GLIBC", "1")] if IS_RELEASE else []
+WARNINGS = ["-std=gnu11", "-Wall", "-Wextra"]
 # Where shells look for the completion of `megalfs`, below the prefix that a wheel is installed to.
 COMPLETIONS = {
     "bash": "share/bash-completion/completions/megalfs",
@@ -69,8 +73,23 @@ def compiled_scheduler() -> list[Extension]:
     return extensions
 
 
+def starter() -> list[Extension]:
+    """Returns the program that starts the agents of git-lfs, on the system that it is written for."""
+    if sys.platform != "linux":
+        return []
+    wraps = IS_RELEASE and (platform.libc_ver()[0], platform.machine()) == ("glibc", "x86_64")
+    return [
+        Extension(
+            STARTER,
+            sources=["megalfs_ext/programs/agent_starter.c"],
+            define_macros=OLD_GLIBC if wraps else [],
+            extra_link_args=["-Wl,--wrap=__libc_start_main"] if wraps else [],
+        )
+    ]
+
+
 class Build(build_ext):
-    """Builds the kernels, then all scheduler modules or none, because they need one shared library.
+    """Builds the kernels and the starter, then all scheduler modules or none, because they need one shared library.
 
     A part that fails to build falls back to Python with a warning. Under `make` the kernels must build, because the
     tests need them.
@@ -92,6 +111,22 @@ class Build(build_ext):
                 for extension in group:
                     Path(self.get_ext_fullpath(extension.name)).unlink(missing_ok=True)
         self.extensions = built
+
+    def build_extension(self, ext: Extension) -> None:
+        if ext.name != STARTER:
+            super().build_extension(ext)
+            return
+        objects = self.compiler.compile(
+            ext.sources, self.build_temp, ext.define_macros, extra_postargs=WARNINGS
+        )
+        self.compiler.link_executable(
+            objects, self.get_ext_fullpath(STARTER), extra_postargs=ext.extra_link_args
+        )
+
+    def get_ext_filename(self, fullname: str) -> str:
+        if STARTER.endswith(fullname):  # setuptools asks with and without the package
+            return fullname.replace(".", "/")
+        return super().get_ext_filename(fullname)
 
 
 def shared_files() -> list[tuple[str, list[str]]]:
@@ -140,10 +175,11 @@ setup(
             "megalfs_ext._kernels",
             sources=sorted(str(path) for path in Path("megalfs_ext").glob("*.c")),
             depends=sorted(str(path) for path in Path("megalfs_ext").glob("*.h")),
-            define_macros=[("MEGALFS_OLD_GLIBC", "1")] if IS_RELEASE else [],
-            extra_compile_args=["-std=gnu11", "-O3", "-Wall", "-Wextra", "-fvisibility=hidden", *sanitize],
+            define_macros=OLD_GLIBC,
+            extra_compile_args=[*WARNINGS, "-O3", "-fvisibility=hidden", *sanitize],
             extra_link_args=sanitize,
         ),
+        *starter(),
         *compiled_scheduler(),
     ],
     data_files=shared_files(),

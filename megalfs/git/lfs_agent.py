@@ -97,13 +97,15 @@ class NodeLostError(Exception):
 class Wire:
     """Lines of JSON from and to git-lfs."""
 
-    def __init__(self) -> None:
+    def __init__(self, early: bytes) -> None:
+        """
+        Args:
+            early: the messages that our starter has read. It has answered the first.
+        """
         self._out = os.dup(1)
         os.dup2(2, 1)
-        # The shell that started us may have read two messages, and answered the first (lfs/setup.py).
-        early = [os.environ.pop(name, "") for name in ("MEGALFS_INIT", "MEGALFS_FIRST")]
-        self._buffer = b"".join(os.fsencode(line) + b"\n" for line in early if line)
-        self.has_answered_init = bool(self._buffer)
+        self._buffer = early
+        self.has_answered_init = bool(early)
         self._is_ended = False
 
     def read(self) -> dict[str, object] | None:
@@ -508,9 +510,10 @@ def pruned_by(argv: list[str]) -> list[str]:
 class Agent:
     """One process's part of the protocol."""
 
-    def __init__(self, wire: Wire, root: str) -> None:
+    def __init__(self, wire: Wire, root: str, *, is_first: bool) -> None:
         self._wire = wire
         self._root = root
+        self._is_first = is_first  # git-lfs starts the others before it asks for anything
         self._line = Line(wire, root)
         self._repository = Repository()
         self._session = session_name()
@@ -540,16 +543,16 @@ class Agent:
             )
             return
         self._remote = str(message.get("remote") or "")
-        if not self._wire.has_answered_init:  # the shell never answers for `git lfs prune`
-            argv = read_text(f"/proc/{git_lfs_pid()}/cmdline").split("\0")[1:]
+        if not self._wire.has_answered_init:  # the starter never answers for `git lfs prune`
+            argv = read_text(f"/proc/{GIT_LFS_PID}/cmdline").split("\0")[1:]
             if argv[:1] == ["prune"]:
                 self._verify(argv)
                 return
             self._wire.send({})
         # After the answer: a fork takes a millisecond that git-lfs need not wait for.
         try:
-            if running_node(self._root) is None and start_node(self._root):
-                self._repository.look()  # the new node will ask for it, and takes longer to start than this
+            if (running_node(self._root) is None and start_node(self._root)) or self._is_first:
+                self._repository.look()  # the node will ask for it
         except OSError:  # the first transfer reports the error
             pass
 
@@ -653,7 +656,7 @@ class Agent:
         pruned = {"pruned": pruned_by(self._pruning)} if self._pruning else {}
         context = {"remote": self._remote, **pruned, **self._repository.look()}
         if self._has_uploaded and "locked" not in context:
-            push = __import__("lfs_agent_push").Push.above(git_lfs_pid(), git, self._remote)
+            push = __import__("lfs_agent_push").Push.above(GIT_LFS_PID, git, self._remote)
             refusal = push.refusal(self._repository.settings())
             more = {"ref": push.ref, "commits": push.commits(), "locked": {"": refusal} if refusal else {}}
             self._repository.context |= more
@@ -698,8 +701,7 @@ class AgentProgress:
 
 def session_name() -> str:
     """A unique id that all agents of one git-lfs run share. It has the start time, since pids are reused."""
-    pid = git_lfs_pid()
-    return f"{pid} {read_text(f'/proc/{pid}/stat').rpartition(')')[2].split()[19:20]}"
+    return f"{GIT_LFS_PID} {read_text(f'/proc/{GIT_LFS_PID}/stat').rpartition(')')[2].split()[19:20]}"
 
 
 def git_lfs_pid() -> int:
@@ -715,9 +717,12 @@ def git_lfs_pid() -> int:
     return parent
 
 
+GIT_LFS_PID = git_lfs_pid()  # forks inherit it
+
+
 def tell(text: str) -> None:
     """Writes to the stderr of git-lfs itself. Our stderr is a pipe that git-lfs reads only for debugging."""
-    pid = git_lfs_pid()
+    pid = GIT_LFS_PID
     flags = [line[6:] for line in read_text(f"/proc/{pid}/fdinfo/2").splitlines() if line[:6] == "flags:"]
     try:
         fd = os.open(f"/proc/{pid}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY)
@@ -743,13 +748,25 @@ def check_locks(remote: str) -> None:
         os._exit(1)
 
 
+def serve(root: str, early: bytes, *, is_first: bool = False) -> None:
+    """Runs one agent on the standard streams."""
+    try:
+        Agent(Wire(early), root, is_first=is_first).run()
+    except (GitLeftError, KeyboardInterrupt):  # the node notices, and keeps the partial
+        pass
+
+
 def main() -> None:
     """Serves one git-lfs process, or checks locks for the pre-push hook."""
     if sys.argv[1:2] == ["pre-push"]:
         check_locks(sys.argv[2])
         return
-    try:
-        Agent(Wire(), root_directory()).run()
-    except (GitLeftError, KeyboardInterrupt):  # the node notices, and keeps the partial
-        pass
+    lines = [os.environ.pop(name, "").strip() for name in ("MEGALFS_INIT", "MEGALFS_FIRST")]
+    early, root = b"".join(os.fsencode(line) + b"\n" for line in lines if line), root_directory()
+    if listener := os.environ.pop("MEGALFS_LISTENER", ""):
+        forks = __import__("lfs_agent_forks").Forks(int(listener), lambda messages: serve(root, messages))
+        serve(root, early, is_first=True)
+        forks.close()
+    else:
+        serve(root, early)
     os._exit(0)  # nothing is left to clean up, and git-lfs waits for us

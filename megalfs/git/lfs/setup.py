@@ -43,13 +43,6 @@ _CONFIG_HOOK = f"hook.{AGENT}"
 _PARTS = (f"lfs.customtransfer.{AGENT}", f"lfs.{AGENT_URL}", "lfs.megalfs::", _LOGIN, _CONFIG_HOOK, *_ALIASES)
 LFSCONFIG = ".lfsconfig"
 MEDIA_TYPE = "application/vnd.git-lfs+json"
-# git-lfs starts eight agents in turn, and waits until each has answered `init`. So the shell answers, and Python starts
-# only for a transfer. `$1` is the pid of git-lfs; `git lfs prune` needs the agent's own answer.
-_EARLY_ANSWER = (
-    "c=; test -r /proc/$1/cmdline && read -r c </proc/$1/cmdline; case $c in "
-    "*git-lfsfilter-process*|*git-lfspre-push*|*git-lfspull*) read -r MEGALFS_INIT; echo {}; read -r MEGALFS_FIRST; "
-    "case $MEGALFS_FIRST in *oid*) export MEGALFS_INIT MEGALFS_FIRST;; *) exit;; esac;; esac"
-)
 HOOK_BYTES_READ = 1024  # lfs/hook.go of git-lfs
 _HOOK = f"""
 code=$?
@@ -63,6 +56,11 @@ exec sh -c "$command" pre-push "$@"
 def stub_path() -> Path:
     """The program that git-lfs starts."""
     return Path(__file__).resolve().parents[1] / "lfs_agent_stub.py"
+
+
+def starter_path() -> Path:
+    """The program that starts agents faster. An installation without a C compiler lacks it."""
+    return Path(__file__).resolve().parents[3] / "megalfs_ext" / "agent-starter"
 
 
 def git(*argv: str, cwd: Path | None = None) -> str:
@@ -96,20 +94,30 @@ def _wanted(scope: Scope) -> Mapping[str, str]:
     }
 
 
+def _agent() -> str:
+    """The shell command that runs the agent of this installation."""
+    return shlex.join([sys.executable, "-I", "-S", str(stub_path())])
+
+
+def _is_here() -> str:
+    """A shell test that this installation still exists."""
+    return f"test -x {shlex.quote(sys.executable)} && test -f {shlex.quote(str(stub_path()))}"
+
+
 def _agent_script(scope: Scope) -> str:
     """The script that starts the agent, even if megalfs has moved.
 
     If megalfs is gone, the script removes it from git's configuration and tells the user. Otherwise git-lfs would keep
     failing with only `EOF` in every repository that uses megalfs.
     """
-    python, stub = shlex.quote(sys.executable), shlex.quote(str(stub_path()))
+    starter = shlex.quote(str(starter_path()))
     said = (
         "megalfs is not installed here any more. git-lfs does without it from now on: type that again. "
         "To have it back: pipx install . in a clone of megalfs (or pipx install git+URL), then megalfs lfs install"
     )
     answer = json.dumps({"error": {"code": 32, "message": said}})
     return (
-        f"test -x {python} && test -f {stub} && {{ {_EARLY_ANSWER}; exec {python} -I -S {stub}; }}; "
+        f"{_is_here()} && {{ test -x {starter} && exec {starter} $1 {_agent()}; exec {_agent()}; }}; "
         "megalfs --version >/dev/null 2>&1 && exec megalfs lfs agent; "
         f"{_removing_script(scope)}; read -r _; echo {shlex.quote(answer)}"
     )
@@ -117,8 +125,7 @@ def _agent_script(scope: Scope) -> str:
 
 def _locks_script() -> str:
     """The script for the pre-push hook (`watch_locks`). It fails if another user has locked a pushed file."""
-    python, stub = shlex.quote(sys.executable), shlex.quote(str(stub_path()))
-    return f'test -x {python} && test -f {stub} && exec {python} -I -S {stub} pre-push "$1"; exit 0'
+    return f'{_is_here()} && exec {_agent()} pre-push "$1"; exit 0'
 
 
 def _config_hook_script() -> str:
@@ -150,14 +157,15 @@ def _removing_script(scope: Scope) -> str:
 
 
 def is_current() -> bool:
-    """Whether the keys that are set belong to this very installation."""
-    found = installed()
-    return bool(found) and any(found.items() <= _wanted(scope).items() for scope in get_args(Scope))
+    """Whether git starts the agent of this very installation."""
+    with suppress(ValueError):  # unbalanced quotes
+        return any(_agent() in word for word in shlex.split(installed().get(f"{_PARTS[0]}.args", "")))
+    return False
 
 
 def is_complete() -> bool:
-    """Whether no key is missing. An older version wrote fewer."""
-    return installed().keys() == _wanted("global").keys()
+    """Whether the keys are those of this version. An older version wrote fewer, and other scripts."""
+    return installed() in map(_wanted, get_args(Scope))
 
 
 def installed(scope: Scope | None = None) -> Mapping[str, str]:

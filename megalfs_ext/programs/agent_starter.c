@@ -1,0 +1,160 @@
+/* Starts a transfer agent for git-lfs, so that the eight agents of one run need only one start of Python.
+ *
+ *     agent-starter GIT_LFS_PID PROGRAM [ARGUMENT...]
+ *
+ * git-lfs starts its agents in turn, and waits until each has answered `init`. The starter gives that answer.
+ * The first starter of a run then becomes PROGRAM, and leaves it a listening socket. Each later starter waits for a
+ * transfer, and sends its pipes to that socket. A fork of the first agent serves them (git/lfs_agent_forks.py).
+ * If any step fails, the starter becomes PROGRAM too.
+ *
+ * PROGRAM finds the messages that the starter has read in MEGALFS_INIT and MEGALFS_FIRST.  */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <poll.h>
+#include <stddef.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <sys/un.h>
+#include <unistd.h>
+
+enum { MESSAGES_BYTES_MAX = 65536 }; /* as in lfs_agent_forks.py */
+
+struct address {
+    struct sockaddr_un name;
+    socklen_t length;
+};
+
+/* Whether this git-lfs accepts an early answer. For `git lfs prune`, the answer says whether objects may go.  */
+static int may_answer(const char *pid)
+{
+    char path[64], words[4096] = "";
+    snprintf(path, sizeof path, "/proc/%s/cmdline", pid);
+    FILE *file = fopen(path, "re");
+    if (!file)
+        return 0;
+    size_t length = fread(words, 1, sizeof words - 1, file);
+    fclose(file);
+    size_t second = strlen(words) + 1;
+    const char *name = strrchr(words, '/');
+    return second < length && strstr(name ? name : words, "git-lfs") && strcmp(words + second, "prune") != 0;
+}
+
+/* The abstract socket of one git-lfs. Containers may share a network and repeat pids, so it names the pid namespace.  */
+static int find_address(const char *pid, struct address *address)
+{
+    char space[40] = "";
+    if (readlink("/proc/self/ns/pid", space, sizeof space - 1) < 0)
+        return 0;
+    *address = (struct address){.name.sun_family = AF_UNIX};
+    int length = snprintf(address->name.sun_path + 1, sizeof address->name.sun_path - 1, "megalfs-agents %s %.20s",
+                          space, pid);
+    address->length = (socklen_t)(offsetof(struct sockaddr_un, sun_path) + 1 + (size_t)length);
+    return 1;
+}
+
+/* Returns -1 if another agent of this git-lfs listens already.  */
+static int listen_at(const struct address *address)
+{
+    int sock = socket(AF_UNIX, SOCK_SEQPACKET, 0);
+    if (bind(sock, (const struct sockaddr *)&address->name, address->length) == 0 && listen(sock, SOMAXCONN) == 0)
+        return sock;
+    close(sock);
+    return -1;
+}
+
+/* Returns -1 unless a process of this user listens. Any user can take the name of an abstract socket.  */
+static int connect_to(const struct address *address)
+{
+    int sock = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+    struct ucred peer;
+    socklen_t size = sizeof peer;
+    if (connect(sock, (const struct sockaddr *)&address->name, address->length) == 0 &&
+        getsockopt(sock, SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 && peer.uid == geteuid())
+        return sock;
+    close(sock);
+    return -1;
+}
+
+static int has_received_byte(int sock)
+{
+    char byte;
+    struct pollfd wanted = {.fd = sock, .events = POLLIN};
+    while (poll(&wanted, 1, -1) < 0 && errno == EINTR) {}
+    return recv(sock, &byte, 1, 0) == 1;
+}
+
+/* Lets a fork of the first agent serve our pipes, and waits for its end. Returns 0 if no fork has touched them.  */
+static int hand_over(const struct address *address, char *init, char *first)
+{
+    const int pipes[] = {STDIN_FILENO, STDOUT_FILENO, STDERR_FILENO};
+    union {
+        struct cmsghdr header;
+        char bytes[CMSG_SPACE(sizeof pipes)];
+    } control = {.header = {.cmsg_len = CMSG_LEN(sizeof pipes), .cmsg_level = SOL_SOCKET, .cmsg_type = SCM_RIGHTS}};
+    memcpy(CMSG_DATA(&control.header), pipes, sizeof pipes);
+    struct iovec lines[] = {{init, strlen(init)}, {first, strlen(first)}};
+    struct msghdr message = {.msg_iov = lines, .msg_iovlen = 2, .msg_control = &control, .msg_controllen = sizeof control};
+    if (lines[0].iov_len + lines[1].iov_len > MESSAGES_BYTES_MAX)
+        return 0;
+    int sock = connect_to(address);
+    if (sock < 0 || sendmsg(sock, &message, MSG_NOSIGNAL) < 0 || !has_received_byte(sock))
+        return 0;
+    has_received_byte(sock); /* the socket closes when the fork ends */
+    return 1;
+}
+
+/* The next message of git-lfs. Exits if there is none.  */
+static char *read_line(void)
+{
+    char *line = NULL;
+    size_t size = 0;
+    if (getline(&line, &size, stdin) < 0)
+        exit(0);
+    return line;
+}
+
+/* Answers `init`. Returns only if this process must become an agent.  */
+static void start(const struct address *address)
+{
+    setvbuf(stdin, NULL, _IONBF, 0); /* the agent reads on where we stop */
+    char *init = read_line();
+    int listener = listen_at(address); /* before the answer, which starts the next agent */
+    if (write(STDOUT_FILENO, "{}\n", 3) != 3)
+        exit(0);
+    setenv("MEGALFS_INIT", init, 1);
+    if (listener >= 0) {
+        char number[16];
+        snprintf(number, sizeof number, "%d", listener);
+        setenv("MEGALFS_LISTENER", number, 1);
+        return;
+    }
+    char *first = read_line();
+    if (!strstr(first, "\"oid\"") || hand_over(address, init, first))
+        exit(0);
+    setenv("MEGALFS_FIRST", first, 1);
+}
+
+int main(int argc, char **argv)
+{
+    if (argc < 3) {
+        fputs("usage: agent-starter GIT_LFS_PID PROGRAM [ARGUMENT...]\n", stderr);
+        return 2;
+    }
+    struct address address;
+    if (may_answer(argv[1]) && find_address(argv[1], &address))
+        start(&address);
+    execv(argv[2], argv + 2);
+    perror(argv[2]);
+    return 1;
+}
+
+#if defined(MEGALFS_OLD_GLIBC) && defined(__GLIBC__) && defined(__x86_64__)
+/* glibc 2.34 gave the function that calls `main` a new symbol version, which older systems (RHEL 8) lack. The old
+ * version runs no constructors here, and this program has none. setup.py links with --wrap.  */
+__asm__(".symver old_start_main,__libc_start_main@GLIBC_2.2.5\n"
+        ".globl __wrap___libc_start_main\n"
+        ".text\n"
+        "__wrap___libc_start_main: jmp old_start_main@PLT");
+#endif
