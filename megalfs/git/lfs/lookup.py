@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import re
+import tomllib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -56,8 +57,6 @@ class RepositoryFile(Struct, frozen=True):
         Raises:
             ConfigError: the text is not TOML, or a value is invalid.
         """
-        import tomllib
-
         try:
             document = tomllib.loads(text)
         except tomllib.TOMLDecodeError as error:

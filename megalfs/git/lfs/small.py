@@ -218,9 +218,12 @@ class SmallObjects:
         group, run.wanted, run.next = run.wanted, {}, None
         run.seen.update(group)
         with _Claims(run, group) as claims:
+            self._trackers.holds(
+                transfer, remotes, group
+            )  # the node dials the trackers while git lists the commit
             async with run.lock:
                 ahead = claims.add(await asyncio.to_thread(self._next, run, transfer))
-            self._trackers.holds(transfer, remotes, [*group, *ahead])
+            self._trackers.holds(transfer, remotes, ahead)
             is_near = self._objects.is_near(transfer.storage)
             left = group | ahead
 

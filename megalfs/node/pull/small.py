@@ -413,13 +413,20 @@ async def find_peers(
     if uses_lan:
         peers |= dict.fromkeys(await node.neighbours.wait())
     oids = list(dict.fromkeys(asked))
-    for tracker in sources.trackers:
-        for oid in oids[:: max(1, len(oids) // ORACLES)]:
-            try:
-                if await node.announcer.may_ask(tracker, is_secret=is_secret):
-                    peers |= dict.fromkeys(await node.announcer.ask(tracker, oid))
-            except MegalfsError as error:
-                log.info("tracker %s: %s", tracker, error)
+    sample = oids[:: max(1, len(oids) // ORACLES)]
+
+    async def ask(tracker: str, oid: Oid) -> list[HostPort]:
+        try:
+            if await node.announcer.may_ask(tracker, is_secret=is_secret):
+                return await node.announcer.ask(tracker, oid)
+        except MegalfsError as error:
+            log.info("tracker %s: %s", tracker, error)
+        return []
+
+    for listed in await asyncio.gather(
+        *(ask(tracker, oid) for tracker in sources.trackers for oid in sample)
+    ):
+        peers |= dict.fromkeys(listed)
     return list(peers)
 
 
