@@ -9,6 +9,7 @@ import secrets
 import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -88,7 +89,13 @@ class Gitea:
     def api(self, method: str, path: str, **body: object) -> Any:
         """One request to `/api/v1`, which must succeed."""
         headers = {"Authorization": f"token {self.token}", "Content-Type": "application/json"}
-        reply = ask(self.address, f"/api/v1{path}", headers, method=method, body=json.dumps(body).encode())
+        for _ in range(300):  # Gitea checks a pull request again whenever its branches move
+            reply = ask(
+                self.address, f"/api/v1{path}", headers, method=method, body=json.dumps(body).encode()
+            )
+            if reply.status != 405 or b"try again later" not in reply.body:
+                break
+            time.sleep(0.1)
         assert reply.status < 300, f"{method} {path}: {reply.status} {reply.body!r}"
         return reply.json() if reply.body else None
 
