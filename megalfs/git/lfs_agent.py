@@ -551,7 +551,8 @@ class Agent:
             self._wire.send({})
         # After the answer: a fork takes a millisecond that git-lfs need not wait for.
         try:
-            if (running_node(self._root) is None and start_node(self._root)) or self._is_first:
+            has_started = running_node(self._root) is None and start_node(self._root)
+            if has_started or (self._is_first and message["operation"] == "download"):
                 self._repository.look()  # the node will ask for it
         except OSError:  # the first transfer reports the error
             pass
@@ -761,8 +762,9 @@ def main() -> None:
     if sys.argv[1:2] == ["pre-push"]:
         check_locks(sys.argv[2])
         return
-    lines = [os.environ.pop(name, "").strip() for name in ("MEGALFS_INIT", "MEGALFS_FIRST")]
-    early, root = b"".join(os.fsencode(line) + b"\n" for line in lines if line), root_directory()
+    # An older `lfs install` wrote a shell script as the starter, which passes two lines.
+    lines = [os.environ.pop(name) + "\n" for name in ("MEGALFS_INIT", "MEGALFS_FIRST") if name in os.environ]
+    early, root = os.fsencode(os.environ.pop("MEGALFS_EARLY", "".join(lines))), root_directory()
     if listener := os.environ.pop("MEGALFS_LISTENER", ""):
         forks = __import__("lfs_agent_forks").Forks(int(listener), lambda messages: serve(root, messages))
         serve(root, early, is_first=True)

@@ -16,7 +16,7 @@ TYPE_CHECKING = False  # `typing` costs 8 ms
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-MESSAGES_BYTES_MAX = 65536
+EARLY_BYTES_MAX = 65536
 END_S_MAX = 1.0  # git-lfs ends all its agents at once
 
 
@@ -57,7 +57,7 @@ class Forks:
     def _take_over(self, starter: _socket.socket) -> None:
         self._listener.close()
         self._child_end.close()
-        messages, ((_, _, streams),), _, _ = starter.recvmsg(MESSAGES_BYTES_MAX, _socket.CMSG_SPACE(3 * 4))
+        messages, ((_, _, streams),), _, _ = starter.recvmsg(EARLY_BYTES_MAX, _socket.CMSG_SPACE(3 * 4))
         _use_streams(memoryview(streams).cast("i").tolist())
         starter.send(b"!")
         self._serve(messages)

@@ -7,7 +7,7 @@
  * transfer, and sends its pipes to that socket. A fork of the first agent serves them (git/lfs_agent_forks.py).
  * If any step fails, the starter becomes PROGRAM too.
  *
- * PROGRAM finds the messages that the starter has read in MEGALFS_INIT and MEGALFS_FIRST.  */
+ * PROGRAM finds the messages that the starter has read in MEGALFS_EARLY, and the socket in MEGALFS_LISTENER.  */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <poll.h>
@@ -19,7 +19,7 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-enum { MESSAGES_BYTES_MAX = 65536 }; /* as in lfs_agent_forks.py */
+enum { EARLY_BYTES_MAX = 65536 }; /* as in lfs_agent_forks.py */
 
 struct address {
     struct sockaddr_un name;
@@ -86,7 +86,7 @@ static int has_received_byte(int sock)
 }
 
 /* Lets a fork of the first agent serve our pipes, and waits for its end. Returns 0 if no fork has touched them.  */
-static int hand_over(const struct address *address, char *init, char *first)
+static int hand_over(const struct address *address, char *early)
 {
     const int pipes[] = {STDIN_FILENO, STDOUT_FILENO, STDERR_FILENO};
     union {
@@ -94,10 +94,8 @@ static int hand_over(const struct address *address, char *init, char *first)
         char bytes[CMSG_SPACE(sizeof pipes)];
     } control = {.header = {.cmsg_len = CMSG_LEN(sizeof pipes), .cmsg_level = SOL_SOCKET, .cmsg_type = SCM_RIGHTS}};
     memcpy(CMSG_DATA(&control.header), pipes, sizeof pipes);
-    struct iovec lines[] = {{init, strlen(init)}, {first, strlen(first)}};
-    struct msghdr message = {.msg_iov = lines, .msg_iovlen = 2, .msg_control = &control, .msg_controllen = sizeof control};
-    if (lines[0].iov_len + lines[1].iov_len > MESSAGES_BYTES_MAX)
-        return 0;
+    struct iovec data = {early, strlen(early)};
+    struct msghdr message = {.msg_iov = &data, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control};
     int sock = connect_to(address);
     if (sock < 0 || sendmsg(sock, &message, MSG_NOSIGNAL) < 0 || !has_received_byte(sock))
         return 0;
@@ -105,35 +103,34 @@ static int hand_over(const struct address *address, char *init, char *first)
     return 1;
 }
 
-/* The next message of git-lfs. Exits if there is none.  */
-static char *read_line(void)
+/* Appends the next message of git-lfs, or as much as fits. Returns whether it is whole. Exits if there is none.  */
+static int read_message(char *early)
 {
-    char *line = NULL;
-    size_t size = 0;
-    if (getline(&line, &size, stdin) < 0)
+    size_t length = strlen(early);
+    if (!fgets(early + length, (int)(EARLY_BYTES_MAX - length), stdin))
         exit(0);
-    return line;
+    return strchr(early + length, '\n') != NULL;
 }
 
 /* Answers `init`. Returns only if this process must become an agent.  */
 static void start(const struct address *address)
 {
+    static char early[EARLY_BYTES_MAX];
     setvbuf(stdin, NULL, _IONBF, 0); /* the agent reads on where we stop */
-    char *init = read_line();
+    read_message(early);
     int listener = listen_at(address); /* before the answer, which starts the next agent */
     if (write(STDOUT_FILENO, "{}\n", 3) != 3)
         exit(0);
-    setenv("MEGALFS_INIT", init, 1);
     if (listener >= 0) {
         char number[16];
         snprintf(number, sizeof number, "%d", listener);
         setenv("MEGALFS_LISTENER", number, 1);
-        return;
+    } else {
+        int has_no_work = read_message(early) && strstr(early, "{\"event\":\"terminate\"}");
+        if (has_no_work || hand_over(address, early))
+            exit(0);
     }
-    char *first = read_line();
-    if (!strstr(first, "\"oid\"") || hand_over(address, init, first))
-        exit(0);
-    setenv("MEGALFS_FIRST", first, 1);
+    setenv("MEGALFS_EARLY", early, 1);
 }
 
 int main(int argc, char **argv)

@@ -78,6 +78,7 @@ def use(run: Run, place: Path, programs: Path) -> None:
     where = run(programs / "python", "-c", "import boto3, megalfs_ext._kernels as k; print(k.__file__)")
     assert where.startswith(str(programs.parent))
     assert (programs / "git-remote-p2p").exists()
+    assert run(Path(where.strip()).with_name("agent-starter"), "1", "/bin/echo", "started") == "started\n"
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +18,7 @@ from processes import REPOSITORY, wait_until
 
 from megalfs.formats.hostport import HostPort
 from megalfs.git.lfs.lookup import RepositoryFile
+from megalfs.git.lfs.setup import stub_path
 from megalfs.net import reach
 
 __all__ = ["new_person"]
@@ -146,6 +149,10 @@ def test_doctor_finds_setups_for_which_git_lfs_reports_only_eof(new_person: NewP
     ann.install()
     assert findings(ann.directory)["lfs-agent"][0] == "ok"
     ann.git("config", "--global", "--remove-section", "hook.megalfs")  # as an older version left it
+    assert findings(ann.directory)["lfs-agent"] == ("note", "git lacks some settings of this version")
+    ann.install()
+    older = shlex.join(["-c", shlex.join(["exec", sys.executable, "-I", "-S", str(stub_path())])])
+    ann.git("config", "--global", "lfs.customtransfer.megalfs.args", older)
     assert findings(ann.directory)["lfs-agent"] == ("note", "git lacks some settings of this version")
     ann.git("config", "--global", "lfs.customtransfer.megalfs.args", "-c ~/bin/megalfs-agent")
     assert findings(ann.directory)["lfs-agent"][0] == "bad"
