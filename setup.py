@@ -13,13 +13,14 @@ necessary. Every wheel includes a manual page and completions for four shells, g
 import argparse
 import os
 import platform
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
-from setuptools.errors import BaseError, CompileError
+from setuptools.errors import BaseError, CCompilerError
 
 SANITIZE = ["-fsanitize=address,undefined", "-fno-omit-frame-pointer", "-g"]
 sanitize = SANITIZE if os.environ.get("MEGALFS_SANITIZE") else []
@@ -35,9 +36,10 @@ SCHEDULER = [
 ]
 METADATA_ONLY = {"egg_info", "dist_info", "sdist"}  # pip asks for these first
 LIBRARY = "megalfs.core._scheduler"
+KERNELS = "megalfs_ext._kernels"
 STARTER = "megalfs_ext.agent-starter"  # a program, not a module
 IS_RELEASE = bool(os.environ.get("MEGALFS_RELEASE"))
-OLD_GLIBC = [("MEGALFS_OLD_GLIBC", "1")] if IS_RELEASE else []
+OLD_GLIBC = [("MEGALFS_OLD_GLIBC", "1")]
 WARNINGS = ["-std=gnu11", "-Wall", "-Wextra"]
 # Where shells look for the completion of `megalfs`, below the prefix that a wheel is installed to.
 COMPLETIONS = {
@@ -77,13 +79,14 @@ def starter() -> list[Extension]:
     """Returns the program that starts the agents of git-lfs, on the system that it is written for."""
     if sys.platform != "linux":
         return []
-    wraps = IS_RELEASE and (platform.libc_ver()[0], platform.machine()) == ("glibc", "x86_64")
+    wraps = (platform.libc_ver()[0], platform.machine()) == ("glibc", "x86_64")
+    flags = [flag for name in ("CFLAGS", "LDFLAGS") for flag in shlex.split(os.environ.get(name, ""))]
     return [
         Extension(
             STARTER,
             sources=["megalfs_ext/programs/agent_starter.c"],
             define_macros=OLD_GLIBC if wraps else [],
-            extra_link_args=["-Wl,--wrap=__libc_start_main"] if wraps else [],
+            extra_link_args=[*flags, "-Wl,--wrap=__libc_start_main"] if wraps else flags,
         )
     ]
 
@@ -91,21 +94,22 @@ def starter() -> list[Extension]:
 class Build(build_ext):
     """Builds the kernels and the starter, then all scheduler modules or none, because they need one shared library.
 
-    A part that fails to build falls back to Python with a warning. Under `make` the kernels must build, because the
+    A part that fails to build falls back to Python with a warning. Under `make` the C files must build, because the
     tests need them.
     """
 
     def build_extensions(self) -> None:
         built = []
-        kernels = [each for each in self.extensions if each.name.startswith("megalfs_ext")]
-        scheduler = [each for each in self.extensions if each not in kernels]
-        for what, group in (("kernels", kernels), ("scheduler", scheduler)):
+        kernels = [each for each in self.extensions if each.name == KERNELS]
+        programs = [each for each in self.extensions if each.name == STARTER]
+        scheduler = [each for each in self.extensions if each not in kernels + programs]
+        for what, group in (("kernels", kernels), ("agents", programs), ("scheduler", scheduler)):
             self.extensions = group
             try:
                 super().build_extensions()
                 built += group
-            except (BaseError, CompileError) as error:
-                if IS_RELEASE or (group is kernels and "--inplace" in sys.argv):
+            except (BaseError, CCompilerError) as error:
+                if IS_RELEASE or (group is not scheduler and "--inplace" in sys.argv):
                     raise
                 self.warn(f"the {what} will run in Python, which is slower: {error}")
                 for extension in group:
@@ -124,7 +128,7 @@ class Build(build_ext):
         )
 
     def get_ext_filename(self, fullname: str) -> str:
-        if STARTER.endswith(fullname):  # setuptools asks with and without the package
+        if fullname in {STARTER, STARTER.rpartition(".")[2]}:  # setuptools asks with and without the package
             return fullname.replace(".", "/")
         return super().get_ext_filename(fullname)
 
@@ -172,10 +176,10 @@ setup(
     cmdclass={"build_ext": Build},
     ext_modules=[
         Extension(
-            "megalfs_ext._kernels",
+            KERNELS,
             sources=sorted(str(path) for path in Path("megalfs_ext").glob("*.c")),
             depends=sorted(str(path) for path in Path("megalfs_ext").glob("*.h")),
-            define_macros=OLD_GLIBC,
+            define_macros=OLD_GLIBC if IS_RELEASE else [],
             extra_compile_args=[*WARNINGS, "-O3", "-fvisibility=hidden", *sanitize],
             extra_link_args=sanitize,
         ),

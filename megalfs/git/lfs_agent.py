@@ -487,15 +487,27 @@ def file_name(oid: str) -> str:
     return "a file of this repository"
 
 
-def pruned_by(argv: list[str]) -> list[str]:
-    """The objects that `git lfs prune --verify-remote` wants verified.
+def prune_flags(argv: list[str]) -> list[str] | None:
+    """The flags with which `git lfs prune` verifies what this git-lfs command does; None if it does not prune."""
+    flags = [each for each in argv if each.startswith("-")]
+    command = next((each for each in argv if each not in {*flags, "halt", "continue"}), "")
+    if command == "prune":
+        return [each for each in flags if not each.startswith("--when-unverified")]
+    prunes = any(each.startswith("--prune") or ("p" in each and set(each) <= set("-adjpr")) for each in flags)
+    if command == "fetch" and prunes:
+        always = (git("config", "lfs.pruneverifyremotealways") or "false").strip().lower()
+        return None if always in {"false", "f", "0", "no", "off"} else []
+    return None
+
+
+def pruned_by(flags: list[str]) -> list[str]:
+    """The objects that `git lfs prune` wants verified.
 
     git-lfs does not pass them to the agent, but it lists them as missing if no agent starts.
     """
     import subprocess
 
-    kept = [each for each in argv[1:] if each.startswith("-") and not each.startswith("--when-unverified")]
-    command = ["git", "lfs", "prune", *kept, "--dry-run"]
+    command = ["git", "lfs", "prune", *flags, "--dry-run"]
     done = subprocess.run(command, env={**os.environ, LISTS: "1"}, capture_output=True, check=False)
     said = done.stdout.decode("utf-8", "replace") + done.stderr.decode("utf-8", "replace")
     listed = [line[3:] for line in said.splitlines() if line.startswith(" * ") and len(line) == 67]
@@ -521,7 +533,7 @@ class Agent:
         self._has_uploaded = False
         self._mode = 0o644  # the permissions of objects in this repository
         self._ready = ""  # the directory where the node puts prefetched objects
-        self._pruning: list[str] = []  # the arguments of a `git lfs prune` that started us
+        self._pruning: list[str] | None = None  # the flags of the prune that is being verified
 
     def run(self) -> None:
         """Handles messages until git-lfs sends `terminate` or exits."""
@@ -543,10 +555,10 @@ class Agent:
             )
             return
         self._remote = str(message.get("remote") or "")
-        if not self._wire.has_answered_init:  # the starter never answers for `git lfs prune`
-            argv = read_text(f"/proc/{GIT_LFS_PID}/cmdline").split("\0")[1:]
-            if argv[:1] == ["prune"]:
-                self._verify(argv)
+        if not self._wire.has_answered_init:  # the starter never answers for a prune
+            flags = prune_flags(read_text(f"/proc/{GIT_LFS_PID}/cmdline").split("\0")[1:])
+            if flags is not None:
+                self._verify(flags)
                 return
             self._wire.send({})
         # After the answer: a fork takes a millisecond that git-lfs need not wait for.
@@ -557,16 +569,20 @@ class Agent:
         except OSError:  # the first transfer reports the error
             pass
 
-    def _verify(self, argv: list[str]) -> None:
-        """Accepts `init` only if the objects to prune exist elsewhere. git-lfs checks only that the agent starts."""
+    def _verify(self, flags: list[str]) -> None:
+        """Accepts `init` only if the objects to prune exist elsewhere. git-lfs checks only that the agent starts.
+
+        `git lfs fetch --prune` sends the same `init` for its downloads, so they fail too.
+        """
         error = "the objects were not verified"
         if LISTS not in os.environ:
-            self._pruning = argv
+            self._pruning = flags
             try:
                 reply = self._ask("verify", {}, AgentProgress(self._wire, "", 0))
                 error = str(reply.get("error") or "")
             except (FailedError, OSError) as failed:
                 error = str(failed)
+            self._pruning = None
             if error:
                 tell(f"megalfs: {error}\n")
         self._wire.send({"error": {"code": 2, "message": error}} if error else {})
@@ -654,7 +670,7 @@ class Agent:
         line.close()
 
     def _context(self) -> dict[str, object]:
-        pruned = {"pruned": pruned_by(self._pruning)} if self._pruning else {}
+        pruned = {"pruned": pruned_by(self._pruning)} if self._pruning is not None else {}
         context = {"remote": self._remote, **pruned, **self._repository.look()}
         if self._has_uploaded and "locked" not in context:
             push = __import__("lfs_agent_push").Push.above(GIT_LFS_PID, git, self._remote)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 EARLY_BYTES_MAX = 65536
-END_S_MAX = 1.0  # git-lfs ends all its agents at once
+END_S_MAX = 6.0  # git-lfs ends all its agents at once, but one may wait 5 s for the notes about a push
 
 
 class Forks:

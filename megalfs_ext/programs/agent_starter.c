@@ -20,37 +20,56 @@
 #include <unistd.h>
 
 enum { EARLY_BYTES_MAX = 65536 }; /* as in lfs_agent_forks.py */
+enum { PROC_BYTES_MAX = 4096 };
 
 struct address {
     struct sockaddr_un name;
     socklen_t length;
 };
 
-/* Whether this git-lfs accepts an early answer. For `git lfs prune`, the answer says whether objects may go.  */
-static int may_answer(const char *pid)
+/* Reads a file of /proc/PID into zeroed memory, and returns its length.  */
+static size_t read_of(const char *pid, const char *name, char text[static PROC_BYTES_MAX])
 {
-    char path[64], words[4096] = "";
-    snprintf(path, sizeof path, "/proc/%s/cmdline", pid);
+    char path[64];
+    snprintf(path, sizeof path, "/proc/%s/%s", pid, name);
     FILE *file = fopen(path, "re");
     if (!file)
         return 0;
-    size_t length = fread(words, 1, sizeof words - 1, file);
+    size_t length = fread(text, 1, PROC_BYTES_MAX - 1, file);
     fclose(file);
-    size_t second = strlen(words) + 1;
-    const char *name = strrchr(words, '/');
-    return second < length && strstr(name ? name : words, "git-lfs") && strcmp(words + second, "prune") != 0;
+    return length;
 }
 
-/* The abstract socket of one git-lfs. Containers may share a network and repeat pids, so it names the pid namespace.  */
+/* Whether this is a git-lfs that cannot be pruning. For a prune, the answer to `init` says whether objects may go.  */
+static int may_answer(const char *pid)
+{
+    char words[PROC_BYTES_MAX] = "";
+    size_t length = read_of(pid, "cmdline", words);
+    const char *name = strrchr(words, '/');
+    if (!strstr(name ? name : words, "git-lfs") || length == PROC_BYTES_MAX - 1)
+        return 0;
+    for (const char *word = words + strlen(words) + 1; word < words + length; word += strlen(word) + 1)
+        if (strcmp(word, "prune") == 0 || (word[0] == '-' && strchr(word, 'p')))
+            return 0;
+    return 1;
+}
+
+/* The abstract socket of one git-lfs. Pids repeat over time and between containers, so the name also has the start
+ * time and the pid namespace.  */
 static int find_address(const char *pid, struct address *address)
 {
-    char space[40] = "";
-    if (readlink("/proc/self/ns/pid", space, sizeof space - 1) < 0)
+    char space[32] = "", stat[PROC_BYTES_MAX] = "";
+    read_of(pid, "stat", stat);
+    const char *started = strrchr(stat, ')');
+    for (int field = 2; started && field < 22; field++) /* proc_pid_stat(5) */
+        started = strchr(started + 1, ' ');
+    if (!started || readlink("/proc/self/ns/pid", space, sizeof space - 1) < 0)
         return 0;
     *address = (struct address){.name.sun_family = AF_UNIX};
-    int length = snprintf(address->name.sun_path + 1, sizeof address->name.sun_path - 1, "megalfs-agents %s %.20s",
-                          space, pid);
-    address->length = (socklen_t)(offsetof(struct sockaddr_un, sun_path) + 1 + (size_t)length);
+    char *name = address->name.sun_path + 1;
+    int digits = (int)strcspn(started + 1, " ");
+    snprintf(name, sizeof address->name.sun_path - 1, "megalfs-agents %s %.20s %.*s", space, pid, digits, started + 1);
+    address->length = (socklen_t)(offsetof(struct sockaddr_un, sun_path) + 1 + strlen(name));
     return 1;
 }
 
@@ -147,9 +166,9 @@ int main(int argc, char **argv)
     return 1;
 }
 
-#if defined(MEGALFS_OLD_GLIBC) && defined(__GLIBC__) && defined(__x86_64__)
-/* glibc 2.34 gave the function that calls `main` a new symbol version, which older systems (RHEL 8) lack. The old
- * version runs no constructors here, and this program has none. setup.py links with --wrap.  */
+#ifdef MEGALFS_OLD_GLIBC
+/* glibc 2.34 gave the function that calls `main` a new symbol version, which older systems (RHEL 8) lack. Such a
+ * system may share a home directory with the one that compiled this program. setup.py links with --wrap.  */
 __asm__(".symver old_start_main,__libc_start_main@GLIBC_2.2.5\n"
         ".globl __wrap___libc_start_main\n"
         ".text\n"

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from megalfs.core.bulk import BULK_BYTES_MAX
+from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import object_path
@@ -218,12 +219,11 @@ class SmallObjects:
         group, run.wanted, run.next = run.wanted, {}, None
         run.seen.update(group)
         with _Claims(run, group) as claims:
-            self._trackers.holds(
-                transfer, remotes, group
-            )  # the node dials the trackers while git lists the commit
+            for tracker in remotes.sources.trackers if group and not run.peers_until else ():
+                run.tasks.start(self._dial(tracker))
             async with run.lock:
                 ahead = claims.add(await asyncio.to_thread(self._next, run, transfer))
-            self._trackers.holds(transfer, remotes, ahead)
+            self._trackers.holds(transfer, remotes, [*group, *ahead])
             is_near = self._objects.is_near(transfer.storage)
             left = group | ahead
 
@@ -251,6 +251,12 @@ class SmallObjects:
                 await self._ask_servers(transfer, remotes, dict(left), arrived)
                 if not is_near:
                     await self._whole.record()
+
+    async def _dial(self, tracker: str) -> None:
+        """Connects to a tracker while git lists the commit. `_pull` reports a failure."""
+        with suppress(MegalfsError):
+            place = place_of(tracker)
+            await self._node.hub.connect(place.host, place.port)
 
     async def _pull(
         self,

@@ -41,7 +41,8 @@ class Run:
 
     @property
     def address(self):
-        return f"\0megalfs-agents {Path('/proc/self/ns/pid').readlink()} {self.git_lfs.pid}"
+        started = Path(f"/proc/{self.git_lfs.pid}/stat").read_text().rpartition(")")[2].split()[19]
+        return f"\0megalfs-agents {Path('/proc/self/ns/pid').readlink()} {self.git_lfs.pid} {started}"
 
     def start(self, *program):
         """Starts a starter and sends `init`. The file `starts` gets a line for each start of the program."""
@@ -134,10 +135,8 @@ def test_python_starts_once_and_leaves_no_process(new_run):
     assert (run.starts, len(forks)) == (1, 4)
     end(agents[5:])
     assert children(forker) == forks  # an agent without work needs no fork
-    end(agents[:5])
-    wait_until(
-        lambda: not any(Path(f"/proc/{pid}").exists() for pid in (forker, *forks)), "the end of the forks"
-    )
+    end(agents[4::-1])
+    assert not any(Path(f"/proc/{pid}").exists() for pid in (forker, *forks))
 
 
 def test_each_git_lfs_has_its_own_agents(new_run):
@@ -151,6 +150,7 @@ def test_each_git_lfs_has_its_own_agents(new_run):
 def test_an_agent_starts_python_itself_after_a_kill(new_run, victim):
     run = new_run()
     first, forked, late = run.start_all(3)
+    download(first, 0)
     download(forked, 1)
     (forker,) = children(first)
     os.kill(first.pid if victim == "first agent" else forker, signal.SIGKILL)
@@ -177,6 +177,7 @@ def test_an_agent_starts_python_itself_if_the_first_ends_without_accepting(new_r
 
 def test_git_lfs_sees_the_death_of_a_fork(new_run):
     first, second = new_run().start_all(2)
+    download(first, 0)
     download(second, 1)
     os.kill(children(children(first)[0])[0], signal.SIGKILL)
     second.wait(60)
@@ -187,9 +188,10 @@ def test_git_lfs_sees_the_death_of_a_fork(new_run):
 def test_the_first_agent_may_end_before_the_others(new_run):
     first, second = new_run().start_all(2)
     download(second, 1)
-    end([first])
+    send(first, {"event": "terminate"})
     assert "does not answer" in download(second, 2)
     end([second])
+    assert first.wait(60) == 0
 
 
 def test_a_message_that_is_too_long_for_the_socket_is_served(new_run):
@@ -212,7 +214,16 @@ def test_the_script_of_an_older_installation_works(new_run):
     assert json.loads(done.stdout.splitlines()[0])["oid"] == oid
 
 
-@pytest.mark.parametrize("argv", [("git-lfs", "prune", "--verify-remote"), ("/opt/git-lfs/other", "fetch")])
+@pytest.mark.parametrize(
+    "argv",
+    [
+        ("git-lfs", "prune", "--verify-remote"),
+        ("git-lfs", "fetch", "--prune"),
+        ("git-lfs", "fetch", "origin", "-rp"),
+        ("git-lfs", "fetch", "x" * 5000, "-p"),
+        ("/opt/git-lfs/other", "fetch"),
+    ],
+)
 def test_only_the_agent_answers_prune_and_unknown_programs(new_run, argv):
     agent = new_run(*argv).start("head", "-n", "1")
     assert json.loads(agent.stdout.readline()) == INIT
@@ -238,6 +249,7 @@ def test_another_user_gets_no_agent(new_run):
         as_nobody(sock, f"connect({run.address!r})")
         sock.settimeout(60)
         assert sock.recv(1) == b""
+    download(first, 0)
     assert children(children(first)[0]) == []
 
 

@@ -556,6 +556,9 @@ def test_the_last_copy_is_not_pruned(new_person: NewPerson) -> None:
     kept = prune(ann, work)
     assert kept.code != 0
     assert "nothing is pruned: 2 of 2 objects are only here" in kept.err
+    for command in ("--verify-remote=true prune", "fetch --prune", "fetch -rp origin"):
+        always = f"lfs.pruneverifyremotealways={'fetch' in command}"
+        assert "nothing is pruned" in ann.try_git("-c", always, "lfs", *command.split(), cwd=work).err
     assert objects_in(work / ".git") == {oid_of(each) for each in data.values()}
     bob.git("clone", "-q", ann.directory / "work.git", "clone")
     bob.git("checkout", "-q", "HEAD~1", cwd=bob.directory / "clone")
@@ -580,3 +583,22 @@ def test_a_home_that_lost_an_object_gets_it_again(new_person: NewPerson) -> None
     kept.unlink()
     ann.git("lfs", "push", "--all", "origin", cwd=work)
     assert kept.read_bytes() == data
+
+
+@requires_git_lfs
+def test_a_fetch_that_prunes_downloads_and_verifies(new_person: NewPerson) -> None:
+    ann, bob = new_person("ann"), new_person("bob").install()
+    work = repository(ann, new_person("node").serve("node", "start"))
+    ann.commit(work, {"a.bin": content(1, 5000)})
+    ann.git("push", "-q", "origin", "main", cwd=work)
+    bob.git("clone", "-q", ann.directory / "work.git", "clone")
+    new = {"a.bin": content(2, 5000), "b.bin": content(3, 5000)}
+    ann.commit(work, new)
+    ann.git("push", "-q", "origin", "main", cwd=work)
+    clone = bob.directory / "clone"
+    bob.git("-c", "filter.lfs.process=git-lfs filter-process --skip", "pull", "-q", cwd=clone)
+    for key in ("fetchrecentrefsdays", "fetchrecentcommitsdays", "pruneoffsetdays"):
+        bob.git("config", f"lfs.{key}", "0", cwd=clone)
+    assert objects_in(clone / ".git") == {oid_of(content(1, 5000))}
+    bob.git("-c", "lfs.pruneverifyremotealways=true", "lfs", "fetch", "--prune", cwd=clone)
+    assert objects_in(clone / ".git") == set(map(oid_of, new.values()))
