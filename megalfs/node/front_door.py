@@ -60,7 +60,7 @@ class FrontDoor:
         lane: Callable[[socket.socket, bytes], None],
         http: Callable[[], Awaitable[HttpProtocol]],
         https: Callable[[], Awaitable[ssl.SSLContext]],
-        node_http: ssl.SSLContext,
+        node_http: Callable[[], ssl.SSLContext],
         relay: Relay,
     ) -> None:
         """
@@ -69,7 +69,7 @@ class FrontDoor:
             lane: takes over a lane, whose ticket was read.
             http: returns the protocol factory for HTTP connections.
             https: returns the TLS context for clients that do not know the node's key.
-            node_http: the TLS context for https from other nodes.
+            node_http: returns the TLS context for https from other nodes.
             relay: takes over connections to nodes that wait here.
         """
         self.for_guests: set[socket.socket] = set()  # listening sockets whose callers count as relayed
@@ -196,7 +196,7 @@ class FrontDoor:
                 await self._loop.connect_accepted_socket(
                     lambda: _Secured(http),
                     connection,
-                    ssl=self._node_http if ALPN_HTTP in protocols else await self._https(),
+                    ssl=self._node_http() if ALPN_HTTP in protocols else await self._https(),
                     ssl_handshake_timeout=FIRST_WORDS_S_MAX,
                 )
         except (OSError, MegalfsError) as error:

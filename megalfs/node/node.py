@@ -219,7 +219,7 @@ class PeerNode:
             lane=self.hub.accept_lane,
             http=self._http_protocol,
             https=self._https_context,
-            node_http=contexts_of(self.key, ALPN_HTTP).server,
+            node_http=lambda: contexts_of(self.key, ALPN_HTTP).server,
             relay=self.relay,
         )
 
@@ -274,6 +274,7 @@ class PeerNode:
         self._unmark.append(reach.listening(self.port))
         if answers_at_once or self.services:
             await self._http_protocol()
+            contexts_of(self.key)  # cached, so that the first session does not wait 10 ms at each end
         self._answer_at(sock, "" if opened else listen.host)
         for service in self.services:
             await service.start()

@@ -66,7 +66,7 @@ class House:
             lane=lambda sock, ticket: self.lanes.put_nowait((sock, ticket)),
             http=self._http,
             https=self._https,
-            node_http=contexts_of(SigningKey(bytes(32)), ALPN_HTTP).server,
+            node_http=lambda: contexts_of(SigningKey(bytes(32)), ALPN_HTTP).server,
             relay=Relay(SigningKey(bytes(32)), is_open=False),
         )
         self.door.listen(self.sock)

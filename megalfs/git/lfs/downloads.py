@@ -211,7 +211,7 @@ class Downloads:
         """Handles the end of a git-lfs run."""
         self._in_vain.discard(session)
         await self.small.ended(session)
-        await self._whole.record()
+        await self._whole.ended()
 
     async def start(self) -> None:
         """Rechecks the objects that a killed node had not synced yet."""

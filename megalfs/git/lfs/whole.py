@@ -47,7 +47,11 @@ REQUESTS_AT_ONCE = 8  # as many as git-lfs makes
 SERIES_MIN = 32  # fewer objects are not worth new connections
 SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for the work tree that git is writing
 HASH_TRIES_MAX = 4  # the hand-over links, chmods and renames a file, and each step spoils a running hash
-RECORD_AFTER_S = 2.0  # or when git-lfs has all its objects
+RECORD_AFTER_S = 2.0  # or when git has written the work tree
+CHECKOUT_BYTES_PER_S = 100e6  # a slow machine writes its work tree this fast
+# Downloads start one after another at this rate. On a fast link they then also end one after another, so git-lfs can
+# hash the first objects while the others arrive. git-lfs itself is slower than this.
+START_BYTES_PER_S = 400e6
 
 
 class _Wanted(Struct, frozen=True):
@@ -74,6 +78,7 @@ class WholeDownloads:
         self._unrecorded: list[_Wanted] = []
         self._were_wrong: set[Oid] = set()  # the next download proves them
         self._is_due = asyncio.Event()
+        self._next_start = 0.0
 
     async def fetch(
         self,
@@ -121,6 +126,12 @@ class WholeDownloads:
                         await links.put(None)
         return left
 
+    async def ended(self) -> None:
+        """As `record`, after git has had time for the work tree. Recording would take its CPU and disk."""
+        size = sum(each.size for each in self._unrecorded)
+        await wait_at_most(min(size / CHECKOUT_BYTES_PER_S, RECORD_AFTER_S), self._is_due)
+        await self.record()
+
     async def record(self) -> None:
         """Returns when the store knows every file that has been written."""
         self._is_due.set()
@@ -148,6 +159,7 @@ class WholeDownloads:
                     with _incoming(wanted) as fd:
                         write_all(fd, body, 0)
                 else:
+                    await self._wait_for_turn(wanted.size)
                     await self._client.get(action, partial(_save, wanted))
         except (MegalfsError, OSError) as error:
             log.info("%s: %s", wanted.oid, error)
@@ -159,6 +171,12 @@ class WholeDownloads:
             self._tasks.start(self._record_later())
         self._unrecorded.append(wanted)
         return True
+
+    async def _wait_for_turn(self, size: int) -> None:
+        now = asyncio.get_running_loop().time()
+        start = max(now, self._next_start)
+        self._next_start = start + size / START_BYTES_PER_S
+        await asyncio.sleep(start - now)
 
     async def _record_later(self) -> None:
         await wait_at_most(RECORD_AFTER_S, self._is_due)
