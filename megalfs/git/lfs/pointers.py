@@ -56,19 +56,29 @@ def _small_blobs(git_dir: Path, revisions: Sequence[str], *, with_history: bool)
         f"--filter=blob:limit={POINTER_BYTES_MAX}", "--stdin", stdin="\n".join([*revisions, ""]).encode(),
     ).split()  # fmt: skip
     for start in range(0, len(listed), BLOBS_AT_ONCE):
-        yield from _contents(git_dir, listed[start : start + BLOBS_AT_ONCE])
+        names = listed[start : start + BLOBS_AT_ONCE]
+        yield from _contents(git_dir, _blobs(git_dir, names) if with_history or len(revisions) > 1 else names)
+
+
+def _blobs(git_dir: Path, names: list[bytes]) -> list[bytes]:
+    """The blobs among these git objects. The trees of many commits would be too large to read."""
+    kinds = run_git(
+        git_dir,
+        "cat-file",
+        "--batch-check=%(objecttype) %(objectname)",
+        "--buffer",
+        stdin=b"\n".join([*names, b""]),
+    )
+    return [line.split()[1] for line in kinds.splitlines() if line.startswith(b"blob ")]
 
 
 def _contents(git_dir: Path, names: list[bytes]) -> Iterator[bytes]:
     """The contents of the blobs among these git objects."""
-    kinds = run_git(
-        git_dir, "cat-file", "--batch-check=%(objecttype) %(objectname)", stdin=b"\n".join([*names, b""])
-    )
-    blobs = [line.split()[1] for line in kinds.splitlines() if line.startswith(b"blob ")]
-    answer = run_git(git_dir, "cat-file", "--batch=%(objectsize)", stdin=b"\n".join([*blobs, b""]))
+    answer = run_git(git_dir, "cat-file", "--batch", "--buffer", stdin=b"\n".join([*names, b""]))
     at = 0
-    for _ in blobs:
-        end = answer.index(b"\n", at)
-        size = int(answer[at:end])
-        yield answer[end + 1 : end + 1 + size]
-        at = end + 1 + size + 1
+    for _ in names:
+        start = answer.index(b"\n", at) + 1
+        _, kind, *size = answer[at:start].split()  # or "NAME missing"
+        at = start + int(size[0]) + 1 if size else start
+        if kind == b"blob":
+            yield answer[start : at - 1]

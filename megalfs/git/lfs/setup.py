@@ -74,11 +74,11 @@ def git(*argv: str, cwd: Path | None = None) -> str:
 
 
 def _wanted(scope: Scope) -> Mapping[str, str]:
-    """Keys and values of an installation. The path is quoted by git-lfs, the arguments are read by a shell."""
+    """Keys and values of an installation. git-lfs gives the agent's path and arguments to a shell as one command."""
     agent, by_url, by_scheme, *_ = _PARTS
     return {
-        f"{agent}.path": "sh",
-        f"{agent}.args": f"-c {shlex.quote(_agent_script(scope))} sh $PPID",
+        f"{agent}.path": "true",  # that shell runs the script, which saves the start of a second one
+        f"{agent}.args": f"; {_agent_script(scope)}",
         f"{agent}.concurrent": "true",
         f"{agent}.prepush": _locks_script(),
         f"{_CONFIG_HOOK}.command": _config_hook_script(),  # first: git fails while an event has no command
@@ -117,7 +117,7 @@ def _agent_script(scope: Scope) -> str:
     )
     answer = json.dumps({"error": {"code": 32, "message": said}})
     return (
-        f"{_is_here()} && {{ test -x {starter} && exec {starter} $1 {_agent()}; exec {_agent()}; }}; "
+        f"{_is_here()} && {{ test -x {starter} && exec {starter} $PPID {_agent()}; exec {_agent()}; }}; "
         "megalfs --version >/dev/null 2>&1 && exec megalfs lfs agent; "
         f"{_removing_script(scope)}; read -r _; echo {shlex.quote(answer)}"
     )
@@ -158,9 +158,8 @@ def _removing_script(scope: Scope) -> str:
 
 def is_current() -> bool:
     """Whether git starts the agent of this very installation."""
-    with suppress(ValueError):  # unbalanced quotes
-        return any(_agent() in word for word in shlex.split(installed().get(f"{_PARTS[0]}.args", "")))
-    return False
+    script = installed().get(f"{_PARTS[0]}.args", "")
+    return _agent() in script or shlex.quote(_agent())[1:-1] in script  # older versions quoted the script
 
 
 def is_complete() -> bool:
@@ -220,7 +219,9 @@ def settle_clone(config: Path, url: str, root: Path) -> None:
             included.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(included, text.encode())
     ours = f"/{CLONES}/[0-9a-f]+$"
-    if _value(config.parent, "--file", str(config), "--get", "include.path", ours):
+    with map_os_errors(f"cannot read {str(config)!r}"):
+        may_include = CLONES.encode() in config.read_bytes()  # a new clone needs no call of git
+    if may_include and _value(config.parent, "--file", str(config), "--get", "include.path", ours):
         git("config", "--file", str(config), "--replace-all", "include.path", str(included), ours)
     else:
         _put_first(config, f"[include]\n\tpath = {included}\n")

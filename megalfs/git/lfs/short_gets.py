@@ -58,6 +58,7 @@ class ShortGets:
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
         self._way = functools.lru_cache(maxsize=8)(_way)
+        self._fields = functools.lru_cache(maxsize=8)(_fields)
         self._idle: defaultdict[tuple[str, str], list[_Connection]] = defaultdict(list)
         self._unusual: set[tuple[str, str]] = set()
 
@@ -76,8 +77,7 @@ class ShortGets:
         with suppress(
             _UnusualError, MegalfsError, OSError, EOFError, UnicodeError, asyncio.LimitOverrunError
         ):
-            async with asyncio.timeout(way.timeout_s):
-                body = await self._exchange(way, action, size)
+            body = await self._exchange(way, action, size)
             if hashlib.sha256(body).digest() == oid.raw:
                 return body
         self._unusual.add(way.parts[:2])
@@ -85,14 +85,14 @@ class ShortGets:
 
     async def _exchange(self, way: _Way, action: Action, size: int) -> bytes:
         target = action.href[len(f"{way.parts.scheme}://{way.parts.netloc}") :]
-        fields = [f"{name}: {value}" for name, value in merged(way.headers, action.headers).items()]
-        if not _TARGET.fullmatch(target) or not all(map(_FIELD.fullmatch, fields)):
+        fields = self._fields(*way.headers.items(), *action.headers.items())
+        if not _TARGET.fullmatch(target):
             raise _UnusualError
         idle = self._idle[way.parts[:2]]
         reader, writer = idle.pop() if idle else await _connect(way)
-        is_kept = False
+        is_kept, timer = False, asyncio.get_running_loop().call_later(way.timeout_s, writer.transport.abort)
         try:
-            writer.write("\r\n".join([f"GET {target} HTTP/1.1", *fields, "", ""]).encode())
+            writer.write(f"GET {target} HTTP/1.1\r\n{fields}\r\n".encode())
             head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
             fields_in = head.lower()
             if not head.startswith("HTTP/1.1 200") or f"\r\ncontent-length: {size}\r\n" not in fields_in:
@@ -102,6 +102,7 @@ class ShortGets:
             is_kept = "\r\nconnection: close" not in fields_in
             return body
         finally:
+            timer.cancel()
             if is_kept:
                 idle.append((reader, writer))
             else:
@@ -113,6 +114,16 @@ class ShortGets:
             lines = (line.partition(":") for line in head.split("\r\n"))
             headers = {name.lower(): value.strip() for name, _, value in lines}
             self._requests.pause(url, retry_after_s(headers.get("retry-after"), headers.get("date")) or 0.0)
+
+
+def _fields(*headers: tuple[str, str]) -> str:
+    """The header lines of a request. Of two headers with one name, the later wins."""
+    lines = [
+        f"{name}: {value}" for name, value in merged(*({name: value} for name, value in headers)).items()
+    ]
+    if not all(map(_FIELD.fullmatch, lines)):
+        raise _UnusualError
+    return "".join(f"{line}\r\n" for line in lines)
 
 
 def _way(directory: str) -> _Way | None:
@@ -137,7 +148,10 @@ async def _connect(way: _Way) -> _Connection:
     if not is_tls:
         return await asyncio.open_connection(sock=sock)
     return await asyncio.open_connection(
-        sock=sock, ssl=way.context or _system_context(), server_hostname=host
+        sock=sock,
+        ssl=way.context or _system_context(),
+        server_hostname=host,
+        ssl_handshake_timeout=way.timeout_s,
     )
 
 
