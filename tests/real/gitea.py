@@ -9,7 +9,6 @@ import secrets
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -89,13 +88,16 @@ class Gitea:
     def api(self, method: str, path: str, **body: object) -> Any:
         """One request to `/api/v1`, which must succeed."""
         headers = {"Authorization": f"token {self.token}", "Content-Type": "application/json"}
-        for _ in range(300):  # Gitea checks a pull request again whenever its branches move
-            reply = ask(
-                self.address, f"/api/v1{path}", headers, method=method, body=json.dumps(body).encode()
+        replies = []
+
+        def is_answered() -> bool:
+            replies.append(
+                ask(self.address, f"/api/v1{path}", headers, method=method, body=json.dumps(body).encode())
             )
-            if reply.status != 405 or b"try again later" not in reply.body:
-                break
-            time.sleep(0.1)
+            return replies[-1].status != 405 or b"try again later" not in replies[-1].body
+
+        wait_until(is_answered, "the end of Gitea's check of a pull request")
+        reply = replies[-1]
         assert reply.status < 300, f"{method} {path}: {reply.status} {reply.body!r}"
         return reply.json() if reply.body else None
 
