@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
+import socket
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -21,6 +22,7 @@ from megalfs.git.lfs.short_gets import ShortGets
 from megalfs.git.lfs.transfer import Action
 from megalfs.git.lfs.whole import WholeDownloads
 from megalfs.git.lfs_settings import LfsSettings
+from megalfs.net import reach
 
 __all__ = ["url"]
 
@@ -101,6 +103,27 @@ def test_an_object_with_wrong_bytes_is_left(url: str, tmp_path: Path) -> None:
     assert left == [WRONG]
 
 
+def test_wrong_bytes_are_downloaded_again_by_the_full_client(url: str, tmp_path: Path) -> None:
+    assert not fetch(
+        url, tmp_path, lambda asked, body: Reply(body=body if "accept" in asked.headers else body[::-1])
+    )
+    assert 0 < len([each for each in gets() if "accept" not in each.headers]) <= 16 + 8
+
+
+def test_a_silent_server_is_left_to_the_full_client() -> None:
+    async def run(link: str) -> bytes | None:
+        GIT_USER.set(GitUser(LfsSettings({"lfs.activitytimeout": ["1"]})))
+        async with asyncio.timeout(60):
+            return await ShortGets(Requests()).get(Action(link), 10)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        link = f"http://127.0.0.1:{server.getsockname()[1]}/a"
+        reach.name([link])
+        assert asyncio.run(run(link)) is None
+        with server.accept()[0] as connection:
+            assert connection.recv(6) == b"GET /a"
+
+
 def test_a_proxy_gets_every_request(url: str, tmp_path: Path) -> None:
     assert not fetch("http://forge.invalid", tmp_path, lambda _, body: Reply(body=body), proxy=url)
     assert all(each.path.startswith("http://forge.invalid/") for each in Scripted.asked)
@@ -111,7 +134,7 @@ def get_twice(action: Action) -> tuple[list[bytes | None], float]:
 
     async def run() -> tuple[list[bytes | None], float]:
         requests = Requests()
-        found = [await ShortGets(requests).get(action, Oid.parse(FIRST), len(BODIES[FIRST])) for _ in "12"]
+        found = [await ShortGets(requests).get(action, len(BODIES[FIRST])) for _ in "12"]
         return found, requests.pause_s(action.href)
 
     return asyncio.run(run())
