@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import hashlib
 import re
 import ssl
 from collections import defaultdict
@@ -25,6 +26,7 @@ from megalfs.net.http import USER_AGENT, retry_after_s
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
+    from megalfs.formats.ids import Oid
     from megalfs.git.lfs.requests import Requests
     from megalfs.git.lfs.transfer import Action
 
@@ -67,21 +69,19 @@ class ShortGets:
                 writer.transport.abort()
         self._idle.clear()
 
-    async def get(self, action: Action, size: int) -> bytes | None:
-        """The body, which the caller must prove; None if `Requests` must download it."""
-        way = self._way(directory_of(action.href)) if 0 < size <= SHORT_BYTES_MAX else None
+    async def get(self, action: Action, oid: Oid, size: int) -> bytes | None:
+        """The proven object; None if `Requests` must download it."""
+        way = self._way(directory_of(action.href)) if size <= SHORT_BYTES_MAX else None
         if way is None or way.parts[:2] in self._unusual or self._requests.pause_s(action.href):
             return None
         with suppress(
             _UnusualError, MegalfsError, OSError, EOFError, UnicodeError, asyncio.LimitOverrunError
         ):
-            return await self._exchange(way, action, size)
-        self.avoid(action)
+            body = await self._exchange(way, action, size)
+            if hashlib.sha256(body).digest() == oid.raw:
+                return body
+        self._unusual.add(way.parts[:2])
         return None
-
-    def avoid(self, action: Action) -> None:
-        """Leaves the host of a link to `Requests`."""
-        self._unusual.add(urlsplit(action.href)[:2])
 
     async def _exchange(self, way: _Way, action: Action, size: int) -> bytes:
         target = action.href[len(f"{way.parts.scheme}://{way.parts.netloc}") :]

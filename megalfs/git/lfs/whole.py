@@ -13,22 +13,18 @@ import asyncio
 import hashlib
 import logging
 import os
-from array import array
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-import megalfs_ext
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.link import S3_SCHEME
 from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError
-from megalfs.formats.digests import DIGEST_BYTES
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.store.files import call_libc, sync, write_all
@@ -49,7 +45,6 @@ log = logging.getLogger(__name__)
 WHOLE_BYTES_MAX = 8 << 20
 REQUESTS_AT_ONCE = 8  # as many as git-lfs makes
 SERIES_MIN = 32  # fewer objects are not worth new connections
-HASHED_AT_ONCE = 16  # short objects; without SHA-NI, parallel lanes are up to six times as fast
 SYNCED_SINGLY_MAX = 64  # syncing the whole file system also waits for the work tree that git is writing
 HASH_TRIES_MAX = 4  # the hand-over links, chmods and renames a file, and each step spoils a running hash
 RECORD_AFTER_S = 2.0  # or when git has written the work tree
@@ -70,14 +65,6 @@ class _Wanted(Struct, frozen=True):
     @property
     def path(self) -> Path:
         return Path(self.directory, str(self.oid))
-
-
-class _Body(Struct, frozen=True):
-    """A short object in memory, before its proof."""
-
-    wanted: _Wanted
-    action: Action
-    content: bytes
 
 
 class WholeDownloads:
@@ -111,31 +98,19 @@ class WholeDownloads:
         """
         left = dict(sizes)
         at_node: set[Oid] = set()
-        bodies: list[_Body] = []
         may_skip = is_last_source and len(servers) == 1
         if self._node.limits.down(Tier.ORIGIN).rate is not None:
             return left
-
-        def came(wanted: _Wanted) -> None:
-            self._note(wanted)
-            del left[wanted.oid]
-            arrived(wanted.oid)
 
         async def work(links: asyncio.Queue[tuple[Oid, Action] | None], short: ShortGets | None) -> None:
             while (link := await links.get()) is not None:
                 oid, action = link
                 is_proven = sizes[oid] <= BULK_BYTES_MAX or not may_skip or oid in self._were_wrong
-                wanted = _Wanted(oid, sizes[oid], str(directory), is_proven)
                 if sizes[oid] > BULK_BYTES_MAX and action.href.endswith(f"/v1/file/{oid}"):
                     at_node.add(oid)  # a node has a manifest, so a pull from it can reuse local chunks
-                elif short and (content := await self._get_short(short, action, wanted.size)) is not None:
-                    bodies.append(_Body(wanted, action, content))
-                    if len(bodies) >= HASHED_AT_ONCE:
-                        await self._keep(bodies, short, came)
-                elif await self._get(wanted, action):
-                    came(wanted)
-            if short and bodies:
-                await self._keep(bodies, short, came)
+                elif await self._get(_Wanted(oid, sizes[oid], str(directory), is_proven), action, short):
+                    del left[oid]
+                    arrived(oid)
 
         for server in (each for each in servers if not each.startswith(S3_SCHEME)):
             if not (wanted := {oid: size for oid, size in left.items() if oid not in at_node}):
@@ -177,42 +152,25 @@ class WholeDownloads:
             for link in found.items():
                 await use(link)
 
-    async def _get_short(self, short: ShortGets, action: Action, size: int) -> bytes | None:
-        async with self._requests:
-            return await short.get(action, size)
-
-    async def _keep(self, bodies: list[_Body], short: ShortGets, came: Callable[[_Wanted], None]) -> None:
-        """Empties the list, and writes the bodies that are right. Downloads the others with the full client."""
-        group, bodies[:] = bodies[:], []
-        contents = [each.content for each in group]
-        digests = megalfs_ext.sha256_many(b"".join(contents), array("Q", accumulate(map(len, contents))))
-        for number, body in enumerate(group):
-            if digests.startswith(body.wanted.oid.raw, number * DIGEST_BYTES):
-                is_here = _write(body)
-            else:
-                short.avoid(body.action)
-                is_here = await self._get(body.wanted, body.action)
-            if is_here:
-                came(body.wanted)
-
-    async def _get(self, wanted: _Wanted, action: Action) -> bool:
+    async def _get(self, wanted: _Wanted, action: Action, short: ShortGets | None) -> bool:
         try:
             async with self._requests:
-                await self._wait_for_turn(wanted.size)
-                await self._client.get(action, partial(_save, wanted))
+                if short and (body := await short.get(action, wanted.oid, wanted.size)) is not None:
+                    with _incoming(wanted) as fd:
+                        write_all(fd, body, 0)
+                else:
+                    await self._wait_for_turn(wanted.size)
+                    await self._client.get(action, partial(_save, wanted))
         except (MegalfsError, OSError) as error:
             log.info("%s: %s", wanted.oid, error)
             return False
-        return True
-
-    def _note(self, wanted: _Wanted) -> None:
-        """Counts a written file, and has it recorded later."""
         self._node.swarms.totals.bytes_received += wanted.size
         self._node.swarms.totals.bytes_origin += wanted.size
         if not self._unrecorded:
             self._is_due.clear()
             self._tasks.start(self._record_later())
         self._unrecorded.append(wanted)
+        return True
 
     async def _wait_for_turn(self, size: int) -> None:
         now = asyncio.get_running_loop().time()
@@ -265,16 +223,6 @@ def _sync(paths: Sequence[Path]) -> None:
                     synced.add(path.parent)
                 else:
                     sync(file.fileno())
-
-
-def _write(body: _Body) -> bool:
-    try:
-        with _incoming(body.wanted) as fd:
-            write_all(fd, body.content, 0)
-    except (MegalfsError, OSError) as error:
-        log.info("%s: %s", body.wanted.oid, error)
-        return False
-    return True
 
 
 async def _save(wanted: _Wanted, response: ClientResponse) -> bytes:

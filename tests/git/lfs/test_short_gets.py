@@ -114,7 +114,7 @@ def test_a_silent_server_is_left_to_the_full_client() -> None:
     async def run(link: str) -> bytes | None:
         GIT_USER.set(GitUser(LfsSettings({"lfs.activitytimeout": ["1"]})))
         async with asyncio.timeout(60):
-            return await ShortGets(Requests()).get(Action(link), 10)
+            return await ShortGets(Requests()).get(Action(link), Oid.parse(FIRST), 10)
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         link = f"http://127.0.0.1:{server.getsockname()[1]}/a"
@@ -134,7 +134,7 @@ def get_twice(action: Action) -> tuple[list[bytes | None], float]:
 
     async def run() -> tuple[list[bytes | None], float]:
         requests = Requests()
-        found = [await ShortGets(requests).get(action, len(BODIES[FIRST])) for _ in "12"]
+        found = [await ShortGets(requests).get(action, Oid.parse(FIRST), len(BODIES[FIRST])) for _ in "12"]
         return found, requests.pause_s(action.href)
 
     return asyncio.run(run())
