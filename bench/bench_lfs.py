@@ -44,7 +44,7 @@ CASES = ("loopback", "thin", "second", "small", "forge", "forge-small")
 FILES = 4
 PEERS = 3
 PORT = 7427
-CLONES = 21  # for each push: a clone is short, so it varies more
+CLONES = 14  # for each push: a clone is short, so it varies more
 EDITS, EDIT_BYTES = 8, 4096
 POINTER_BYTES = 1024
 SMALL_FILES, SMALL_BYTES = 600, 15_000
@@ -214,18 +214,16 @@ def forge(directory: Path, count: int, size: int, runs: int) -> str:
         tracker = f"127.0.0.1:{free_port()}"
 
         def timed(step: str, person: Person, work: Path, *argv: object) -> int:
-            if person is ann:
-                ann.kill_node()
-                hub.close()  # a new tracker does not know the node that pushed
-                shutil.rmtree(hub.root, ignore_errors=True)
-                hub.serve("tracker", listen=tracker)
-                start_fresh(ann)
+            # Also before git-lfs alone, so that both start on a machine in the same state.
+            hub.close()  # a new tracker does not know the node that pushed
+            shutil.rmtree(hub.root, ignore_errors=True)
+            hub.serve("tracker", listen=tracker)
+            start_fresh(ann)
             touch_free_memory(directory, 4 * count * size)
             started = time.monotonic()
             code = person.try_git(*argv, cwd=work).code
             times.setdefault(step, []).append(time.monotonic() - started)
-            if person is ann:
-                ann.kill_node()  # its late work must not slow down git-lfs alone
+            ann.kill_node()  # its late work must not slow down the next run
             return code
 
         for run in range(runs):
