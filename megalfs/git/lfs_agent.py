@@ -488,11 +488,12 @@ def file_name(oid: str) -> str:
 
 
 def prune_flags(argv: list[str]) -> list[str] | None:
-    """The flags with which `git lfs prune` verifies what this git-lfs command does; None if it does not prune."""
+    """The flags for a dry run of this command's prune; None if there is no prune to verify."""
     flags = [each for each in argv if each.startswith("-")]
     command = next((each for each in argv if each not in {*flags, "halt", "continue"}), "")
     if command == "prune":
         return [each for each in flags if not each.startswith("--when-unverified")]
+    # The short flags of `git lfs fetch` may be combined, as in -rp.
     prunes = any(each.startswith("--prune") or ("p" in each and set(each) <= set("-adjpr")) for each in flags)
     if command == "fetch" and prunes:
         always = (git("config", "lfs.pruneverifyremotealways") or "false").strip().lower()
@@ -525,7 +526,7 @@ class Agent:
     def __init__(self, wire: Wire, root: str, *, is_first: bool) -> None:
         self._wire = wire
         self._root = root
-        self._is_first = is_first  # git-lfs starts the others before it asks for anything
+        self._is_first = is_first  # the first agent has time to spare while git-lfs starts the others
         self._line = Line(wire, root)
         self._repository = Repository()
         self._session = session_name()

@@ -50,7 +50,7 @@ HASH_TRIES_MAX = 4  # the hand-over links, chmods and renames a file, and each s
 RECORD_AFTER_S = 2.0  # or when git has written the work tree
 CHECKOUT_BYTES_PER_S = 100e6  # a slow machine writes its work tree this fast
 # Downloads start one after another at this rate. On a fast link they then also end one after another, so git-lfs can
-# hash the first objects while the others arrive. git-lfs itself is slower than this.
+# hash the first objects while the others arrive. The rate is a limit for these downloads.
 START_BYTES_PER_S = 400e6
 
 
