@@ -2,7 +2,7 @@
 
 They find FastCDC v2020 cut points, hash many chunks with BLAKE3 or SHA-256, and compress weights. They also record
 SHA-256 chaining states, with which a file's digest can be proven segment by segment. Each stage has several
-kernels, and all match the reference bit for bit. A measurement on this machine chooses the default. Naming a kernel
+kernels, and all match the reference bit for bit. The default is the fastest one on this machine. Naming a kernel
 that cannot run is an error.
 
 A buffer is any contiguous bytes-like object. Only functions that return an array import numpy, so hashing can start
@@ -37,7 +37,7 @@ _SHA256_BYTES_END = 1 << 61  # the length in bits must fit 64 bits (FIPS 180-4, 
 _REFERENCE = "reference"
 _COMPILED_NAMES = {
     "cdc": ("portable", "strips", "avx2", "vbmi"),
-    "sha256": ("portable", "shani", "avx2", "avx512", "shani+avx512"),
+    "sha256": ("portable", "avx2", "avx512", "shani", "shani+avx512"),
     "blake3": ("portable", "avx2", "avx512"),
     "weights": ("portable", "avx2", "vbmi2"),
 }
@@ -47,15 +47,15 @@ class Kernels(tuple[str, ...]):
     """Names of the kernels of one stage that can run on this machine."""
 
     default: str
-    """The kernel that runs when none is named: the fastest one in a measurement at first use."""
+    """The kernel that runs when none is named."""
     wrong: tuple[str, ...]
-    """Kernels whose results differed from the portable kernel's in that measurement. They are never used."""
+    """Kernels whose results differed from the portable kernel's at first use. They are never used."""
 
 
 def kernels(stage: str = "cdc") -> Kernels:
     """The kernels of "cdc", "sha256", "blake3" or "weights" that can run here.
 
-    The first call measures them for about a millisecond. Without the compiled module, only "reference" is listed.
+    The first call tests them for about a millisecond. Without the compiled module, only "reference" is listed.
 
     Raises:
         ValueError: unknown stage.

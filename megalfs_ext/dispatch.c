@@ -1,9 +1,12 @@
-/* Kernel selection: one table per stage, and a measurement that chooses the default.
+/* Kernel selection: one table per stage, and the choice of its default.
  *
- * CPU flags tell which kernels can run, but not which is fastest. borg's AVX2 and AVX-512 Gear kernels are slower
- * than scalar code on every reported CPU, and vpermi2b costs three times as much on Intel as on AMD. So the first
- * use of a stage times each of its kernels, in half a millisecond in total. The fastest kernel whose results
- * match the portable one wins. The comparison keeps a compiler bug or a CPU fault from producing wrong digests.  */
+ * The first use of a stage compares each kernel's results with those of the portable one. That keeps a compiler bug
+ * or a CPU fault from producing wrong digests. The tables list the slowest kernel first, so the last one that can run
+ * is the default.
+ *
+ * Only the kernels for cut points are timed, since their order depends on the CPU. borg's AVX2 and AVX-512 Gear
+ * kernels are slower than scalar code on every reported CPU, and vpermi2b costs three times as much on Intel as on AMD.
+ * A measurement of microseconds can err. That costs a third of the speed here, and up to two thirds elsewhere.  */
 #include "kernels.h"
 
 #include <stdatomic.h>
@@ -27,18 +30,18 @@ const cdc_kernel CDC_KERNELS[] = {
 /* chunk_share: if two SHA-NI chains run as fast as one, the file's loop hashes all chunks too. With eight AVX-512
  * lanes it hashes 0.85 of a window. With a larger share, the last lanes finish after the file's chain (Golden
  * Cove).  */
-enum { SHANI = 1 };
+enum { SHANI = 3 };
 const sha256_kernel SHA256_KERNELS[] = {
     {.name = "portable", .one = sha256_one_portable, .two = sha256_two_portable},
-    [SHANI] = {.name = "shani",
-     ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .chunk_share = 1.0,
-            .can_run = sha256_shani_can_run)},
     {.name = "avx2",
      ON_X86(.one = sha256_one_avx2, .two = sha256_two_avx2, .sixteen = sha256_sixteen_avx2, .sixteen_min = 7,
             .can_run = sha256_avx2_can_run)},
     {.name = "avx512",
      ON_X86(.one = sha256_one_avx512, .two = sha256_two_avx512, .sixteen = sha256_sixteen_avx512,
             .sixteen_min = 7, .can_run = sha256_avx512_can_run)},
+    [SHANI] = {.name = "shani",
+     ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .chunk_share = 1.0,
+            .can_run = sha256_shani_can_run)},
     {.name = "shani+avx512",
      ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .sixteen = sha256_sixteen_avx512,
             .sixteen_min = 12, .beside = sha256_beside_avx512, .chunk_share = 0.85,
@@ -76,7 +79,7 @@ const char *kernel_name(stage which, size_t index)
                                    : WEIGHTS_KERNELS[index].name;
 }
 
-/* Set by `measured_default`. No stage has more than 8 kernels.  */
+/* Set by `last_right`. No stage has more than 8 kernels.  */
 static atomic_bool is_wrong[STAGES][8];
 
 kernel_status kernel_state(stage which, size_t index)
@@ -98,7 +101,7 @@ kernel_status kernel_state(stage which, size_t index)
     return atomic_load(&is_wrong[which][index]) ? KERNEL_WRONG : KERNEL_OK;
 }
 
-/* These sizes rank the kernels reliably (they differ by 5 % to 600 %), in about a millisecond per stage.  */
+/* With these sizes, the choice takes about a millisecond per stage.  */
 enum { CDC_SAMPLE = 128 << 10, BLAKE3_SAMPLE = 32 << 10, TRIALS = 5 };
 enum { SHA256_SAMPLE = 2 << 10, SHA256_MESSAGE = 2 << 10 }; /* for two lanes, and for sixteen */
 
@@ -118,35 +121,6 @@ static size_t run_weights(size_t index, weights_element element, const uint8_t *
     size_t size = weights_encode(&WEIGHTS_KERNELS[index], bytes, NULL, element, 0, encoded);
     weights_decode(&WEIGHTS_KERNELS[index], (slice){encoded, size}, NULL, decoded, bytes.size);
     return size;
-}
-
-static void run_sample(stage which, size_t index, const uint8_t *sample)
-{
-    if (which == STAGE_CDC) {
-        cdc_params params;
-        if (!cdc_params_init(&params, 4 << 10, 256 << 10, 1 << 20, 1)) {
-            CDC_KERNELS[index].cut(&params, sample, CDC_SAMPLE);
-        }
-    } else if (which == STAGE_SHA256) {
-        uint32_t a[8], b[8];
-        memcpy(a, SHA256_INITIAL, sizeof a);
-        memcpy(b, SHA256_INITIAL, sizeof b);
-        const sha256_kernel *kernel = &SHA256_KERNELS[index];
-        kernel->two(a, sample, b, sample + SHA256_SAMPLE, SHA256_SAMPLE / SHA256_BLOCK);
-        slice messages[SHA256_LANES];
-        uint8_t digests[SHA256_LANES * SHA256_DIGEST];
-        for (size_t i = 0; i < SHA256_LANES; i++) {
-            messages[i] = (slice){sample + i * SHA256_MESSAGE, SHA256_MESSAGE};
-        }
-        sha256_slices(kernel, messages, SHA256_LANES, digests);
-    } else if (which == STAGE_WEIGHTS) {
-        uint8_t encoded[WEIGHTS_SAMPLE_MAX], decoded[WEIGHTS_SAMPLE];
-        run_weights(index, WEIGHTS_BF16, sample, encoded, decoded);
-    } else {
-        uint8_t digest[BLAKE3_CV];
-        slice whole = {sample, BLAKE3_SAMPLE};
-        blake3_slices(&BLAKE3_KERNELS[index], &whole, 1, digest);
-    }
 }
 
 enum { ANSWER_BYTES = 1 << 10, CUTS_MAX = ANSWER_BYTES / sizeof(uint64_t) };
@@ -235,31 +209,58 @@ static double seconds_since(const struct timespec *from)
     return (double)(to.tv_sec - from->tv_sec) + 1e-9 * (double)(to.tv_nsec - from->tv_nsec);
 }
 
-static double seconds_of(stage which, size_t index, const uint8_t *sample)
+/* The kernels take turns, so that a slow moment hits them all. A CPU also runs its first wide instructions slowly.  */
+static size_t fastest_cdc(const uint8_t *sample)
 {
-    double best = 1e9;
-    for (int trial = 0; trial < TRIALS; trial++) {
-        struct timespec from;
-        clock_gettime(CLOCK_MONOTONIC, &from);
-        run_sample(which, index, sample);
-        double seconds = seconds_since(&from);
-        best = seconds < best ? seconds : best;
+    cdc_params params;
+    if (cdc_params_init(&params, 4 << 10, 256 << 10, 1 << 20, 1)) {
+        return 0;
     }
-    return best;
+    size_t fastest = 0;
+    double best = 1e9;
+    for (size_t turn = 0; turn < TRIALS * LENGTH(CDC_KERNELS); turn++) {
+        size_t index = turn % LENGTH(CDC_KERNELS);
+        if (kernel_state(STAGE_CDC, index) == KERNEL_OK) {
+            struct timespec from;
+            clock_gettime(CLOCK_MONOTONIC, &from);
+            CDC_KERNELS[index].cut(&params, sample, CDC_SAMPLE);
+            double seconds = seconds_since(&from);
+            fastest = seconds < best ? index : fastest;
+            best = seconds < best ? seconds : best;
+        }
+    }
+    return fastest;
 }
 
-/* Concurrent threads may each measure. Their results are close enough, and the first one is kept.  */
-static size_t measured_default(stage which)
+/* Marks the kernels whose results are wrong, and returns the last of the others.  */
+static size_t last_right(stage which, const uint8_t *sample)
+{
+    uint8_t right[ANSWER_BYTES], answer[ANSWER_BYTES];
+    answer_of(which, 0, sample, right);
+    size_t last = 0;
+    for (size_t i = 1; i < KERNEL_COUNT[which]; i++) {
+        if (kernel_state(which, i) == KERNEL_OK) {
+            answer_of(which, i, sample, answer);
+            if (memcmp(answer, right, sizeof right) == 0) {
+                last = i;
+            } else {
+                atomic_store(&is_wrong[which][i], true);
+            }
+        }
+    }
+    return last;
+}
+
+/* Concurrent threads may each choose. The first choice is kept.  */
+static size_t default_of(stage which)
 {
     static atomic_size_t chosen_plus_one[STAGES];
     size_t known = atomic_load(&chosen_plus_one[which]);
     if (known) {
         return known - 1;
     }
-    size_t fastest = 0;
-    double best = 1e9;
     uint8_t *sample = malloc(CDC_SAMPLE);
-    /* Out of memory: use the portable kernel now, and measure at the next call.  */
+    /* Out of memory: use the portable kernel now, and choose at the next call.  */
     if (!sample) {
         return 0;
     }
@@ -268,32 +269,18 @@ static size_t measured_default(stage which)
         word = word * 6364136223846793005 + 1442695040888963407; /* Knuth's MMIX generator */
         store_le64(sample + i, word ^ word >> 32);
     }
-    uint8_t right[ANSWER_BYTES], answer[ANSWER_BYTES];
-    answer_of(which, 0, sample, right);
-    for (size_t i = 0; i < KERNEL_COUNT[which]; i++) {
-        if (kernel_state(which, i) == KERNEL_OK) {
-            answer_of(which, i, sample, answer);
-            if (i && memcmp(answer, right, sizeof right) != 0) {
-                atomic_store(&is_wrong[which][i], true);
-                continue;
-            }
-            double seconds = seconds_of(which, i, sample);
-            if (seconds < best) {
-                best = seconds;
-                fastest = i;
-            }
-        }
+    size_t chosen = last_right(which, sample);
+    if (which == STAGE_CDC) {
+        chosen = fastest_cdc(sample);
     }
     free(sample);
-    size_t expected = 0;
-    return atomic_compare_exchange_strong(&chosen_plus_one[which], &expected, fastest + 1) ? fastest
-                                                                                           : expected - 1;
+    return atomic_compare_exchange_strong(&chosen_plus_one[which], &known, chosen + 1) ? chosen : known - 1;
 }
 
 kernel_status kernel_find(stage which, const char *name, size_t *index)
 {
     if (!name) {
-        *index = measured_default(which);
+        *index = default_of(which);
         return KERNEL_OK;
     }
     for (size_t i = 0; i < KERNEL_COUNT[which]; i++) {

@@ -315,7 +315,7 @@ typedef enum { KERNEL_OK, KERNEL_UNKNOWN, KERNEL_NOT_COMPILED, KERNEL_CPU_CANNOT
 extern const size_t KERNEL_COUNT[STAGES];
 const char *kernel_name(stage which, size_t index);
 kernel_status kernel_state(stage which, size_t index);
-/* A NULL name selects the default: the fastest kernel in a measurement of about a millisecond at first use.  */
+/* A NULL name selects the default, which is chosen in about a millisecond at first use.  */
 kernel_status kernel_find(stage which, const char *name, size_t *index);
 /* Finds the kernel that hashes a file together with its chunks. It differs from the default of STAGE_SHA256 on
  * CPUs where two SHA-NI chains are faster for that job.  */

@@ -48,7 +48,14 @@ def test_kernels_that_can_run(stage):
     assert "portable" in names
     assert names.default in names
     assert names.default != "reference"
-    assert megalfs_ext.kernels(stage).default == names.default, "measured once"
+    assert megalfs_ext.kernels(stage).default == names.default, "chosen once"
+
+
+@pytest.mark.parametrize("stage", ["sha256", "blake3", "weights"])
+def test_the_default_has_the_newest_instructions_however_busy_the_machine_is(stage):
+    names = megalfs_ext.kernels(stage)
+    order = ["shani+avx512", "shani", "vbmi2", "avx512", "avx2", "portable"]
+    assert names.default == min(names[:-1], key=order.index)
 
 
 def test_cdc_is_the_stage_by_default():

@@ -1,4 +1,4 @@
-"""The self-measurement detects and excludes a kernel with wrong results. Uses a build that has one."""
+"""The self-test detects and excludes a kernel with wrong results. Uses a build that has one."""
 
 from __future__ import annotations
 
