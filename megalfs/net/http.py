@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC
 from email.utils import parsedate_to_datetime
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import SplitResult, urljoin, urlsplit
 
 import msgspec
@@ -38,13 +38,19 @@ from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
 from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of, key_of
 from megalfs.net.proxy import Proxy
-from megalfs.net.tls_socket import TlsSocket
+from megalfs.net.sockets import wait_for_bytes
+from megalfs.net.tls_socket import RECEIVE_BYTES, TlsSocket
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
 
 REDIRECTS_MAX = 5
 TIMEOUT_S = 10.0
 # The lowest average speed after the first TIMEOUT_S. Without it, one byte a second would never time out.
 BYTES_PER_S_MIN = 16 << 10
 READ_BYTES = 256 << 10
+# A read of at least GATHER_BYTES_MIN first waits up to GATHER_S for all its bytes.
+GATHER_BYTES_MIN, GATHER_S = 64 << 10, 0.05
 USER_AGENT = "megalfs/0.1"
 JSON_BYTES_MAX = 4 << 20
 RETRY_AFTER_S_MAX = 30.0  # after this long without data, a pull seeks other sources (manifest_switch_s)
@@ -140,8 +146,28 @@ def _timestamp(text: str) -> float:
     return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
 
 
+class _Response(http.client.HTTPResponse):
+    """Reads a long body in large blocks. At 1 Gbit/s, `http.client` alone wakes its thread 12,000 times per GiB."""
+
+    def __init__(self, sock: socket.socket, debuglevel: int = 0, method: str | None = None) -> None:
+        super().__init__(sock, debuglevel, method)
+        self._socket = sock
+
+    def readinto(self, b: WriteableBuffer) -> int:
+        self._gather(memoryview(b).nbytes)
+        return super().readinto(b)
+
+    def _gather(self, count: int) -> None:
+        # Buffers may hold the next bytes already. Wait only for bytes that have certainly not been received.
+        count = min(count, (self.length or 0) - RECEIVE_BYTES - GATHER_BYTES_MIN)
+        if count >= GATHER_BYTES_MIN and not self.isclosed():
+            wait_for_bytes(self._socket, count, GATHER_S)
+
+
 class _PlainConnection(http.client.HTTPConnection):
     """HTTP over TCP to an address that `reach` allows, or to a proxy."""
+
+    response_class = _Response
 
     def __init__(self, host: str, port: int | None, *, timeout: float, proxy: Proxy | None = None) -> None:
         super().__init__(proxy.host if proxy else host, proxy.port if proxy else port, timeout=timeout)

@@ -75,11 +75,13 @@ class LaneReporter(Struct, frozen=True):
         verified: consecutive pieces are verified and written.
         corrupt: these pieces arrived with wrong bytes.
         progressed: this many bytes arrived and cannot be verified yet. It shows that a slow link is alive.
+        verified_early: replaces `verified` while more of the run follows. Only peers and readers wait for that.
     """
 
     verified: Callable[[ManifestId, int, int], None]
     corrupt: Callable[[ManifestId, Sequence[int]], None]
     progressed: Callable[[ManifestId, int], None]
+    verified_early: Callable[[ManifestId, int, int], None] | None = None
 
 
 class GranuleBuffer:
@@ -123,6 +125,7 @@ class Receiver:
         self._buffer = buffer
         self._progress = progress
         self._granule_bytes = GRANULE_BYTES_FIRST
+        self._end = 0  # of the current run
 
     def receive(self, fill: Fill, sink: Sink, first: int, count: int, *, has_proofs: bool = True) -> bool:
         """Receives parts `first` .. `first + count`. Stops reading and returns False if a part is corrupt.
@@ -135,6 +138,7 @@ class Receiver:
         Raises:
             TemporaryError: the run has no proofs, and a required proof is unknown.
         """
+        self._end = first + count
         if isinstance(sink.manifest, Growing):
             return self._receive_pieces(fill, sink, sink.manifest, Run(first, count), has_claims=has_proofs)
         stretches = list(sink.manifest.parts.stretches(first, count))
@@ -169,7 +173,7 @@ class Receiver:
             if not growing.accept(piece, claim):
                 raise TemporaryError(f"piece {piece} of {growing.oid} has conflicting claims")
             sink.write(start, view)
-            self._progress.verified(growing.id, piece, 1)
+            self._report(growing.id, piece, 1)
         return True
 
     def _receive_proofs(self, fill: Fill, sink: Sink, stretches: list[Stretch]) -> bool:
@@ -194,11 +198,11 @@ class Receiver:
             self._progress.corrupt(manifest.id, list(range(stretch.first, stretch.first + stretch.count)))
             return False
         sink.write(start, view)
-        self._progress.verified(manifest.id, stretch.first, stretch.count)
+        self._report(manifest.id, stretch.first, stretch.count)
         return True
 
     def _receive_chunks(self, fill: Fill, sink: Sink, stretch: Stretch) -> bool:
-        report = self._progress.verified
+        report = self._report
         manifest = sink.manifest
         offsets, parts = manifest.offsets.data, manifest.parts  # a memoryview indexes faster than numpy
         chunk = reported = stretch.chunk
@@ -234,6 +238,10 @@ class Receiver:
                 report(manifest.id, *parts.of_chunks(reported, chunk - reported))
                 reported, reported_at = chunk, now
         return True
+
+    def _report(self, manifest_id: ManifestId, first: int, count: int) -> None:
+        early = self._progress.verified_early if first + count < self._end else None
+        (early or self._progress.verified)(manifest_id, first, count)
 
     def _fill(self, fill: Fill, sink: Sink, view: memoryview) -> None:
         fill(view, lambda size: self._progress.progressed(sink.manifest.id, size))

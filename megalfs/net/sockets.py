@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import select
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +22,8 @@ from megalfs.net import socks
 
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
+
+    from megalfs.net.tls_socket import TlsSocket
 
 # Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
 _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
@@ -229,6 +232,21 @@ def _fill(sock: socket.socket, view: memoryview, progressed: Callable[[int], Non
         got += count
         if got < wanted and progressed is not None:
             progressed(count)
+
+
+def wait_for_bytes(sock: socket.socket | TlsSocket, count: int, timeout_s: float) -> None:
+    """Sleeps until `count` bytes can be read, the connection ends, or the time is over.
+
+    A thread that reads at once wakes for every few segments. Errors are left to the read that follows.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        readable = select.poll()
+        readable.register(sock, select.POLLIN)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+        try:
+            readable.poll(timeout_s * 1000)
+        finally:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
 
 def abort(sock: socket.socket) -> None:

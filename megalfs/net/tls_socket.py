@@ -99,6 +99,10 @@ class TlsSocket:
         """Like `socket.recv_into`."""
         return self.read_into(view)
 
+    def fileno(self) -> int:
+        """The descriptor of the connection below."""
+        return self._sock.fileno()
+
     def setsockopt(self, level: int, name: int, value: int) -> None:
         """Sets an option of the connection below."""
         self._sock.setsockopt(level, name, value)

@@ -45,7 +45,7 @@ from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver, Sink
 
 READERS_HEADER = "Megalfs-Readers"  # in a node's response: the access list of a restricted blob
 # The bytes per progress report. Reads from a slow origin are small, or the origin would seem stalled.
-READ_BYTES_FIRST, READ_BYTES = 8 << 10, 512 << 10
+READ_BYTES_FIRST, READ_BYTES = 8 << 10, 1 << 20
 SIGN_S = 0.5
 LANES = 2
 SKIPPED_COPIES_MAX = 3  # limits the bytes discarded at a server without Range, in blob sizes

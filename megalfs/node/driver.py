@@ -157,6 +157,11 @@ class SwarmDriver:
         """Nodes that take part."""
         return len(self._sessions)
 
+    @property
+    def has_leechers(self) -> bool:
+        """Whether a peer waits for pieces. Any thread may ask."""
+        return bool(self.swarm.leechers)
+
     def sessions(self) -> list[Session]:
         """The nodes that take part."""
         return list(self._sessions.values())
@@ -326,14 +331,18 @@ class SwarmDriver:
         self.names[peer] = name = shown_url(url)
         self._origin_names.add(name)
 
-        def of_swarm(call: Callable[..., None]) -> Callable[..., None]:
-            return lambda _, *arguments: self._post(call, peer, *arguments)
+        def report(call: Callable[..., None], *arguments: object, may_wait: bool = False) -> None:
+            if not self._is_closed:
+                self._hub.report(call, peer, *arguments, may_wait=may_wait)
 
-        progress = LaneReporter(of_swarm(self._verified), of_swarm(self._corrupt), of_swarm(self._progressed))
+        progress = LaneReporter(
+            verified=lambda _, *run: report(self._verified, *run),
+            corrupt=lambda _, pieces: report(self._corrupt, pieces),
+            progressed=lambda _, size: report(self._progressed, size, may_wait=True),
+            verified_early=lambda _, *run: report(self._verified, *run, may_wait=not self.has_leechers),
+        )
         reports = WebSeedReports(
-            progress,
-            arriving=partial(self._post, self._arriving, peer),
-            failed=partial(self._post, self._origin_failed, peer),
+            progress, arriving=partial(report, self._arriving), failed=partial(report, self._origin_failed)
         )
         self._web_seeds[peer] = WebSeed(
             url,
@@ -512,6 +521,7 @@ class SwarmDriver:
 
     def _timed_out(self) -> None:
         self._timer = None
+        self._hub.catch_up()  # a deferred report may show that a peer is alive
         if not self._is_closed:
             self.swarm.timeout(now=self._loop.time())
             self._step()
@@ -603,10 +613,6 @@ class SwarmDriver:
             return
         if self._arrival is not None:
             self._arrival.source_lost()
-
-    def _post(self, function: Callable[..., None], *arguments: object) -> None:
-        if not self._is_closed:
-            self._hub.post(function, *arguments)
 
     def close(self) -> None:
         """Leaves the swarm: notifies the peers and closes the web seeds. The sessions stay open."""

@@ -87,6 +87,8 @@ SILENT_MAX = 1000
 class SwarmEnd(Protocol):
     """What the hub needs of a swarm's driver."""
 
+    @property
+    def has_leechers(self) -> bool: ...
     def joined(self, session: Session, piece_count: int) -> None: ...
     def left(self, session: Session) -> None: ...
     def received(self, session: Session, message: SwarmMessage) -> None: ...
@@ -617,6 +619,11 @@ class PeerHub:
             swarm = self._find_swarm(manifest_id)
             return None if swarm is None else swarm.bases_for(session)
 
+        def verified_early(manifest_id: ManifestId, first: int, count: int) -> None:
+            swarm = self._find_swarm(manifest_id)
+            may_wait = swarm is not None and not swarm.has_leechers
+            reports.verified(manifest_id, session, first, count, may_wait=may_wait)
+
         lane = ReceiveLane(
             path,
             sink_of=self._sink_of,
@@ -627,7 +634,8 @@ class PeerHub:
             progress=LaneReporter(
                 verified=lambda manifest_id, *run: reports.verified(manifest_id, session, *run),
                 corrupt=with_swarm(lambda swarm: swarm.corrupt),
-                progressed=with_swarm(lambda swarm: swarm.progressed),
+                progressed=with_swarm(lambda swarm: swarm.progressed, may_wait=True),
+                verified_early=verified_early,
             ),
             limiter=self._limits.down(self._tier(session)),
             closed=closed,
@@ -689,9 +697,9 @@ class PeerHub:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(function, *arguments)
 
-    def report(self, function: Callable[..., None], *arguments: object) -> None:
-        """As `post`, but batched with the lanes' reports."""
-        self._reports.put(partial(function, *arguments))
+    def report(self, function: Callable[..., None], *arguments: object, may_wait: bool = False) -> None:
+        """As `post`, but batched with the lanes' reports. With `may_wait`, it does not wake the loop."""
+        self._reports.put(partial(function, *arguments), may_wait=may_wait)
 
     def catch_up(self) -> None:
         """Processes the lane reports that did not wake the loop. Called when the loop is awake anyway."""

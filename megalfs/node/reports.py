@@ -43,9 +43,11 @@ class Reports:
         self._is_awaited = False  # a flush is already scheduled
         self._told_at = self._loop.time() - REPORT_INTERVAL_S
 
-    def verified(self, manifest_id: ManifestId, session: Session, first: int, count: int) -> None:
-        """Reports pieces that are verified and written."""
-        self.put(_Verified(manifest_id, (session, first, count)))
+    def verified(
+        self, manifest_id: ManifestId, session: Session, first: int, count: int, *, may_wait: bool = False
+    ) -> None:
+        """Reports pieces that are verified and written. `may_wait` is as for `put`."""
+        self.put(_Verified(manifest_id, (session, first, count)), may_wait=may_wait)
 
     def put(self, report: _Verified | Callable[[], None], *, may_wait: bool = False) -> None:
         """Queues a report for the loop, after all earlier reports.

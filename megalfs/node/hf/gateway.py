@@ -345,8 +345,14 @@ async def _write(request: web.Request, response: web.StreamResponse, block: byte
     ):
         await response.write(bytes(block))
         return
+    offset, size = block.offset, block.size
+    if not transport.get_write_buffer_size():
+        # The socket usually takes the whole block. The loop's `sendfile` would need three iterations for that.
+        with suppress(OSError):
+            sent = os.sendfile(transport.get_extra_info("socket").fileno(), block.fd, offset, size)
+            offset, size = offset + sent, size - sent
     with os.fdopen(block.fd, "rb", buffering=0, closefd=False) as file:
-        if await asyncio.get_running_loop().sendfile(transport, file, block.offset, block.size) < block.size:
+        if size and await asyncio.get_running_loop().sendfile(transport, file, offset, size) < size:
             raise TemporaryError("the file shrank while it was sent")
 
 
