@@ -292,39 +292,61 @@ kernel_status kernel_find(stage which, const char *name, size_t *index)
     return KERNEL_UNKNOWN;
 }
 
-/* Two chains take 1.05 times as long as one on Zen 4, and 1.54 times on Golden Cove.  */
-static const double PAIR_IS_CHEAP = 1.25;
+/* What else a file's chain can hash in its loop, and the largest factor on its time at which that is worthwhile. A
+ * second chain makes it 1.05 on Zen 4 and 1.54 on Golden Cove. Eight lanes make it 1.11 there, and 1.3 to 1.6 on Ice
+ * Lake.  */
+typedef enum { ALONE, PAIR, BESIDE, LOOPS } chain_loop;
+static const double CHEAP = 1.25;
 
-static bool is_pair_cheap(void)
+static double loop_seconds(const sha256_kernel *kernel, chain_loop loop)
 {
     static const uint8_t sample[2][8 << 10];
     enum { COUNT = sizeof sample[0] / SHA256_BLOCK };
-    double one = 1e9, two = 1e9;
-    for (int trial = 0; trial < TRIALS; trial++) {
-        uint32_t a[8] = {0}, b[8] = {0};
-        struct timespec from;
-        clock_gettime(CLOCK_MONOTONIC, &from);
-        SHA256_KERNELS[SHANI].one(a, sample[0], COUNT);
-        double seconds = seconds_since(&from);
-        one = seconds < one ? seconds : one;
-        clock_gettime(CLOCK_MONOTONIC, &from);
-        SHA256_KERNELS[SHANI].two(a, sample[0], b, sample[1], COUNT);
-        seconds = seconds_since(&from);
-        two = seconds < two ? seconds : two;
+    uint32_t file[8] = {0}, states[SHA256_BESIDE][8] = {0}, *lanes[SHA256_BESIDE];
+    const uint8_t *blocks[SHA256_BESIDE];
+    for (size_t i = 0; i < SHA256_BESIDE; i++) {
+        lanes[i] = states[i];
+        blocks[i] = sample[1];
     }
-    return two < PAIR_IS_CHEAP * one;
+    struct timespec from;
+    clock_gettime(CLOCK_MONOTONIC, &from);
+    if (loop == ALONE) {
+        kernel->one(file, sample[0], COUNT);
+    } else if (loop == PAIR) {
+        kernel->two(file, sample[0], lanes[0], sample[1], COUNT);
+    } else {
+        kernel->beside(file, sample[0], lanes, blocks, COUNT / SHA256_BESIDE_BLOCKS);
+    }
+    return seconds_since(&from);
+}
+
+/* Measured once, with the only kernel that has all loops.  */
+static chain_loop best_loop(const sha256_kernel *kernel)
+{
+    static atomic_int best_plus_one;
+    if (!atomic_load(&best_plus_one)) {
+        double best[LOOPS] = {1e9, 1e9, 1e9};
+        for (int turn = 0; turn < TRIALS * LOOPS; turn++) {
+            double seconds = loop_seconds(kernel, turn % LOOPS);
+            best[turn % LOOPS] = seconds < best[turn % LOOPS] ? seconds : best[turn % LOOPS];
+        }
+        double limit = CHEAP * best[ALONE];
+        atomic_store(&best_plus_one, 1 + (best[PAIR] < limit ? PAIR : best[BESIDE] < limit ? BESIDE : ALONE));
+    }
+    return atomic_load(&best_plus_one) - 1;
 }
 
 kernel_status kernel_find_chain(const char *name, size_t *index)
 {
-    enum { UNKNOWN, CHEAP, DEAR };
-    static atomic_int answer;
     kernel_status status = kernel_find(STAGE_SHA256, name, index);
-    if (!name && SHA256_KERNELS[*index].beside) {
-        if (atomic_load(&answer) == UNKNOWN) {
-            atomic_store(&answer, is_pair_cheap() ? CHEAP : DEAR);
-        }
-        *index = atomic_load(&answer) == CHEAP ? SHANI : *index;
+    if (!name && SHA256_KERNELS[*index].beside && best_loop(&SHA256_KERNELS[*index]) == PAIR) {
+        *index = SHANI;
     }
     return status;
+}
+
+double kernel_chunk_share(size_t index)
+{
+    const sha256_kernel *kernel = &SHA256_KERNELS[index];
+    return kernel->beside && best_loop(kernel) == ALONE ? 0 : kernel->chunk_share;
 }

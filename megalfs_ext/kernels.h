@@ -320,6 +320,8 @@ kernel_status kernel_find(stage which, const char *name, size_t *index);
 /* Finds the kernel that hashes a file together with its chunks. It differs from the default of STAGE_SHA256 on
  * CPUs where two SHA-NI chains are faster for that job.  */
 kernel_status kernel_find_chain(const char *name, size_t *index);
+/* The kernel's chunk_share, or 0 on a CPU where its loop `beside` costs more than it saves.  */
+double kernel_chunk_share(size_t index);
 extern const cdc_kernel CDC_KERNELS[];
 extern const sha256_kernel SHA256_KERNELS[];
 extern const blake3_kernel BLAKE3_KERNELS[];

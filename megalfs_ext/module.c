@@ -756,7 +756,7 @@ static PyObject *py_chunk_share(PyObject *module, PyObject *arguments)
     if (!PyArg_ParseTuple(arguments, "z:chunk_share", &name) || find_chain_kernel(name, &index) < 0) {
         return NULL;
     }
-    return PyFloat_FromDouble(SHA256_KERNELS[index].chunk_share);
+    return PyFloat_FromDouble(kernel_chunk_share(index));
 }
 
 static PyMethodDef METHODS[] = {

@@ -25,7 +25,7 @@ from contextlib import suppress
 import megalfs_ext
 from megalfs.errors import RemoteProtocolError
 from megalfs.formats.ids import Oid
-from megalfs.net.lanes import Lane
+from megalfs.net.lanes import Lane, block_buffer
 from megalfs.net.sealed import BLOCK_BYTES_MAX
 from megalfs.net.sinks import BaseReader
 
@@ -102,9 +102,9 @@ class EncodedLane(Lane):
         self._differences = Trials(always_bytes_s=0, of_better=DIFFERENCES_OF_BETTER, first=DIFFERENCES_FIRST)
         self._last_at = 0.0
         self._head = memoryview(bytearray(_ROOM))
-        self._file = memoryview(bytearray(BLOCK_BYTES_MAX))
-        self._older = memoryview(bytearray(BLOCK_BYTES_MAX))
-        self._encoded = memoryview(bytearray(_ROOM + megalfs_ext.encoded_size_max(BLOCK_BYTES_MAX)))
+        self._file = block_buffer(BLOCK_BYTES_MAX)
+        self._older = block_buffer(BLOCK_BYTES_MAX)
+        self._encoded = block_buffer(_ROOM + megalfs_ext.encoded_size_max(BLOCK_BYTES_MAX))
         self._left = self._file[:0]  # the unread rest of the last block
         self._is_left_difference = False
 
@@ -130,16 +130,13 @@ class EncodedLane(Lane):
 
     def _read_head(self, progressed: Callable[[int], None] | None) -> tuple[int, int, tuple[Oid, int] | None]:
         """Reads a block's header: decoded size, payload length, and base if any."""
-        head, base = self._head[: _HEAD.size], self._head[_HEAD.size :]
-        self._lane.fill(head, progressed)
-        size, sent = _HEAD.unpack(head)
+        size, sent = _HEAD.unpack(self._lane.read(self._head[: _HEAD.size], progressed))
         has_base, size = size >= _HAS_BASE, size & (_HAS_BASE - 1)
         if not 0 < sent <= size <= BLOCK_BYTES_MAX:
             raise RemoteProtocolError(f"an invalid block on a lane: {size} bytes encoded in {sent}")
         if not has_base:
             return size, sent, None
-        self._lane.fill(base, progressed)
-        oid, offset = _BASE.unpack(base)
+        oid, offset = _BASE.unpack(self._lane.read(self._head[: _BASE.size], progressed))
         return size, sent, (Oid(oid), offset)
 
     def _read(
@@ -152,8 +149,7 @@ class EncodedLane(Lane):
         if sent == len(block) and base is None:
             self._lane.fill(block, progressed)
             return
-        encoded = self._encoded[:sent]
-        self._lane.fill(encoded, progressed)
+        encoded = self._lane.read(self._encoded[:sent], progressed)
         self.bytes_saved += len(block) - sent - (_BASE.size if base is not None else 0)
         if base is None:
             try:

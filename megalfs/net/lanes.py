@@ -9,6 +9,7 @@ which is also how the event loop ends a stalled lane.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import queue
 import secrets
@@ -79,6 +80,11 @@ def _proof_of(manifest: Manifest, proofs: ChunkProofs, chunk: int, fd: int) -> b
     return proof
 
 
+def block_buffer(size: int) -> memoryview:
+    """A buffer that takes memory only where it is used. A bytearray would be filled with zeros first."""
+    return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+
+
 class Lane:
     """An unencrypted lane, and the base class of sealed lanes.
 
@@ -103,6 +109,11 @@ class Lane:
     def fill(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> None:
         """Fills `view` with the next bytes. Raises TemporaryError if the lane ends first."""
         receive_exactly(self.sock, view, progressed)
+
+    def read(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> memoryview:
+        """Returns the next `len(view)` bytes, in `view` or in a buffer that the next call may overwrite."""
+        self.fill(view, progressed)
+        return view
 
     def is_cut(self) -> bool:
         """Whether the receiver is gone. It never sends data, so a read can only find the end of the connection."""
@@ -134,8 +145,9 @@ class SealedLane(Lane):
         self._ticket = ticket
         self._sends = sends
         self._seal: Seal
-        self._block = memoryview(bytearray(HEAD_BYTES + BLOCK_BYTES_MAX + TAG_BYTES))
-        self._plain = memoryview(bytearray(BLOCK_BYTES_MAX))
+        self._head = memoryview(bytearray(HEAD_BYTES))
+        self._block = block_buffer(HEAD_BYTES + BLOCK_BYTES_MAX + TAG_BYTES)
+        self._plain = block_buffer(BLOCK_BYTES_MAX)
         self._left = self._plain[:0]  # the unread rest of the last block
 
     def open(self) -> None:
@@ -153,34 +165,40 @@ class SealedLane(Lane):
     def fill(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> None:
         """Fills `view`. Blocks that fit are decrypted directly into it."""
         while view:
-            if not self._left:
-                size = self._read_head()
-                if size <= len(view):
-                    self._read_block(view[:size], progressed)
-                    view = view[size:]
-                    continue
-                self._left = self._plain[:size]
-                self._read_block(self._left, progressed)
-            count = min(len(view), len(self._left))
-            view[:count] = self._left[:count]
-            view, self._left = view[count:], self._left[count:]
+            if self._left:
+                count = min(len(view), len(self._left))
+                view[:count] = self._left[:count]
+                view, self._left = view[count:], self._left[count:]
+            else:
+                view = view[self._read_block(view, progressed) :]
 
-    def _read_head(self) -> int:
-        receive_exactly(self.sock, self._block[:HEAD_BYTES])
+    def read(self, view: memoryview, progressed: Callable[[int], None] | None = None) -> memoryview:
+        if not self._left:
+            self._read_block(self._left, progressed)
+        count, left = len(view), self._left
+        if count > len(left):
+            return super().read(view, progressed)
+        self._left = left[count:]
+        return left[:count]
+
+    def _read_block(self, view: memoryview, progressed: Callable[[int], None] | None) -> int:
+        """Decrypts the next block into `view`, or into `_left` if it is longer. Returns the bytes in `view`."""
+        receive_exactly(self.sock, self._head)
+        head = bytes(self._head)
         try:
-            return Seal.size_of(bytes(self._block[:HEAD_BYTES]))
+            size = Seal.size_of(head)
+            sealed, fits = self._block[: size + TAG_BYTES], size <= len(view)
+            octets = (view if fits else self._plain)[:size]
+            receive_exactly(self.sock, sealed, progressed)
+            self._seal.open(head, sealed, octets)
         except RemoteProtocolError as error:
             raise TemporaryError(str(error)) from error
-
-    def _read_block(self, octets: memoryview, progressed: Callable[[int], None] | None) -> None:
-        sealed = self._block[HEAD_BYTES : HEAD_BYTES + len(octets) + TAG_BYTES]
-        receive_exactly(self.sock, sealed, progressed)
-        try:
-            self._seal.open(bytes(self._block[:HEAD_BYTES]), sealed, octets)
-        except RemoteProtocolError as error:
-            raise TemporaryError(str(error)) from error
-        if not octets:
+        if not size:
             raise TemporaryError("the peer ended a lane")
+        if fits:
+            return size
+        self._left = octets
+        return 0
 
     def send(self, octets: bytes | memoryview, *, is_last: bool = False) -> None:
         self.sock.sendall(self._seal.seal(memoryview(octets), self._block), 0 if is_last else MORE)

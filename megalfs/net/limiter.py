@@ -61,8 +61,9 @@ class RateLimiter:
 
     def give_back(self, count: int) -> None:
         """Refunds `count` bytes that were reserved but not transferred."""
-        with self._lock:
-            self._tokens += count
+        if self.rate is not None:
+            with self._lock:
+                self._tokens += count
 
     def within(self, narrower: RateLimiter | None) -> Limiter:
         """This limit and a narrower one of the same kind, such as that of one tier."""

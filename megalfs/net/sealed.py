@@ -145,6 +145,7 @@ class Seal:
         self._sends = sends
         self._count = 0
         self._cipher: AESGCM
+        self._invalid: type[Exception]
         self._iv = 0
         self.is_ended = False
 
@@ -178,12 +179,10 @@ class Seal:
         Raises:
             RemoteProtocolError: it is not the next block that the other end wrote.
         """
-        from cryptography.exceptions import InvalidTag
-
         nonce = self._next_nonce(sends=False)
         try:
             self._cipher.decrypt_into(nonce, sealed, head, octets)
-        except InvalidTag as error:
+        except self._invalid as error:
             raise RemoteProtocolError("a lane was changed in transit") from error
         self.is_ended = not octets
 
@@ -193,8 +192,10 @@ class Seal:
             raise RemoteProtocolError("a lane is used after its end, or in the wrong direction")
         self.is_ended = True
         if self._count % KEY_BLOCKS == 0:
+            from cryptography.exceptions import InvalidTag
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+            self._invalid = InvalidTag
             generation = (self._count // KEY_BLOCKS).to_bytes(4, "big")
             key = derive(self._root, b"seal", self._info, generation)
             self._cipher, self._iv = AESGCM(key[:16]), int.from_bytes(key[16:28], "big")

@@ -37,6 +37,8 @@ GRANULE_BYTES_FIRST = 128 << 10
 # Verified pieces are reported at once on slow links and in batches on fast ones. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
 REPORT_BYTES = 4 << 20
+# A run of up to one granule is reported whole, unless it takes longer than this. Peers then request it whole.
+SHORT_RUN_S = 0.5
 
 
 Fill = Callable[[memoryview, Callable[[int], None]], None]
@@ -125,7 +127,10 @@ class Receiver:
         self._buffer = buffer
         self._progress = progress
         self._granule_bytes = GRANULE_BYTES_FIRST
-        self._end = 0  # of the current run
+        # The current run, and its verified pieces that are not reported yet.
+        self._manifest_id: ManifestId
+        self._end = self._batch_first = self._batch_count = self._batch_bytes = 0
+        self._reported_at = self._interval_s = 0.0
 
     def receive(self, fill: Fill, sink: Sink, first: int, count: int, *, has_proofs: bool = True) -> bool:
         """Receives parts `first` .. `first + count`. Stops reading and returns False if a part is corrupt.
@@ -138,17 +143,24 @@ class Receiver:
         Raises:
             TemporaryError: the run has no proofs, and a required proof is unknown.
         """
-        self._end = first + count
-        if isinstance(sink.manifest, Growing):
-            return self._receive_pieces(fill, sink, sink.manifest, Run(first, count), has_claims=has_proofs)
-        stretches = list(sink.manifest.parts.stretches(first, count))
-        if has_proofs and not self._receive_proofs(fill, sink, stretches):
-            return False
-        for stretch in stretches:
-            receive = self._receive_chunks if stretch.chunks else self._receive_parts
-            if not receive(fill, sink, stretch):
+        manifest = sink.manifest
+        is_short = manifest.parts.extent(first, count)[1] <= GRANULE_BYTES
+        self._interval_s = SHORT_RUN_S if is_short else REPORT_INTERVAL_S
+        self._manifest_id, self._batch_first, self._end = manifest.id, first, first + count
+        self._reported_at = time.monotonic()
+        try:
+            if isinstance(manifest, Growing):
+                return self._receive_pieces(fill, sink, manifest, Run(first, count), has_claims=has_proofs)
+            stretches = list(manifest.parts.stretches(first, count))
+            if has_proofs and not self._receive_proofs(fill, sink, stretches):
                 return False
-        return True
+            for stretch in stretches:
+                receive = self._receive_chunks if stretch.chunks else self._receive_parts
+                if not receive(fill, sink, stretch):
+                    return False
+            return True
+        finally:
+            self._report(is_last=True)
 
     def _receive_pieces(
         self, fill: Fill, sink: Sink, growing: Growing, run: Run, *, has_claims: bool
@@ -156,92 +168,88 @@ class Receiver:
         """Receives pieces of a growing blob. A peer's pieces must match their claims. We sign those from the origin."""
         claims = bytearray(CLAIM_BYTES * run.count if has_claims else 0)
         if has_claims:
-            self._fill(fill, sink, memoryview(claims))
+            fill(memoryview(claims), self._progressed)
         for piece in range(run.first, run.end):
             start, length = growing.run_extent(piece, 1)
             view = self._buffer.part(length)
-            self._fill(fill, sink, view)
+            fill(view, self._progressed)
             digest = megalfs_ext.blake3_many(view, length.to_bytes(8, "little"))
             if has_claims:
                 at = CLAIM_BYTES * (piece - run.first)
                 claim = bytes(claims[at : at + CLAIM_BYTES])
                 if not _fits(growing, piece, claim, digest):
-                    self._progress.corrupt(growing.id, [piece])
-                    return False
+                    return self._corrupt([piece])
             else:
                 claim = growing.sign(piece, digest)
             if not growing.accept(piece, claim):
                 raise TemporaryError(f"piece {piece} of {growing.oid} has conflicting claims")
             sink.write(start, view)
-            self._report(growing.id, piece, 1)
+            self._verified(1, length)
         return True
 
     def _receive_proofs(self, fill: Fill, sink: Sink, stretches: list[Stretch]) -> bool:
         for stretch in stretches:
             if not stretch.chunks:
                 proof = bytearray(DIGEST_BYTES * sink.manifest.parts.group_count(stretch.chunk))
-                self._fill(fill, sink, memoryview(proof))
+                fill(memoryview(proof), self._progressed)
                 if not sink.proofs.put(stretch.chunk, bytes(proof)):
-                    self._progress.corrupt(sink.manifest.id, [stretch.first])
-                    return False
+                    return self._corrupt([stretch.first])
         return True
 
     def _receive_parts(self, fill: Fill, sink: Sink, stretch: Stretch) -> bool:
-        manifest = sink.manifest
-        start, length = manifest.parts.extent(stretch.first, stretch.count)
+        start, length = sink.manifest.parts.extent(stretch.first, stretch.count)
         view = self._buffer.part(length)
-        self._fill(fill, sink, view)
+        fill(view, self._progressed)
         verifies = sink.proofs.verifies(stretch, view)
         if verifies is None:
             raise TemporaryError(f"parts of chunk {stretch.chunk} arrived without a proof")
         if not verifies:
-            self._progress.corrupt(manifest.id, list(range(stretch.first, stretch.first + stretch.count)))
-            return False
+            return self._corrupt(list(range(stretch.first, stretch.first + stretch.count)))
         sink.write(start, view)
-        self._report(manifest.id, stretch.first, stretch.count)
+        self._verified(stretch.count, length)
         return True
 
     def _receive_chunks(self, fill: Fill, sink: Sink, stretch: Stretch) -> bool:
-        report = self._report
         manifest = sink.manifest
         offsets, parts = manifest.offsets.data, manifest.parts  # a memoryview indexes faster than numpy
-        chunk = reported = stretch.chunk
-        end = chunk + stretch.chunks
-        reported_at = time.monotonic()
+        chunk, end = stretch.chunk, stretch.chunk + stretch.chunks
         while chunk < end:
             start = offsets[chunk]
             stop = bisect_right(offsets, start + self._granule_bytes, chunk + 2, end + 1) - 1
             view = self._buffer.part(offsets[stop] - start)
-            try:
-                self._fill(fill, sink, view)
-            except TemporaryError:
-                if chunk > reported:
-                    report(manifest.id, *parts.of_chunks(reported, chunk - reported))
-                raise
+            fill(view, self._progressed)
             bad = megalfs_ext.verify_chunks(
-                view, manifest.lengths[chunk:stop].data, manifest.blake3[chunk:stop].data
+                view, manifest.lengths.data[chunk:stop], manifest.blake3.data[chunk:stop]
             )
             if bad:
-                if chunk > reported:
-                    report(manifest.id, *parts.of_chunks(reported, chunk - reported))
                 wrong = [parts.of_chunks(chunk + index, 1) for index in bad]
-                self._progress.corrupt(
-                    manifest.id, [first + at for first, count in wrong for at in range(count)]
-                )
-                return False
+                return self._corrupt([first + at for first, count in wrong for at in range(count)])
             sink.write(start, view)
+            self._verified(parts.of_chunks(chunk, stop - chunk).count, len(view))
             chunk = stop
             self._granule_bytes = min(2 * self._granule_bytes, GRANULE_BYTES)
-            now = time.monotonic()
-            pending = offsets[chunk] - offsets[reported]
-            if chunk == end or pending >= REPORT_BYTES or now - reported_at >= REPORT_INTERVAL_S:
-                report(manifest.id, *parts.of_chunks(reported, chunk - reported))
-                reported, reported_at = chunk, now
         return True
 
-    def _report(self, manifest_id: ManifestId, first: int, count: int) -> None:
-        early = self._progress.verified_early if first + count < self._end else None
-        (early or self._progress.verified)(manifest_id, first, count)
+    def _verified(self, count: int, size: int) -> None:
+        """Adds the next pieces of the run to the batch, and reports the batch if it is due."""
+        self._batch_count += count
+        self._batch_bytes += size
+        if self._batch_bytes >= REPORT_BYTES or time.monotonic() - self._reported_at >= self._interval_s:
+            self._report()
 
-    def _fill(self, fill: Fill, sink: Sink, view: memoryview) -> None:
-        fill(view, lambda size: self._progress.progressed(sink.manifest.id, size))
+    def _report(self, *, is_last: bool = False) -> None:
+        first, count = self._batch_first, self._batch_count
+        if count:
+            self._batch_first, self._batch_count, self._batch_bytes = first + count, 0, 0
+            self._reported_at = time.monotonic()
+            early = None if is_last or first + count == self._end else self._progress.verified_early
+            (early or self._progress.verified)(self._manifest_id, first, count)
+
+    def _progressed(self, size: int) -> None:
+        self._report()
+        self._progress.progressed(self._manifest_id, size)
+
+    def _corrupt(self, pieces: Sequence[int]) -> bool:
+        self._report()
+        self._progress.corrupt(self._manifest_id, pieces)
+        return False

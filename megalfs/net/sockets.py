@@ -34,11 +34,10 @@ ALIVE_S, PROBE_S, PROBES = 10, 5, 3
 SILENCE_S_MAX = 20
 # The longest gap between progress reports for a slow granule. It is far below the scheduler's shortest timeout.
 RECEIVE_TIMEOUT_S = 0.5
-# On a slow link, a thread that waits for a relayed part wakes only when this many bytes have arrived. Waking every few
-# segments causes a third of a swarm's context switches there. Longer runs occur only on fast links, where bytes do not
-# trickle.
-LOW_WATER_BYTES = 32 << 10
-TRICKLE_BYTES_MAX = 256 << 10
+# A thread that waits for a block of this size wakes only when all of it has arrived, or after TRICKLE_S. Waking every
+# few segments causes a third of a swarm's context switches. Larger blocks occur only on fast links.
+TRICKLE_BYTES_MIN, TRICKLE_BYTES_MAX = 16 << 10, 288 << 10
+TRICKLE_S = 0.2
 # The unsent bytes that the kernel may hold before the socket becomes unwritable. The limit is small, so that an upload
 # does not count as done while it is still queued. With 256 KiB, a whole piece, up to fifteen uploads shared an uplink
 # of eight slots. The congestion window is unaffected.
@@ -206,27 +205,16 @@ def receive_exactly(
     Raises:
         TemporaryError: the connection ended first.
     """
-    at_end = len(view) - LOW_WATER_BYTES
-    try:
-        if 0 < at_end <= TRICKLE_BYTES_MAX:
-            # Use the low-water mark only while more than that is still due, or we might never wake.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, LOW_WATER_BYTES)
-            _fill(sock, view[:at_end], progressed)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-            view = view[at_end:]
-        _fill(sock, view, progressed)
-    except OSError as error:
-        raise TemporaryError(f"the connection broke: {error.strerror or error}") from error
-
-
-def _fill(sock: socket.socket, view: memoryview, progressed: Callable[[int], None] | None) -> None:
-    wanted = len(view)
-    got = 0
+    wanted, got = len(view), 0
+    if TRICKLE_BYTES_MIN <= wanted <= TRICKLE_BYTES_MAX:
+        wait_for_bytes(sock, wanted, TRICKLE_S)
     while got < wanted:
         try:
             count = sock.recv_into(view[got:], wanted - got, socket.MSG_WAITALL)
         except BlockingIOError:
             continue
+        except OSError as error:
+            raise TemporaryError(f"the connection broke: {error.strerror or error}") from error
         if count == 0:
             raise TemporaryError("the connection was closed in the middle of a message")
         got += count
@@ -239,14 +227,14 @@ def wait_for_bytes(sock: socket.socket | TlsSocket, count: int, timeout_s: float
 
     A thread that reads at once wakes for every few segments. Errors are left to the read that follows.
     """
-    with contextlib.suppress(OSError, ValueError):
+    try:
         readable = select.poll()
         readable.register(sock, select.POLLIN)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
-        try:
-            readable.poll(timeout_s * 1000)
-        finally:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        readable.poll(timeout_s * 1000)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    except (OSError, ValueError):  # it is closed
+        return
 
 
 def abort(sock: socket.socket) -> None:

@@ -58,6 +58,8 @@ class Grants:
         self._travelling: dict[int, Grant] = {}  # open grants in transit, in sending order
         self.mean_s = MEAN_S_INITIAL
         """The recent mean time from sending a run to its announcement."""
+        self.mean_count = 1.0
+        """The recent mean number of pieces in a run."""
         self._number = 0
         self._grant_of: npt.NDArray[np.int32] = np.zeros(pieces.count, dtype=np.int32)
         self._is_alone = True
@@ -67,6 +69,11 @@ class Grants:
     def has_pool(self) -> bool:
         """Whether the pool has a piece."""
         return self._left > 0
+
+    @property
+    def given_count(self) -> int:
+        """The number of local pieces that leechers hold, or that are in transit."""
+        return self._pieces.have.count - self._left
 
     def refill(self) -> None:
         """Rebuilds the pool: local pieces that no leecher holds and that are not in transit."""
@@ -101,6 +108,7 @@ class Grants:
         if not is_first:
             self._front = run.end
         self._drain(run)
+        self.mean_count += MEAN_WEIGHT * (run.count - self.mean_count)
         self._number += 1
         self._open[self._number] = self._travelling[self._number] = Grant(peer, run, now)
         self._grant_of[run.first : run.end] = self._number
@@ -111,7 +119,7 @@ class Grants:
         """A leecher holds the run now."""
         if self._drain(run):
             self._is_alone = False
-        for number in np.unique(self._grant_of[run.first : run.end]).tolist():
+        for number in self._numbers(run):
             grant = self._open.get(number)
             if grant is None:
                 continue
@@ -137,7 +145,7 @@ class Grants:
     def failed(self, peer: Peer, run: Run) -> bool:
         """Returns a failed run to the pool. False if the run was not granted to this leecher."""
         is_ours = False
-        for number in np.unique(self._grant_of[run.first : run.end]).tolist():
+        for number in self._numbers(run):
             grant = self._open.get(number)
             if grant is not None and grant.peer is peer:
                 is_ours = True
@@ -154,6 +162,10 @@ class Grants:
     def oldest_at(self) -> float | None:
         """The sending time of the oldest run in transit."""
         return next(iter(self._travelling.values())).sent_at if self._travelling else None
+
+    def _numbers(self, run: Run) -> list[int]:
+        """The grants of a run's pieces. `np.unique` takes ten times as long for a short run, and imports `numpy.ma`."""
+        return sorted(set(self._grant_of[run.first : run.end].tolist()))
 
     def _elsewhere(self, pool: Bits) -> int:
         """Continues at the last position, or at a random one.

@@ -78,10 +78,15 @@ def run_bytes(state: SwarmState, *, rate: float, rate_total: float, sources: int
     params = state.params
     size = float(params.run_bytes_initial)
     if rate > 0:
-        size = max(rate * params.run_s, rate_total / params.runs_per_s)
+        size = max(bytes_at(params, rate), rate_total / params.runs_per_s)
     # Towards the end runs shrink, so that all sources finish together (guided self-scheduling).
     rest = state.pieces.unasked_bytes / (2 * max(1, sources) * params.lanes)
     return int(max(1.0, min(size, rest, params.run_bytes_max, relay_bytes_max(state))))
+
+
+def bytes_at(params: SwarmParams, rate: float) -> float:
+    """The size of a run that travels at `rate`, before any limit."""
+    return max(rate * params.run_s, min(rate * params.short_run_s, params.short_run_bytes))
 
 
 def import_bytes(params: SwarmParams, rate: float) -> int:
@@ -171,15 +176,17 @@ def _windows(count: int, rng: Random) -> Iterator[tuple[int, int]]:
 
 
 def _aligned(pieces: Pieces, bits: Bits, at: int, low: int, size: int) -> int:
-    """Moves a start back to a multiple of the run's length, as far as bits are true.
+    """Moves a start back to the first true bit of its stretch. In a long stretch, moves it to a grid instead.
 
-    Random starts would fragment the remaining pieces. A grid keeps them in full-length runs.
+    Random starts would fragment the remaining pieces.
     """
-    start = max(0, pieces.grid(low + at, size) - low)
-    if start == at:
-        return at
-    gaps = (~bits[start:at]).nonzero()[0]
-    return start + int(gaps[-1]) + 1 if len(gaps) else start
+    count = min(pieces.fit_before(low + at + 1, size), at)
+    if count:
+        before = bits[at - count : at][::-1]
+        back = int(before.argmin())
+        if not before[back]:
+            return at - back
+    return max(at - count, pieces.grid(low + at, size) - low)
 
 
 def _draw(rng: Random, count: int, *, from_end: bool) -> int:

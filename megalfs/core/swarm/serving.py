@@ -13,11 +13,14 @@ from megalfs.core.swarm.effects import PeerId, Serve
 from megalfs.core.swarm.grants import Grants
 from megalfs.core.swarm.meter import Meter
 from megalfs.core.swarm.peer import NODE, NOTHING, Peer
-from megalfs.core.swarm.picker import relay_bytes_max
+from megalfs.core.swarm.picker import bytes_at, relay_bytes_max
 from megalfs.core.swarm.state import SwarmState
 from megalfs.core.swarm.uploads import Uploads
 
 IMPORT_TICK_S = 0.1
+BEHIND_FACTOR = (
+    1.4  # measured: at most 1.1 with equal links; 1.5 after a second with a fifth of the upload bandwidth
+)
 GRANT_LEECHERS_MIN = 2  # a single leecher does best with its own requests
 
 
@@ -187,7 +190,8 @@ class Serving:
         since = now - self._slow_s()
         leechers = [peer for peer in self._state.peers.values() if peer.is_leecher]
         # No active leecher passes its runs on: their uplinks are slow, or they never met.
-        all_stuck = all(_is_stuck(one, since) for one in leechers if one.credit or one.unspread)
+        active = [one for one in leechers if one.credit or one.unspread]
+        all_stuck = all(_is_stuck(one, since) for one in active) or self._fall_behind(grants, active)
         # A late choice then gains nothing, so a run counts as done once the socket has taken it.
         receivers = self._uploads.receivers() if all_stuck else grants.travelling(since)
         grantee = self._grantee(grants, leechers, receivers, all_stuck=all_stuck)
@@ -200,6 +204,18 @@ class Serving:
         self._granted = max(self._granted, grantee.granted)
         grantee.granted = self._granted + self._state.pieces.bytes_of(run)
         return grantee.id, run
+
+    def _fall_behind(self, grants: Grants, leechers: list[Peer]) -> bool:
+        """Whether leechers pass each run on once, but lack the bandwidth for further copies.
+
+        Rarest-first lets a new run spread soon even then. The sign is a growing number of sent pieces that even the
+        best leecher lacks. With enough bandwidth, that number stays near the number of unspread pieces.
+        """
+        unspread_max = self._state.params.unspread_max
+        if any(len(one.unspread) < unspread_max - 1 for one in leechers):
+            return False
+        best = max([one.holds.count for one in leechers if one.holds is not None], default=0)
+        return grants.given_count - best > BEHIND_FACTOR * len(leechers) * unspread_max * grants.mean_count
 
     def _grantee(
         self, grants: Grants, leechers: list[Peer], receivers: list[PeerId], *, all_stuck: bool
@@ -226,7 +242,7 @@ class Serving:
     def _grant_bytes(self, peer: Peer, now: float, *, all_stuck: bool) -> int:
         params = self._state.params
         rate = peer.up.rate(now)
-        size = rate * params.run_s if rate > 0 else float(params.run_bytes_initial)
+        size = bytes_at(params, rate) if rate > 0 else float(params.run_bytes_initial)
         if all_stuck:
             size = float(params.run_bytes_max)
         return int(max(1.0, min(size, params.run_bytes_max, relay_bytes_max(self._state))))

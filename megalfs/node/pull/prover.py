@@ -24,9 +24,9 @@ from megalfs.store.buffers import read_buffer
 
 # Segments checked in one call. AVX-512 needs sixteen to fill its lanes. SHA-NI has two, and gains from fewer wake-ups.
 BATCH_SEGMENTS = 16
-# How long pieces may wait for a batch to fill. A batch takes this long at 100 MB/s. On a slow link the thread wakes
-# five times a second. Waking for each piece took an eighth of a node's CPU time at 50 Mbit/s.
-GATHER_S = 0.2
+# How long segments may wait for a batch to fill. The first wait is short, so that a false manifest fails early. Then
+# it doubles up to the time that a batch takes at 70 Mbit/s. With AVX-512, a full batch costs half as much per byte.
+GATHER_S_MIN, GATHER_S_MAX = 0.2, 2.0
 
 
 class Prover:
@@ -42,6 +42,7 @@ class Prover:
         self._news_pieces = 0
         mean_bytes = manifest.size / max(1, manifest.chunk_count)
         self._batch_pieces = BATCH_SEGMENTS * SEGMENT_BYTES / max(1.0, mean_bytes)
+        self._gather_s = GATHER_S_MIN
         self._is_urgent = False  # a full batch or the last piece has arrived
         self._wake = threading.Condition()
         self._is_stopped = False
@@ -85,9 +86,10 @@ class Prover:
         self._settled()
 
     def _gather(self) -> bool:
-        """Waits for a full batch, or for any segment after GATHER_S. Returns False if the pull has ended."""
+        """Waits for a full batch, or for any segment after a while. Returns False if the pull has ended."""
         while self._hear():
             if self.proof.ready_count or self.proof.is_all_on_disk:
+                self._gather_s = min(2 * self._gather_s, GATHER_S_MAX)
                 return True
         return False
 
@@ -98,7 +100,7 @@ class Prover:
             if ready_count < BATCH_SEGMENTS and not self.proof.is_all_on_disk:
                 if not ready_count:
                     self._wake.wait_for(lambda: bool(self._news) or self._is_stopped)
-                self._wake.wait_for(lambda: self._is_urgent or self._is_stopped, GATHER_S)
+                self._wake.wait_for(lambda: self._is_urgent or self._is_stopped, self._gather_s)
             if self._is_stopped:
                 return False
             news, self._news = self._news, []
