@@ -224,6 +224,7 @@ class Fetching:
         state = self._state
         if (state.is_growing and not state.is_beside) or not state.has_leecher_nearer(source.tier):
             return
+        state.promises.add_own(run)
         message = Expecting(self._state.manifest, (run,))
         for peer in self._state.nodes():
             if peer.tier < source.tier and peer.is_leecher and not peer.holds_all(run):

@@ -1,7 +1,8 @@
 """Promises: runs that peers have requested from a far source, and will soon hold (`Expecting`).
 
 A node that is nearer to the peer than to the source waits for the peer. A promise lasts `promise_s`. Promises are
-ignored from a peer that broke too many.
+ignored from a peer that broke too many. A node never waits for a piece that it has promised itself: two nodes whose
+requests were recalled would wait for each other.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ class Promises:
         self._size = size
         self._open: OrderedDict[Promise, None] = OrderedDict()
         self._counts: dict[Tier, Counts] = {}
+        self._own: Bits | None = None
 
     @property
     def next_at(self) -> float | None:
@@ -42,6 +44,12 @@ class Promises:
         if peer.tier not in self._counts:
             self._counts[peer.tier] = np.zeros(self._size, dtype=np.uint16)
         self._counts[peer.tier][run.first : run.end] += 1
+
+    def add_own(self, run: Run) -> None:
+        """Records a promise of this node."""
+        if self._own is None:
+            self._own = np.zeros(self._size, dtype=np.bool_)
+        self._own[run.first : run.end] = True
 
     def keep(self, peer: Peer, run: Run) -> None:
         """The peer holds the run now."""
@@ -75,7 +83,7 @@ class Promises:
         promised: Bits = rows[0] > 0
         for row in rows[1:]:
             promised |= row > 0
-        return promised
+        return promised if self._own is None else promised & ~self._own[low:high]
 
     def _close(self, promise: Promise) -> None:
         del self._open[promise]

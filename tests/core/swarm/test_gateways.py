@@ -83,6 +83,15 @@ def test_the_pieces_of_a_broken_promise_are_requested() -> None:
     assert asked(solo) == others
 
 
+def test_two_members_that_promised_the_same_piece_do_not_wait_for_each_other() -> None:
+    solo = member(0, mates=2)
+    run = Run(min(asked(solo)), 1)
+    solo.hear(PeerId(1), Expecting(MANIFEST, (run,)))
+    solo.swarm.failed(PeerId(99), *run, now=solo.now)
+    solo.wait(5 * GATEWAY_S)
+    assert run.first in asked(solo)
+
+
 def test_a_gateway_that_leaves_makes_room_for_the_next() -> None:
     solo = member(0, mates=2)
     others = set(range(PIECES - 1)) - asked(solo)
