@@ -2,8 +2,8 @@
 
 They find FastCDC v2020 cut points, hash many chunks with BLAKE3 or SHA-256, and compress weights. They also record
 SHA-256 chaining states, with which a file's digest can be proven segment by segment. Each stage has several
-kernels, and all match the reference bit for bit. The default is the fastest one on this machine. Naming a kernel
-that cannot run is an error.
+kernels, and all match the reference bit for bit. The default depends on the CPU. Naming a kernel that
+cannot run is an error.
 
 A buffer is any contiguous bytes-like object. Only functions that return an array import numpy, so hashing can start
 without it.

@@ -4,9 +4,9 @@
  * or a CPU fault from producing wrong digests. The tables list the slowest kernel first, so the last one that can run
  * is the default.
  *
- * Only the kernels for cut points are timed, since their order depends on the CPU. borg's AVX2 and AVX-512 Gear
- * kernels are slower than scalar code on every reported CPU, and vpermi2b costs three times as much on Intel as on AMD.
- * A measurement of microseconds can err. That costs a third of the speed here, and up to two thirds elsewhere.  */
+ * Two choices are timed, since CPU flags do not tell them: the kernel for cut points, and the loop that hashes a file
+ * with its chunks. borg's AVX2 and AVX-512 Gear kernels are slower than scalar code on every reported CPU, and vpermi2b
+ * costs three times as much on Intel as on AMD. A measurement of microseconds can err, so it decides only close races.  */
 #include "kernels.h"
 
 #include <stdatomic.h>

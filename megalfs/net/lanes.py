@@ -183,7 +183,7 @@ class SealedLane(Lane):
 
     def _read_block(self, view: memoryview, progressed: Callable[[int], None] | None) -> int:
         """Decrypts the next block into `view`, or into `_left` if it is longer. Returns the bytes in `view`."""
-        receive_exactly(self.sock, self._head)
+        receive_exactly(self.sock, self._head, progressed)
         head = bytes(self._head)
         try:
             size = Seal.size_of(head)

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 GRANULE_BYTES = 1 << 20
 # A lane's granules start at this size and then double, so a lane that breaks early still delivers pieces.
 GRANULE_BYTES_FIRST = 128 << 10
-# Verified pieces are reported at once on slow links and in batches on fast ones. A Have message can wait 5 ms.
+# The verified pieces of a long run are reported in batches. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
 REPORT_BYTES = 4 << 20
 # A run of up to one granule is reported whole, unless it takes longer than this. Peers then request it whole.
@@ -77,7 +77,8 @@ class LaneReporter(Struct, frozen=True):
         verified: consecutive pieces are verified and written.
         corrupt: these pieces arrived with wrong bytes.
         progressed: this many bytes arrived and cannot be verified yet. It shows that a slow link is alive.
-        verified_early: replaces `verified` while more of the run follows. Only peers and readers wait for that.
+        verified_early: replaces `verified` while more of the run follows. The scheduler needs these pieces only
+            to announce them.
     """
 
     verified: Callable[[ManifestId, int, int], None]
@@ -247,7 +248,8 @@ class Receiver:
 
     def _progressed(self, size: int) -> None:
         self._report()
-        self._progress.progressed(self._manifest_id, size)
+        if size:
+            self._progress.progressed(self._manifest_id, size)
 
     def _corrupt(self, pieces: Sequence[int]) -> bool:
         self._report()

@@ -32,7 +32,7 @@ CONNECT_S_MAX = 7.0
 # By default TCP probes after two hours, and gives up after 15 minutes. Queues on slow links hold at most 10 s.
 ALIVE_S, PROBE_S, PROBES = 10, 5, 3
 SILENCE_S_MAX = 20
-# The longest gap between progress reports for a slow granule. It is far below the scheduler's shortest timeout.
+# The gap between progress reports for a slow granule. With TRICKLE_S, it is half the scheduler's shortest timeout.
 RECEIVE_TIMEOUT_S = 0.5
 # A thread that waits for a block of this size wakes only when all of it has arrived, or after TRICKLE_S. Waking every
 # few segments causes a third of a swarm's context switches. Larger blocks occur only on fast links.
@@ -141,7 +141,7 @@ def tune(sock: socket.socket | TransportSocket, options: SocketOptions) -> None:
 def longer_send_queue(sock: socket.socket, run_bytes: int) -> Iterator[None]:
     """Lets an eighth of a long run wait in the socket, so that the sending thread wakes less often.
 
-    Only fast links get long runs: a run is what a peer receives in 50 ms.
+    Only fast links get long runs: such a run is what a peer receives in 50 ms.
     """
     if run_bytes < LONG_RUN_BYTES or not hasattr(socket, "TCP_NOTSENT_LOWAT"):
         yield
@@ -200,7 +200,7 @@ def receive_exactly(
     """Fills `view` from a blocking socket.
 
     Args:
-        progressed: called with the number of bytes received, whenever the receive timeout interrupts a wait.
+        progressed: called with the number of bytes received, even 0, whenever the receive timeout interrupts a wait.
 
     Raises:
         TemporaryError: the connection ended first.
@@ -211,12 +211,12 @@ def receive_exactly(
     while got < wanted:
         try:
             count = sock.recv_into(view[got:], wanted - got, socket.MSG_WAITALL)
+            if count == 0:
+                raise TemporaryError("the connection was closed in the middle of a message")
         except BlockingIOError:
-            continue
+            count = 0
         except OSError as error:
             raise TemporaryError(f"the connection broke: {error.strerror or error}") from error
-        if count == 0:
-            raise TemporaryError("the connection was closed in the middle of a message")
         got += count
         if got < wanted and progressed is not None:
             progressed(count)

@@ -85,10 +85,17 @@ class Reports:
                 parts.setdefault(report.manifest_id, []).append(report.part)
             else:
                 self._tell(parts)
-                report()
+                self._call(report)
         self._tell(parts)
 
     def _tell(self, parts: dict[ManifestId, list[Part]]) -> None:
         while parts:
             self._told_at = self._loop.time()
-            self._tell_verified(*parts.popitem())
+            self._call(self._tell_verified, *parts.popitem())
+
+    def _call(self, function: Callable[..., None], *arguments: object) -> None:
+        """Handles an error as the loop does for a callback. Other pulls still get their reports."""
+        try:
+            function(*arguments)
+        except Exception as error:  # noqa: BLE001 - logged by the loop
+            self._loop.call_exception_handler({"message": "a lane's report failed", "exception": error})

@@ -90,6 +90,19 @@ def test_reports_between_two_turns_of_the_loop_are_batched() -> None:
     assert [first for _, first, _ in parts] == list(range(100))
 
 
+def test_a_report_that_fails_does_not_drop_the_others() -> None:
+    async def main() -> list[object]:
+        heard: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, it: heard.append(type(it["exception"])))
+        reports = Reports(lambda *_: None)
+        reports.put(heard.pop, may_wait=True)
+        reports.put(lambda: heard.append("next"), may_wait=True)
+        reports.catch_up()
+        return heard
+
+    assert asyncio.run(main()) == [IndexError, "next"]
+
+
 def test_a_deferred_report_does_not_wake_the_loop_and_stays_in_order() -> None:
     async def main() -> list[str]:
         heard: list[str] = []

@@ -28,7 +28,7 @@ class SwarmParams(Struct, frozen=True):
     """A run is what a peer sends in this time, so that Python decides tens of times a second."""
     short_run_bytes: int = 512 * KIB
     short_run_s: float = 0.3
-    """A shorter run than `short_run_bytes` may take this long instead. Each run costs about as much CPU time as 100 kB."""
+    """A run may take this long to reach `short_run_bytes`. With single parts, a swarm needs a fifth more CPU time."""
     runs_per_s: int = 200
     """Limit for all peers together; above it runs grow. 64 peers at 3 GB/s would otherwise make 1,280 a second."""
     relay_parts: int = 100

@@ -180,13 +180,12 @@ def _aligned(pieces: Pieces, bits: Bits, at: int, low: int, size: int) -> int:
 
     Random starts would fragment the remaining pieces.
     """
-    count = min(pieces.fit_before(low + at + 1, size), at)
-    if count:
-        before = bits[at - count : at][::-1]
-        back = int(before.argmin())
-        if not before[back]:
-            return at - back
-    return max(at - count, pieces.grid(low + at, size) - low)
+    earliest = max(0, at + 1 - pieces.fit_before(low + at + 1, size))
+    if earliest == at:
+        return at
+    backwards = bits[max(0, earliest - 1) : at][::-1]
+    back = int(backwards.argmin())
+    return max(earliest, pieces.grid(low + at, size) - low) if backwards[back] else at - back
 
 
 def _draw(rng: Random, count: int, *, from_end: bool) -> int:

@@ -259,8 +259,8 @@ class HubFiles:
                         raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
                     async with self.one_copy(wanted, reading.fileno(), is_last=offset == size):
                         yield block
-                    if len(block) < BLOCK_BYTES and offset < min(tail, stop - 1):
-                        await asyncio.sleep(GATHER_S)
+                    if offset < min(tail, stop - 1):
+                        await asyncio.sleep(GATHER_S if len(block) < BLOCK_BYTES else 0)
 
     async def _next(
         self,

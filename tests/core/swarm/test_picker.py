@@ -8,6 +8,8 @@ from sim.solo import MANIFEST, PIECE_BYTES, Solo
 from megalfs.core.bitfield import Run
 from megalfs.core.messages import HaveRuns, Reject, RejectReason
 from megalfs.core.swarm.effects import Cancel, Fetch, PeerId
+from megalfs.core.swarm.params import SwarmParams
+from megalfs.core.swarm.picker import bytes_at
 from megalfs.core.topology import Labels, Tier, tier_between
 
 ONE = {"run_bytes_initial": 1}  # runs of one piece
@@ -68,6 +70,19 @@ def test_ties_are_broken_at_random() -> None:
         solo.join(1, " " * 8)
         firsts |= fetched_from_new_peer(solo, "x" * 8)
     assert len(firsts) >= 6
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_short_stretch_is_requested_whole(seed: int) -> None:
+    solo = Solo(" " * 2000, seed=seed, run_bytes_initial=4 * PIECE_BYTES)
+    solo.join(1, " " * 2000)
+    peer = solo.join(2, (" " * 6 + "xxxx").ljust(2000))
+    assert fetched(solo) == [(peer, 6, 4)]
+
+
+@pytest.mark.parametrize(("rate", "size"), [(1e5, 30_000), (1e6, 300_000), (4e6, 512 << 10), (1e8, 5e6)])
+def test_runs_take_longer_on_slow_links(rate: float, size: float) -> None:
+    assert bytes_at(SwarmParams(), rate) == pytest.approx(size)
 
 
 def test_one_run_per_peer_while_others_fetch_too() -> None:

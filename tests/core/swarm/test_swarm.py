@@ -304,6 +304,24 @@ def test_leechers_are_given_as_many_bytes_each() -> None:
     assert max(given.values()) < 2 * min(given.values())
 
 
+def test_the_seeder_does_not_wait_for_leechers_that_pass_each_run_on_only_once() -> None:
+    """Each run reaches a second leecher after 0.6 s, which is too soon to count as stuck, and never a third."""
+    solo, peers = granting(pieces=1000, leechers=8, run_bytes_max=1)
+    news: list[tuple[float, PeerId, HaveRuns | Credit]] = []
+    while solo.swarm.is_granting:
+        for serve in solo.effects(Serve):
+            have = HaveRuns(MANIFEST, (Run(serve.first, serve.count),))
+            solo.swarm.served(serve.peer, serve.first, serve.count, ok=True, now=solo.now)
+            news.append((solo.now + 0.05, serve.peer, Credit(MANIFEST, 1)))
+            news.append((solo.now + 0.2, serve.peer, have))
+            news.append((solo.now + 0.6, peers[serve.peer % len(peers)], have))
+        solo.wait(0.01)
+        due, news = [each for each in news if each[0] <= solo.now], [e for e in news if e[0] > solo.now]
+        for _, peer, message in due:
+            solo.hear(peer, message)
+    assert solo.now < 8  # three runs per leecher in 0.6 s would take 25 s
+
+
 def test_credit_bounds_what_is_granted() -> None:
     solo = Solo("x" * 100, **ONE)
     for number in (1, 2):

@@ -1,0 +1,126 @@
+"""When a lane wakes, and when it reports what it has verified."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+from megalfs.core.growing import PIECE_BYTES_SMALL, Growing
+from megalfs.core.signing import SigningKey
+from megalfs.errors import TemporaryError
+from megalfs.formats.ids import Oid
+from megalfs.net import sinks, sockets
+from megalfs.net.lanes import SealedLane
+from megalfs.net.sealed import Bulk, Mode, Ticket
+from megalfs.net.sinks import GranuleBuffer, LaneReporter, Receiver
+
+NEVER_S = 600.0
+
+
+@pytest.fixture
+def ends() -> Iterator[tuple[socket.socket, socket.socket]]:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as sender,
+        listener.accept()[0] as receiver,
+    ):
+        yield sender, receiver
+
+
+def test_a_wait_ends_only_when_all_bytes_are_there(ends) -> None:
+    sender, receiver = ends
+    sender.sendall(bytes(1000))
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(sockets.wait_for_bytes, receiver, 20_000, NEVER_S)
+        with pytest.raises(TimeoutError):
+            waiting.result(0.1)
+        sender.sendall(bytes(19_000))
+        waiting.result(60)
+    assert receiver.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1
+
+
+@pytest.mark.parametrize("end", ["peer", "abort"])
+def test_a_wait_ends_with_the_connection(ends, end: str) -> None:
+    sender, receiver = ends
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(sockets.wait_for_bytes, receiver, 20_000, NEVER_S)
+        sender.close() if end == "peer" else sockets.abort(receiver)
+        waiting.result(60)
+
+
+def test_a_silent_peer_is_reported_as_no_progress(ends, monkeypatch) -> None:
+    sender, receiver = ends
+    monkeypatch.setattr(sockets, "RECEIVE_TIMEOUT_S", 0.01)
+    sockets.set_receive_timeout(receiver)
+    heard, view = [], memoryview(bytearray(2))
+    sockets.receive_exactly(receiver, view, lambda count: (heard.append(count), sender.send(b"ok")))
+    assert (heard[0], bytes(view)) == (0, b"ok")
+
+
+def test_a_sealed_lane_reads_across_its_blocks(ends) -> None:
+    ticket = Ticket(Bulk.FROM_DIALLER, Mode.SEALED, 1, 1)
+    sender, receiver = (SealedLane(end, bytes(32), ticket, sends=end is ends[0]) for end in ends)
+    sender.open()
+    receiver.open()
+    for block in (b"abcde", b"fg", b"hijkl", b"mno", b""):
+        sender.send(block, is_last=True)
+    read = [bytes(receiver.read(memoryview(bytearray(size)))) for size in (2, 3, 4, 5, 1)]
+    assert read == [b"ab", b"cde", b"fghi", b"jklmn", b"o"]
+    with pytest.raises(TemporaryError, match="ended a lane"):
+        receiver.read(memoryview(bytearray(1)))
+
+
+def reports_of(count: int, monkeypatch, *, piece_s: float, at_third=lambda progressed: None) -> list[tuple]:
+    """Receives a run of pieces from an origin, each of which takes `piece_s`."""
+    clock, heard, filled = [0.0], [], []
+    monkeypatch.setattr(sinks, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    growing = Growing.of(Oid(bytes(32)), 64 * PIECE_BYTES_SMALL, SigningKey(bytes(32)))
+    sink = SimpleNamespace(manifest=growing, write=lambda *_: None)
+
+    def fill(view, progressed) -> None:
+        clock[0] += piece_s
+        filled.append(view.nbytes)
+        if len(filled) == 3:
+            at_third(progressed)
+
+    def hear(kind: str):
+        return lambda _, *what: heard.append((kind, *what))
+
+    buffer = GranuleBuffer()
+    receiver = Receiver(buffer, LaneReporter(hear("last"), hear("corrupt"), hear("bytes"), hear("early")))
+    try:
+        receiver.receive(fill, sink, 10, count, has_proofs=False)
+    except TemporaryError:
+        heard.append(("broke",))
+    finally:
+        buffer.close()
+    return heard
+
+
+def test_a_short_run_is_reported_whole(monkeypatch) -> None:
+    assert reports_of(4, monkeypatch, piece_s=0.1) == [("last", 10, 4)]
+
+
+def test_a_slow_run_is_reported_in_parts(monkeypatch) -> None:
+    assert reports_of(4, monkeypatch, piece_s=0.3) == [("early", 10, 2), ("last", 12, 2)]
+
+
+def test_a_long_run_is_reported_while_it_arrives(monkeypatch) -> None:
+    early = [("early", piece, 1) for piece in range(10, 19)]
+    assert reports_of(10, monkeypatch, piece_s=0.01) == [*early, ("last", 19, 1)]
+
+
+def test_pieces_are_reported_when_their_peer_stalls(monkeypatch) -> None:
+    heard = reports_of(4, monkeypatch, piece_s=0.0, at_third=lambda progressed: progressed(0))
+    assert heard == [("early", 10, 2), ("last", 12, 2)]
+
+
+def test_pieces_are_reported_when_their_lane_breaks(monkeypatch) -> None:
+    def break_(_) -> None:
+        raise TemporaryError("cut")
+
+    assert reports_of(4, monkeypatch, piece_s=0.0, at_third=break_) == [("last", 10, 2), ("broke",)]
