@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from statistics import median
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field, msgpack
@@ -257,6 +256,8 @@ def findings(seen: list[SeenMachine]) -> list[FleetFinding]:
 
 
 def _slow(seen: list[SeenMachine]) -> list[FleetFinding]:
+    from statistics import median  # every pull imports this module
+
     rates: dict[str, dict[str, int]] = {}
     for each in seen:
         for kept in each.state.kept if each.seen_s < SILENT_S else ():

@@ -24,6 +24,12 @@ def test_publish_imports_neither_asyncio_nor_numpy_nor_repositories(tmp_path):
     assert done.stdout.splitlines()[-1] == "set()"
 
 
+def test_a_pull_imports_neither_downloads_from_the_hub_nor_aiohttp():
+    unused = {"megalfs.node.pull.hf", "aiohttp", "statistics"}
+    code = f"import sys, megalfs.git.lfs.pull, megalfs.node.api; print({unused} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+
+
 @pytest.mark.parametrize("command", ["publish", "pull"])
 def test_the_parser_of_one_command_agrees_with_the_full_parser(command):
     argv = ["--root", "here", command, "file", "--json"]

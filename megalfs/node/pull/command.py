@@ -21,7 +21,6 @@ from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PartialError, PolicyError, TemporaryError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.blob import Pull
-from megalfs.node.pull.hf import HfPull
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.job import Job, Jobs
 from megalfs.node.pull.name_lookup import Names, resolve
@@ -43,6 +42,7 @@ from megalfs.store.tree_directory import TreeDirectory
 
 if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
+    from megalfs.node.pull.hf import HfPull
     from megalfs.node.pull.local_group import LocalGroup
 
 log = logging.getLogger(__name__)
@@ -292,6 +292,8 @@ class PullSet:
 
     async def _ask_hub(self, text: str) -> None:
         """Makes jobs for the files that a Hub has under this name."""
+        from megalfs.node.pull.hf import HfPull  # with its modules, 4 % of a pull's start
+
         options = self._options
         assert options.hf is not None
         target = HfTarget.parse(text)
