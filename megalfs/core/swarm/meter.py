@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 TAU_S = 1.0
-"""Time constant. It is long compared to a run (50 to 300 ms), and short for a waiting user."""
+"""Time constant. It is long compared to a run (50 to 400 ms), and short for a waiting user."""
 
 
 class Meter:

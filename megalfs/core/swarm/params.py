@@ -26,13 +26,15 @@ class SwarmParams(Struct, frozen=True):
     """
     run_s: float = 0.05
     """A run is what a peer sends in this time, so that Python decides tens of times a second."""
-    short_run_bytes: int = 512 * KIB
-    short_run_s: float = 0.3
-    """A run may take this long to reach `short_run_bytes`. With single parts, a swarm needs a fifth more CPU time."""
+    short_run_bytes: int = MIB
+    short_run_s: float = 0.4
+    """With other leechers, a run may take this long to reach `short_run_bytes`. With runs of 50 ms, eight leechers at
+    100 Mbit/s need a third more CPU time.
+    """
     runs_per_s: int = 200
     """Limit for all peers together; above it runs grow. 64 peers at 3 GB/s would otherwise make 1,280 a second."""
-    relay_parts: int = 100
-    """A relayed run is at most size / (this * ceil(log2(N+1))): then the last hops cost 1 % (Mundinger)."""
+    relay_parts: int = 80
+    """A relayed run is at most size / (this * ceil(log2(N+1))): then the last hops cost 1.25 % (Mundinger)."""
 
     # -- depth of queues
     queue_s: float = 0.01

@@ -78,14 +78,15 @@ def run_bytes(state: SwarmState, *, rate: float, rate_total: float, sources: int
     params = state.params
     size = float(params.run_bytes_initial)
     if rate > 0:
-        size = max(bytes_at(params, rate), rate_total / params.runs_per_s)
+        size = bytes_at(params, rate) if state.leechers else rate * params.run_s
+        size = max(size, rate_total / params.runs_per_s)
     # Towards the end runs shrink, so that all sources finish together (guided self-scheduling).
     rest = state.pieces.unasked_bytes / (2 * max(1, sources) * params.lanes)
     return int(max(1.0, min(size, rest, params.run_bytes_max, relay_bytes_max(state))))
 
 
 def bytes_at(params: SwarmParams, rate: float) -> float:
-    """The size of a run that travels at `rate`, before any limit."""
+    """The size of a relayed run that travels at `rate`, before any limit."""
     return max(rate * params.run_s, min(rate * params.short_run_s, params.short_run_bytes))
 
 

@@ -80,7 +80,7 @@ def test_a_short_stretch_is_requested_whole(seed: int) -> None:
     assert fetched(solo) == [(peer, 6, 4)]
 
 
-@pytest.mark.parametrize(("rate", "size"), [(1e5, 30_000), (1e6, 300_000), (4e6, 512 << 10), (1e8, 5e6)])
+@pytest.mark.parametrize(("rate", "size"), [(1e5, 40_000), (1e6, 400_000), (4e6, 1 << 20), (1e8, 5e6)])
 def test_runs_take_longer_on_slow_links(rate: float, size: float) -> None:
     assert bytes_at(SwarmParams(), rate) == pytest.approx(size)
 
