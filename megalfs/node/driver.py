@@ -397,12 +397,16 @@ class SwarmDriver:
     def verified_many(self, parts: Sequence[Part]) -> None:
         """Pieces from nodes are verified and in the partial."""
         for session, first, count in parts:
+            # A peer that has not joined yet may still send what an earlier pull requested.
+            self.names.setdefault(PeerId(session.id), session.name)
             session.totals.bytes_in += self.parts.extent(first, count)[1]
         self._verified_many([(PeerId(session.id), first, count) for session, first, count in parts])
 
     def corrupt(self, session: Session, pieces: list[int]) -> None:
         """A peer sent wrong bytes."""
-        self._corrupt(PeerId(session.id), pieces)
+        if not self._is_closed:
+            self.names.setdefault(PeerId(session.id), session.name)
+            self._corrupt(PeerId(session.id), pieces)
 
     def interrupted(self, session: Session) -> None:
         """A lane from a node broke."""

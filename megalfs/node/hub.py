@@ -606,36 +606,42 @@ class PeerHub:
         def closed(lane: ReceiveLane, error: MegalfsError | None) -> None:
             reports.put(partial(self._lane_ended, session, lane, error))
 
+        # A run belongs to the swarm whose sink took it. A later pull of the same blob never gets its reports, since
+        # that sink may have dropped the bytes.
+        swarm: SwarmEnd
+
+        def sink_of(manifest_id: ManifestId) -> Sink | None:
+            nonlocal swarm
+            if (found := self._find_swarm(manifest_id)) is None:
+                return None
+            swarm = found
+            return swarm.sink()
+
         def with_swarm(
             call: Callable[[SwarmEnd], Callable[..., None]], *, may_wait: bool = False
         ) -> Callable[..., None]:
-            def report(manifest_id: ManifestId, *arguments: object) -> None:
-                deliver = partial(self._to_swarm, manifest_id, call, session, *arguments)
-                reports.put(deliver, may_wait=may_wait)
+            return lambda _, *arguments: reports.put(
+                partial(call(swarm), session, *arguments), may_wait=may_wait
+            )
 
-            return report
-
-        def bases_of(manifest_id: ManifestId) -> BaseReader | None:
-            swarm = self._find_swarm(manifest_id)
-            return None if swarm is None else swarm.bases_for(session)
-
-        def verified_early(manifest_id: ManifestId, first: int, count: int) -> None:
-            swarm = self._find_swarm(manifest_id)
-            may_wait = swarm is not None and not swarm.has_leechers
-            reports.verified(manifest_id, session, first, count, may_wait=may_wait)
+        def saved(manifest_id: ManifestId, size: int) -> None:
+            if (found := self._find_swarm(manifest_id)) is not None:  # also called for discarded runs
+                reports.put(partial(found.saved, session, size), may_wait=True)
 
         lane = ReceiveLane(
             path,
-            sink_of=self._sink_of,
-            bases_of=bases_of,
+            sink_of=sink_of,
+            bases_of=lambda _: swarm.bases_for(session),
             arriving=with_swarm(lambda swarm: swarm.arriving, may_wait=True),
-            saved=with_swarm(lambda swarm: swarm.saved, may_wait=True),
+            saved=saved,
             misled=with_swarm(lambda swarm: swarm.misled),
             progress=LaneReporter(
-                verified=lambda manifest_id, *run: reports.verified(manifest_id, session, *run),
+                verified=lambda _, *run: reports.verified(swarm, session, *run),
                 corrupt=with_swarm(lambda swarm: swarm.corrupt),
                 progressed=with_swarm(lambda swarm: swarm.progressed, may_wait=True),
-                verified_early=verified_early,
+                verified_early=lambda _, *run: reports.verified(
+                    swarm, session, *run, may_wait=not swarm.has_leechers
+                ),
             ),
             limiter=self._limits.down(self._tier(session)),
             closed=closed,
@@ -658,15 +664,10 @@ class PeerHub:
         else:
             self._starter.submit(lane.start).add_done_callback(started)
 
-    def _sink_of(self, manifest_id: ManifestId) -> Sink | None:
-        swarm = self._find_swarm(manifest_id)
-        return None if swarm is None else swarm.sink()
-
-    def _verified(self, manifest_id: ManifestId, parts: list[Part]) -> None:
+    def _verified(self, swarm: SwarmEnd, parts: list[Part]) -> None:
         for session, _, _ in parts:
             session.lanes_failed = 0
-        if (swarm := self._find_swarm(manifest_id)) is not None:
-            swarm.verified_many(parts)
+        swarm.verified_many(parts)
 
     def _to_swarm(
         self,

@@ -12,44 +12,43 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from megalfs.formats.ids import ManifestId
 from megalfs.net.session import Session
 from megalfs.net.sinks import REPORT_INTERVAL_S
 
 Part = tuple[Session, int, int]
 """Verified pieces: the sender's session, the first piece, and the count."""
+S = TypeVar("S")  # a swarm
 
 
-class _Verified(Struct, frozen=True):
-    manifest_id: ManifestId
+class _Verified(Struct, Generic[S], frozen=True):
+    swarm: S
     part: Part
 
 
-class Reports:
+class Reports(Generic[S]):
     """The queue between lanes and the loop. Made on the loop; `put` and `verified` are for any thread."""
 
-    def __init__(self, tell_verified: Callable[[ManifestId, list[Part]], None]) -> None:
+    def __init__(self, tell_verified: Callable[[S, list[Part]], None]) -> None:
         """
         Args:
-            tell_verified: called on the loop with all pieces of one blob that came since it was called last.
+            tell_verified: called on the loop with all pieces of one swarm that came since it was called last.
         """
         self._tell_verified = tell_verified
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._waiting: list[_Verified | Callable[[], None]] = []
+        self._waiting: list[_Verified[S] | Callable[[], None]] = []
         self._is_awaited = False  # a flush is already scheduled
         self._told_at = self._loop.time() - REPORT_INTERVAL_S
 
-    def verified(
-        self, manifest_id: ManifestId, session: Session, first: int, count: int, *, may_wait: bool = False
-    ) -> None:
+    def verified(self, swarm: S, session: Session, first: int, count: int, *, may_wait: bool = False) -> None:
         """Reports pieces that are verified and written. `may_wait` is as for `put`."""
-        self.put(_Verified(manifest_id, (session, first, count)), may_wait=may_wait)
+        self.put(_Verified(swarm, (session, first, count)), may_wait=may_wait)
 
-    def put(self, report: _Verified | Callable[[], None], *, may_wait: bool = False) -> None:
+    def put(self, report: _Verified[S] | Callable[[], None], *, may_wait: bool = False) -> None:
         """Queues a report for the loop, after all earlier reports.
 
         Args:
@@ -79,16 +78,16 @@ class Reports:
         with self._lock:
             reports, self._waiting = self._waiting, []
             self._is_awaited = False
-        parts: dict[ManifestId, list[Part]] = {}
+        parts: dict[S, list[Part]] = {}
         for report in reports:
             if isinstance(report, _Verified):
-                parts.setdefault(report.manifest_id, []).append(report.part)
+                parts.setdefault(report.swarm, []).append(report.part)
             else:
                 self._tell(parts)
                 self._call(report)
         self._tell(parts)
 
-    def _tell(self, parts: dict[ManifestId, list[Part]]) -> None:
+    def _tell(self, parts: dict[S, list[Part]]) -> None:
         while parts:
             self._told_at = self._loop.time()
             self._call(self._tell_verified, *parts.popitem())

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 import threading
+from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
+from adversaries import manifest_of
 from msgspec import Struct
 
+from megalfs.core.codec import encode
+from megalfs.core.messages import Data
 from megalfs.formats.ids import ManifestId
+from megalfs.net.lanes import Lane
 from megalfs.net.session import Session
+from megalfs.node.hub import PeerHub
 from megalfs.node.reports import Part, Reports
 
 MANIFESTS = [ManifestId(bytes([number]) * 32) for number in range(2)]
@@ -88,6 +97,32 @@ def test_reports_between_two_turns_of_the_loop_are_batched() -> None:
     [(manifest_id, parts)] = asyncio.run(main())
     assert manifest_id == MANIFESTS[0]
     assert [first for _, first, _ in parts] == list(range(100))
+
+
+def test_a_run_is_not_reported_to_a_later_pull_of_its_blob(tmp_path) -> None:
+    """The stopped pull's sink drops the bytes, so the later pull must not count them."""
+    content = os.urandom(1000)
+    (tmp_path / "blob").write_bytes(content)
+    manifest, stopped, later = manifest_of(tmp_path / "blob"), Mock(), Mock()
+    hub = Mock(_start=lambda _, lane: lane.run())
+    hub._find_swarm.return_value = stopped
+
+    def restart(*_: object) -> None:
+        hub._find_swarm.return_value = later
+
+    stopped.sink.return_value = SimpleNamespace(manifest=manifest, is_closed=lambda: False, write=restart)
+
+    async def main() -> None:
+        hub._reports = Reports(lambda swarm, parts: PeerHub._verified(hub, swarm, parts))
+        ours, theirs = socket.socketpair()
+        with theirs:
+            theirs.sendall(encode(Data(manifest.id, 0, 1, len(content))) + content)
+        PeerHub._start_receiving(hub, Mock(), Lane(ours))
+        await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert [call[0] for call in stopped.method_calls][-2:] == ["arriving", "verified_many"]
+    assert later.method_calls == []
 
 
 def test_a_report_that_fails_does_not_drop_the_others() -> None:

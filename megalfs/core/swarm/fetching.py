@@ -281,6 +281,8 @@ class Fetching:
         return parts
 
     def _note_end(self, peer: Peer, flight: Flight, now: float) -> None:
+        if not flight.has_begun:  # a run of an earlier pull had these pieces, and the answer is still to come
+            peer.cancelled.append(flight.run)
         took_s = now - flight.asked_at
         if took_s > 0:
             peer.rate_used = self._state.pieces.bytes_of(flight.run) * (1 + len(peer.flights)) / took_s

@@ -322,6 +322,17 @@ def test_the_seeder_does_not_wait_for_leechers_that_pass_each_run_on_only_once()
     assert solo.now < 8  # three runs per leecher in 0.6 s would take 25 s
 
 
+def test_a_late_run_of_an_earlier_pull_does_not_get_its_sender_banned() -> None:
+    solo = Solo(" " * 100, **ONE)
+    seeder = solo.join(1, "all")
+    asked = [Run(fetch.first, fetch.count) for fetch in solo.effects(Fetch)]
+    assert asked == [Run(piece, 1) for piece in range(4)]
+    for run in (Run(0, 4), *asked):
+        solo.swarm.receiving(seeder, *run, now=solo.now)
+        solo.swarm.verified(seeder, *run, now=solo.now)
+    assert solo.effects(Ban) == []
+
+
 def test_credit_bounds_what_is_granted() -> None:
     solo = Solo("x" * 100, **ONE)
     for number in (1, 2):
