@@ -382,9 +382,10 @@ class ChainHasher:
     Attributes:
         chunk_share: the share of a file's bytes, 0 to 1, whose chunks are best hashed here. Pass the other chunks
             to `sha256_many` in another thread.
+        lanes: how many chunks are hashed at once. A buffer should hold several times as many.
     """
 
-    __slots__ = ("_carry", "_kernel", "_state", "_states", "_total", "chunk_share")
+    __slots__ = ("_carry", "_kernel", "_state", "_states", "_total", "chunk_share", "lanes")
 
     def __init__(self, *, kernel: str | None = None) -> None:
         """
@@ -392,7 +393,7 @@ class ChainHasher:
             ValueError: a kernel that cannot run.
         """
         is_reference = _is_reference("sha256", kernel)
-        self.chunk_share = 0.0 if is_reference else _kernels.chunk_share(kernel)
+        self.chunk_share, self.lanes = (0.0, 1) if is_reference else _kernels.chain_loop(kernel)
         self._kernel = kernel
         self._state = INITIAL_STATE
         self._carry = b""

@@ -27,9 +27,6 @@ const cdc_kernel CDC_KERNELS[] = {
     {.name = "avx2", ON_X86(.cut = cdc_cut_avx2, .can_run = cdc_avx2_can_run)},
     {.name = "vbmi", ON_X86(.cut = cdc_cut_vbmi, .can_run = cdc_vbmi_can_run)},
 };
-/* chunk_share: if two SHA-NI chains run as fast as one, the file's loop hashes all chunks too. With eight AVX-512
- * lanes it hashes 0.85 of a window. With a larger share, the last lanes finish after the file's chain (Golden
- * Cove).  */
 enum { SHANI = 3 };
 const sha256_kernel SHA256_KERNELS[] = {
     {.name = "portable", .one = sha256_one_portable, .two = sha256_two_portable},
@@ -40,12 +37,10 @@ const sha256_kernel SHA256_KERNELS[] = {
      ON_X86(.one = sha256_one_avx512, .two = sha256_two_avx512, .sixteen = sha256_sixteen_avx512,
             .sixteen_min = 7, .can_run = sha256_avx512_can_run)},
     [SHANI] = {.name = "shani",
-     ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .chunk_share = 1.0,
-            .can_run = sha256_shani_can_run)},
+     ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .can_run = sha256_shani_can_run)},
     {.name = "shani+avx512",
      ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .sixteen = sha256_sixteen_avx512,
-            .sixteen_min = 12, .beside = sha256_beside_avx512, .chunk_share = 0.85,
-            .can_run = sha256_shani_avx512_can_run)},
+            .sixteen_min = 12, .beside = sha256_beside_avx512, .can_run = sha256_shani_avx512_can_run)},
 };
 const blake3_kernel BLAKE3_KERNELS[] = {
     {.name = "portable", .batch = blake3_batch_portable, .compress = blake3_compress_portable},
@@ -123,16 +118,16 @@ static size_t run_weights(size_t index, weights_element element, const uint8_t *
     return size;
 }
 
-enum { ANSWER_BYTES = 1 << 10, CUTS_MAX = ANSWER_BYTES / sizeof(uint64_t) };
+enum { ANSWER_BYTES = 2 << 10, CUTS_MAX = ANSWER_BYTES / sizeof(uint64_t) };
 
-/* Hashes a file's chain together with eight lanes. A kernel without such a loop hashes them in sequence.  */
+/* Hashes a file's chain together with sixteen lanes. A kernel without such a loop hashes them in sequence.  */
 static void answer_beside(const sha256_kernel *kernel, const uint8_t *sample, uint8_t *answer)
 {
-    enum { COUNT = SHA256_SAMPLE / SHA256_BLOCK / SHA256_BESIDE_BLOCKS };
-    uint32_t file[8], states[SHA256_BESIDE][8], *lanes[SHA256_BESIDE];
-    const uint8_t *blocks[SHA256_BESIDE];
+    enum { COUNT = 3 }; /* the loop works two steps ahead */
+    uint32_t file[8], states[SHA256_LANES][8], *lanes[SHA256_LANES];
+    const uint8_t *blocks[SHA256_LANES];
     memcpy(file, SHA256_INITIAL, sizeof file);
-    for (size_t i = 0; i < SHA256_BESIDE; i++) {
+    for (size_t i = 0; i < SHA256_LANES; i++) {
         memcpy(states[i], SHA256_INITIAL, sizeof states[i]);
         lanes[i] = states[i];
         blocks[i] = sample + i * SHA256_MESSAGE;
@@ -140,8 +135,8 @@ static void answer_beside(const sha256_kernel *kernel, const uint8_t *sample, ui
     if (kernel->beside) {
         kernel->beside(file, sample, lanes, blocks, COUNT);
     } else {
-        kernel->one(file, sample, COUNT * SHA256_BESIDE_BLOCKS);
-        for (size_t i = 0; i < SHA256_BESIDE; i++) {
+        kernel->one(file, sample, COUNT * SHA256_LANES);
+        for (size_t i = 0; i < SHA256_LANES; i++) {
             kernel->one(lanes[i], blocks[i], COUNT);
         }
     }
@@ -292,54 +287,55 @@ kernel_status kernel_find(stage which, const char *name, size_t *index)
     return KERNEL_UNKNOWN;
 }
 
-/* What else a file's chain can hash in its loop, and the largest factor on its time at which that is worthwhile. A
- * second chain makes it 1.05 on Zen 4 and 1.54 on Golden Cove. Eight lanes make it 1.11 there, and 1.3 to 1.6 on Ice
- * Lake.  */
+/* What else a file's chain can hash in its loop, and the largest factor on its time at which that is cheap. A second
+ * chain makes it 1.05 on Zen 4, 1.54 on Golden Cove and 1.9 on Ice Lake. Sixteen lanes make it 0.9 on Ice Lake.  */
 typedef enum { ALONE, PAIR, BESIDE, LOOPS } chain_loop;
-static const double CHEAP = 1.25;
+static const double CHEAP = 1.3;
+/* If pairs are not cheap, this share keeps the file's thread about as busy as the thread that cuts chunks.  */
+static const double PAIR_SHARE = 0.7;
 
 static double loop_seconds(const sha256_kernel *kernel, chain_loop loop)
 {
-    static const uint8_t sample[2][8 << 10];
-    enum { COUNT = sizeof sample[0] / SHA256_BLOCK };
-    uint32_t file[8] = {0}, states[SHA256_BESIDE][8] = {0}, *lanes[SHA256_BESIDE];
-    const uint8_t *blocks[SHA256_BESIDE];
-    for (size_t i = 0; i < SHA256_BESIDE; i++) {
+    static const uint8_t sample[16 << 10];
+    enum { COUNT = sizeof sample / SHA256_BLOCK };
+    uint32_t file[8] = {0}, states[SHA256_LANES][8] = {0}, *lanes[SHA256_LANES];
+    const uint8_t *blocks[SHA256_LANES];
+    for (size_t i = 0; i < SHA256_LANES; i++) {
         lanes[i] = states[i];
-        blocks[i] = sample[1];
+        blocks[i] = sample;
     }
     struct timespec from;
     clock_gettime(CLOCK_MONOTONIC, &from);
     if (loop == ALONE) {
-        kernel->one(file, sample[0], COUNT);
+        kernel->one(file, sample, COUNT);
     } else if (loop == PAIR) {
-        kernel->two(file, sample[0], lanes[0], sample[1], COUNT);
+        kernel->two(file, sample, lanes[0], sample, COUNT);
     } else {
-        kernel->beside(file, sample[0], lanes, blocks, COUNT / SHA256_BESIDE_BLOCKS);
+        kernel->beside(file, sample, lanes, blocks, COUNT / SHA256_LANES);
     }
     return seconds_since(&from);
 }
 
-/* Measured once, with the only kernel that has all loops.  */
-static chain_loop best_loop(const sha256_kernel *kernel)
+/* Measures each loop once. The kernels with SHA-NI share their loops.  */
+static bool is_cheap(const sha256_kernel *kernel, chain_loop loop)
 {
-    static atomic_int best_plus_one;
-    if (!atomic_load(&best_plus_one)) {
-        double best[LOOPS] = {1e9, 1e9, 1e9};
-        for (int turn = 0; turn < TRIALS * LOOPS; turn++) {
-            double seconds = loop_seconds(kernel, turn % LOOPS);
-            best[turn % LOOPS] = seconds < best[turn % LOOPS] ? seconds : best[turn % LOOPS];
+    enum { UNKNOWN, NO, YES };
+    static atomic_int answers[LOOPS];
+    if (atomic_load(&answers[loop]) == UNKNOWN) {
+        double best[2] = {1e9, 1e9};
+        for (int turn = 0; turn < 4 * TRIALS; turn++) {
+            double seconds = loop_seconds(kernel, turn % 2 ? loop : ALONE);
+            best[turn % 2] = seconds < best[turn % 2] ? seconds : best[turn % 2];
         }
-        double limit = CHEAP * best[ALONE];
-        atomic_store(&best_plus_one, 1 + (best[PAIR] < limit ? PAIR : best[BESIDE] < limit ? BESIDE : ALONE));
+        atomic_store(&answers[loop], best[1] < CHEAP * best[0] ? YES : NO);
     }
-    return atomic_load(&best_plus_one) - 1;
+    return atomic_load(&answers[loop]) == YES;
 }
 
 kernel_status kernel_find_chain(const char *name, size_t *index)
 {
     kernel_status status = kernel_find(STAGE_SHA256, name, index);
-    if (!name && SHA256_KERNELS[*index].beside && best_loop(&SHA256_KERNELS[*index]) == PAIR) {
+    if (!name && SHA256_KERNELS[*index].beside && is_cheap(&SHA256_KERNELS[*index], PAIR)) {
         *index = SHANI;
     }
     return status;
@@ -348,5 +344,8 @@ kernel_status kernel_find_chain(const char *name, size_t *index)
 double kernel_chunk_share(size_t index)
 {
     const sha256_kernel *kernel = &SHA256_KERNELS[index];
-    return kernel->beside && best_loop(kernel) == ALONE ? 0 : kernel->chunk_share;
+    if (index == SHANI) {
+        return is_cheap(kernel, PAIR) ? 1 : PAIR_SHARE;
+    }
+    return kernel->beside && is_cheap(kernel, BESIDE) ? 1 : 0;
 }

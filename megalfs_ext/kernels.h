@@ -134,11 +134,10 @@ enum { SHA256_LANES = 16 };
 typedef void sha256_sixteen_fn(uint32_t *const states[SHA256_LANES], const uint8_t *const blocks[SHA256_LANES],
                                size_t count);
 
-/* Runs one chain at full speed and eight lanes at an eighth of that speed. Each lane advances by `count` blocks,
- * and the chain by count * SHA256_BESIDE_BLOCKS blocks.  */
-enum { SHA256_BESIDE = 8, SHA256_BESIDE_BLOCKS = 8 };
-typedef void sha256_beside_fn(uint32_t state[8], const uint8_t *chain, uint32_t *const states[SHA256_BESIDE],
-                              const uint8_t *const lanes[SHA256_BESIDE], size_t count);
+/* Runs one chain at full speed, and sixteen lanes that hash as many bytes together. Each lane advances by `count`
+ * blocks, at least one, and the chain by count * SHA256_LANES blocks.  */
+typedef void sha256_beside_fn(uint32_t state[8], const uint8_t *chain, uint32_t *const states[SHA256_LANES],
+                              const uint8_t *const lanes[SHA256_LANES], size_t count);
 
 typedef struct {
     const char *name;
@@ -147,7 +146,6 @@ typedef struct {
     sha256_sixteen_fn *sixteen; /* sixteen such chains, or NULL */
     size_t sixteen_min;         /* with fewer chains than this, pairs are faster */
     sha256_beside_fn *beside;   /* hashes a file together with its chunks; NULL: `two` does that */
-    double chunk_share;         /* the best share of chunk bytes to hash in the file's loop */
     bool (*can_run)(void);
 } sha256_kernel;
 
@@ -320,7 +318,7 @@ kernel_status kernel_find(stage which, const char *name, size_t *index);
 /* Finds the kernel that hashes a file together with its chunks. It differs from the default of STAGE_SHA256 on
  * CPUs where two SHA-NI chains are faster for that job.  */
 kernel_status kernel_find_chain(const char *name, size_t *index);
-/* The kernel's chunk_share, or 0 on a CPU where its loop `beside` costs more than it saves.  */
+/* The best share of chunk bytes to hash in the file's loop, on this CPU.  */
 double kernel_chunk_share(size_t index);
 extern const cdc_kernel CDC_KERNELS[];
 extern const sha256_kernel SHA256_KERNELS[];

@@ -748,15 +748,15 @@ static PyObject *py_default_kernel(PyObject *module, PyObject *arguments)
     return PyUnicode_FromString(kernel_name(which, index));
 }
 
-static PyObject *py_chunk_share(PyObject *module, PyObject *arguments)
+static PyObject *py_chain_loop(PyObject *module, PyObject *arguments)
 {
     (void)module;
     const char *name;
     size_t index;
-    if (!PyArg_ParseTuple(arguments, "z:chunk_share", &name) || find_chain_kernel(name, &index) < 0) {
+    if (!PyArg_ParseTuple(arguments, "z:chain_loop", &name) || find_chain_kernel(name, &index) < 0) {
         return NULL;
     }
-    return PyFloat_FromDouble(kernel_chunk_share(index));
+    return Py_BuildValue("di", kernel_chunk_share(index), SHA256_KERNELS[index].sixteen ? SHA256_LANES : 2);
 }
 
 static PyMethodDef METHODS[] = {
@@ -773,7 +773,7 @@ static PyMethodDef METHODS[] = {
     {"chain_update", py_chain_update, METH_VARARGS, NULL},
     {"encode_weights", py_encode_weights, METH_VARARGS, NULL},
     {"decode_weights", py_decode_weights, METH_VARARGS, NULL},
-    {"chunk_share", py_chunk_share, METH_VARARGS, NULL},
+    {"chain_loop", py_chain_loop, METH_VARARGS, NULL},
     {"kernel_states", py_kernel_states, METH_VARARGS, NULL},
     {"default_kernel", py_default_kernel, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

@@ -1,11 +1,11 @@
-/* Hashes one SHA-256 chain with SHA-NI, and eight others with AVX-512VL in the execution slots that stay free.
+/* Hashes one SHA-256 chain with SHA-NI, and sixteen others with AVX-512 in the execution slots that stay free.
  *
- * sha256rnds2 has a latency of 4 cycles and occupies port 5 for two of them, so one chain leaves three vector
- * ports mostly idle. On Golden Cove the chain keeps 0.90 of its speed while eight lanes hash the same number of
- * bytes, and 0.99 with half as many bytes. A second SHA-NI chain also needs port 5, and leaves the first only
- * 0.66. The limit is about 430 operations on three ports in the 128 cycles of a block. The chain avoids
- * sha256msg1, which is microcoded there and stalls the front end for the lanes too. Half of each addend passes
- * through memory, which uses no vector port.
+ * Each sha256rnds2 waits for the one before, so one chain leaves the vector ports mostly idle. The chain uses no
+ * other SHA instruction: sha256msg1 and sha256msg2 are microcoded on Intel, and would stall the lanes too. Its message
+ * schedule is computed like that of the lanes instead, for a group of sixteen consecutive blocks.
+ *
+ * One step runs a group of the chain and one block of each lane. Meanwhile it computes the schedule of the next group,
+ * and loads the words of the group after that. The loops stay small enough for the cache of decoded instructions.
  *
  * sha256rnds2 has no VEX form. It costs hundreds of cycles while the upper half of any register from 0 to 15 is
  * in use (measured on Golden Cove). All wide values therefore live in registers 16 to 31, which have no such
@@ -18,191 +18,169 @@
 
 #define TARGET __attribute__((target("sha,sse4.1,avx512f,avx512bw,avx512vl,avx512dq")))
 
-typedef __m256i words; /* one word of each of eight lanes */
+typedef __m512i words; /* one word of each of sixteen blocks */
+typedef struct {
+    uint8_t bytes[8];
+} two_words;
+
+enum { GROUP_BYTES = SHA256_LANES * SHA256_BLOCK };
 
 #define MOVE(to, x) __asm__ volatile("vmovdqa32 %1, %0" : "=v"(to) : "v"(x));
 #define LOAD(to, place) __asm__ volatile("vmovdqa32 %1, %0" : "=v"(to) : "m"(place));
 #define STORE(place, x) __asm__ volatile("vmovdqa32 %1, %0" : "=m"(place) : "v"(x));
-#define ADD(x, y) __asm__ volatile("vpaddd %1, %0, %0" : "+v"(x) : "vm"(y));
-#define ADD_EACH(x, word) __asm__ volatile("vpaddd %1%{1to8%}, %0, %0" : "+v"(x) : "m"(word));
-#define ROR(to, x, n) __asm__ volatile("vprord %2, %1, %0" : "=v"(to) : "vm"(x), "i"(n));
-#define SHR(to, x, n) __asm__ volatile("vpsrld %2, %1, %0" : "=v"(to) : "vm"(x), "i"(n));
+#define ADD(x, y) __asm__ volatile("vpaddd %1, %0, %0" : "+v"(x) : "v"(y));
+#define ADD_FROM(x, place) __asm__ volatile("vpaddd %1, %0, %0" : "+v"(x) : "m"(place));
+#define ADD_EACH(x, word) __asm__ volatile("vpaddd %1%{1to16%}, %0, %0" : "+v"(x) : "m"(word));
+#define ROR(to, x, n) __asm__ volatile("vprord %2, %1, %0" : "=v"(to) : "v"(x), "i"(n));
+#define SHR(x, n) __asm__ volatile("vpsrld %1, %0, %0" : "+v"(x) : "i"(n));
 #define LOGIC(x, y, z, table) \
     __asm__ volatile("vpternlogd %3, %2, %1, %0" : "+v"(x) : "v"(y), "v"(z), "i"(table));
+#define UNPACK(which, to, x, y) __asm__ volatile("vpunpck" which " %2, %1, %0" : "=v"(to) : "v"(x), "v"(y));
 #define XOR3 0x96
 #define CHOICE 0xca
 #define MAJORITY 0xe8
 
-/* ---- eight lanes: FIPS 180-4, 6.2.2; the caller renames the eight variables ---- */
+/* ---- message schedules: FIPS 180-4, 6.2.2, step 1 ---- */
 
-#define LANES_ROUND(a, b, c, d, e, f, g, h, t) \
-    ADD_EACH(x0, SHA256_K[t]) ADD(h, x0) \
-    ROR(x1, e, 6) ROR(x2, e, 11) ROR(x3, e, 25) LOGIC(x1, x2, x3, XOR3) ADD(h, x1) \
-    MOVE(x4, e) LOGIC(x4, f, g, CHOICE) ADD(h, x4) \
-    ADD(d, h) \
-    ROR(x1, a, 2) ROR(x2, a, 13) ROR(x3, a, 22) LOGIC(x1, x2, x3, XOR3) ADD(h, x1) \
-    MOVE(x4, a) LOGIC(x4, b, c, MAJORITY) ADD(h, x4)
-#define FIRST(a, b, c, d, e, f, g, h, base, t) \
-    LOAD(x0, w[t]) LANES_ROUND(a, b, c, d, e, f, g, h, (base) + (t))
-/* Word t becomes word t + 16 in place.  */
-#define LATER(a, b, c, d, e, f, g, h, base, t) \
-    LOAD(x0, w[t]) ADD(x0, w[((t) + 9) & 15]) \
-    EXPAND(w[((t) + 1) & 15], 7, 18, 3) EXPAND(w[((t) + 14) & 15], 17, 19, 10) \
-    STORE(w[t], x0) LANES_ROUND(a, b, c, d, e, f, g, h, (base) + (t))
-#define EXPAND(word, turn, turn_more, shift) \
-    ROR(x1, word, turn) ROR(x2, word, turn_more) SHR(x3, word, shift) LOGIC(x1, x2, x3, XOR3) ADD(x0, x1)
+#define SWAP_QUARTER 3, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12
+static const union {
+    uint8_t each[64];
+    words all;
+} SWAPPED_BYTES = {{SWAP_QUARTER, SWAP_QUARTER, SWAP_QUARTER, SWAP_QUARTER}};
 
-/* ---- the chain: the rounds of sha256_shani.c ---- */
+/* The block that each element of a vector comes from. ADDENDS restores the sequence of the chain's blocks.  */
+#define OF_LANES(element) lanes[element]
+#define OF_CHAIN(element) (chain + SHA256_BLOCK * ((element) / 4 * 2 + ((element) & 2) * 4 + ((element) & 1)))
 
-#define BIG_ENDIAN_WORDS _mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203)
-#define FOUR_WORDS(i) _mm_shuffle_epi8(_mm_loadu_si128((const __m128i *)chain + (i)), BIG_ENDIAN_WORDS)
-#define KEY(i) (*(const __m128i *)(SHA256_K + 4 * (i)))
-/* Cache misses stall this loop. The hardware prefetcher stops at page boundaries, and a miss in a lane also
- * delays the chain.  */
-#define PREFETCH(place) _mm_prefetch((const char *)(place), _MM_HINT_T0);
-enum { CHAIN_AHEAD = 1024, LANE_AHEAD = 4 * SHA256_BLOCK };
-#define PIN(x) __asm__ volatile("" : "+x"(x));
-
-#define CHAIN_ROUNDS(i, m) \
-    { \
-        __m128i wk = _mm_add_epi32(m, KEY(i)); \
-        __asm__ volatile("vmovdqa %1, %0" : "=m"(addend[(i) & 3].all) : "x"(wk)); \
-        cdgh = _mm_sha256rnds2_epu32(cdgh, abef, wk); \
-        PIN(cdgh) \
-        __asm__ volatile("vmovq %1, %0" : "=x"(wk) : "m"(addend[(i) & 3].half[1])); \
-        abef = _mm_sha256rnds2_epu32(abef, cdgh, wk); \
-        PIN(abef) \
-    }
-#define EXTEND(m0, m1, m2) \
-    m2 = _mm_sha256msg2_epu32(_mm_add_epi32(m2, _mm_alignr_epi8(m1, m0, 4)), m1); \
-    PIN(m2)
-/* The equivalent of sha256msg1.  */
-#define PREPARE(m0, m1) \
-    { \
-        __m128i later = _mm_alignr_epi8(m1, m0, 4), turned, turned_more; \
-        __asm__ volatile("vprord $7, %1, %0" : "=x"(turned) : "x"(later)); \
-        __asm__ volatile("vprord $18, %1, %0" : "=x"(turned_more) : "x"(later)); \
-        __asm__ volatile("vpsrld $3, %0, %0" : "+x"(later)); \
-        __asm__ volatile("vpternlogd %3, %2, %1, %0" : "+x"(later) : "x"(turned), "x"(turned_more), "i"(XOR3)); \
-        __asm__ volatile("vpaddd %1, %0, %0" : "+x"(m0) : "x"(later)); \
-    }
-#define STEP(i, m0, m1, m2) EXTEND(m0, m1, m2) PREPARE(m0, m1) CHAIN_ROUNDS(i, m1)
-
-/* One block of the chain, interleaved with eight rounds of the lanes.  */
-#define BLOCK(ROUND, base, t) \
-    { \
-        __m128i abef_before = abef, cdgh_before = cdgh; \
-        __m128i m0 = FOUR_WORDS(0), m1 = FOUR_WORDS(1), m2 = FOUR_WORDS(2), m3 = FOUR_WORDS(3); \
-        PREFETCH(chain + CHAIN_AHEAD) \
-        chain += SHA256_BLOCK; \
-        CHAIN_ROUNDS(0, m0) \
-        CHAIN_ROUNDS(1, m1) PREPARE(m0, m1) \
-        ROUND(a, b, c, d, e, f, g, h, base, t) \
-        CHAIN_ROUNDS(2, m2) PREPARE(m1, m2) \
-        STEP(3, m2, m3, m0) \
-        ROUND(h, a, b, c, d, e, f, g, base, (t) + 1) \
-        STEP(4, m3, m0, m1) STEP(5, m0, m1, m2) \
-        ROUND(g, h, a, b, c, d, e, f, base, (t) + 2) \
-        STEP(6, m1, m2, m3) STEP(7, m2, m3, m0) \
-        ROUND(f, g, h, a, b, c, d, e, base, (t) + 3) \
-        STEP(8, m3, m0, m1) STEP(9, m0, m1, m2) \
-        ROUND(e, f, g, h, a, b, c, d, base, (t) + 4) \
-        STEP(10, m1, m2, m3) STEP(11, m2, m3, m0) \
-        ROUND(d, e, f, g, h, a, b, c, base, (t) + 5) \
-        STEP(12, m3, m0, m1) \
-        CHAIN_ROUNDS(13, m1) EXTEND(m0, m1, m2) \
-        ROUND(c, d, e, f, g, h, a, b, base, (t) + 6) \
-        CHAIN_ROUNDS(14, m2) EXTEND(m1, m2, m3) \
-        CHAIN_ROUNDS(15, m3) \
-        ROUND(b, c, d, e, f, g, h, a, base, (t) + 7) \
-        abef = _mm_add_epi32(abef, abef_before); \
-        cdgh = _mm_add_epi32(cdgh, cdgh_before); \
-    }
-
-/* ---- transposing the message: from four words of two lanes per register to one word of eight lanes ----  */
-
-#define HALF(to, p) __asm__ volatile("vmovdqu32 %1, %x0" : "=v"(to) : "m"(*(const __m128i_u *)(p)));
-#define OTHER_HALF(x, p) \
-    __asm__ volatile("vinserti32x4 $1, %1, %0, %0" : "+v"(x) : "m"(*(const __m128i_u *)(p)));
-#define SWAP(x) __asm__ volatile("vpshufb %1, %0, %0" : "+v"(x) : "m"(SWAPPED_BYTES.all));
-#define UNPACK(which, to, x, y) \
-    __asm__ volatile("vpunpck" which " %2, %1, %0" : "=v"(to) : "v"(x), "v"(y));
-#define TWO_LANES(x, lane, part) \
-    HALF(x, lanes[lane] + at + 16 * (part)) OTHER_HALF(x, lanes[(lane) + 4] + at + 16 * (part)) SWAP(x)
-#define LOAD_PART(part) \
-    TWO_LANES(x0, 0, part) TWO_LANES(x1, 1, part) TWO_LANES(x2, 2, part) TWO_LANES(x3, 3, part) \
+#define QUARTER(x, number, p) \
+    __asm__ volatile("vinserti32x4 %2, %1, %0, %0" : "+v"(x) : "m"(*(const __m128i_u *)(p)), "i"(number));
+#define FOUR_BLOCKS(x, OF, element, at) \
+    __asm__ volatile("vmovdqu32 %1, %x0" : "=v"(x) : "m"(*(const __m128i_u *)(OF(element) + (at)))); \
+    QUARTER(x, 1, OF((element) + 4) + (at)) QUARTER(x, 2, OF((element) + 8) + (at)) \
+    QUARTER(x, 3, OF((element) + 12) + (at)) \
+    __asm__ volatile("vpshufb %1, %0, %0" : "+v"(x) : "m"(SWAPPED_BYTES.all));
+/* Transposes words t to t + 3 of the sixteen blocks at offset `at`.  */
+#define FOUR_WORDS(w, t, OF, at) \
+    FOUR_BLOCKS(x0, OF, 0, (at) + 4 * (t)) FOUR_BLOCKS(x1, OF, 1, (at) + 4 * (t)) \
+    FOUR_BLOCKS(x2, OF, 2, (at) + 4 * (t)) FOUR_BLOCKS(x3, OF, 3, (at) + 4 * (t)) \
     UNPACK("ldq", x4, x0, x1) UNPACK("hdq", x5, x0, x1) UNPACK("ldq", x6, x2, x3) UNPACK("hdq", x7, x2, x3) \
     UNPACK("lqdq", x0, x4, x6) UNPACK("hqdq", x1, x4, x6) UNPACK("lqdq", x2, x5, x7) UNPACK("hqdq", x3, x5, x7) \
-    STORE(w[4 * (part)], x0) STORE(w[4 * (part) + 1], x1) \
-    STORE(w[4 * (part) + 2], x2) STORE(w[4 * (part) + 3], x3)
+    STORE(w[t], x0) STORE(w[(t) + 1], x1) STORE(w[(t) + 2], x2) STORE(w[(t) + 3], x3)
 
-#define WORDS(name, number) register words name __asm__("xmm" #number)
+#define ADD_SIGMA(word, turn, turn_more, shift) \
+    LOAD(x1, word) ROR(x2, x1, turn) ROR(x3, x1, turn_more) SHR(x1, shift) LOGIC(x1, x2, x3, XOR3) ADD(x0, x1)
+/* Computes word t + 16.  */
+#define EXPAND(w, t) \
+    LOAD(x0, w[t]) ADD_FROM(x0, w[(t) + 9]) ADD_SIGMA(w[(t) + 1], 7, 18, 3) ADD_SIGMA(w[(t) + 14], 17, 19, 10) \
+    STORE(w[(t) + 16], x0)
+/* Stores what sha256rnds2 adds in rounds t and t + 1: two words for each block of the group.  */
+#define ADDENDS(to, t) \
+    LOAD(x0, chain_words[t]) ADD_EACH(x0, SHA256_K[t]) \
+    LOAD(x1, chain_words[(t) + 1]) ADD_EACH(x1, SHA256_K[(t) + 1]) \
+    UNPACK("ldq", x2, x0, x1) UNPACK("hdq", x3, x0, x1) STORE(to[t], x2) STORE(to[(t) + 1], x3)
+
+/* ---- rounds: step 3; the caller renames the eight variables ---- */
+
+#define LANES_ROUND(a, b, c, d, e, f, g, h, t) \
+    LOAD(x0, lane_words[t]) ADD_EACH(x0, SHA256_K[t]) ADD(h, x0) \
+    MOVE(x4, e) LOGIC(x4, f, g, CHOICE) ADD(h, x4) \
+    ROR(x1, e, 6) ROR(x2, e, 11) ROR(x3, e, 25) LOGIC(x1, x2, x3, XOR3) ADD(h, x1) \
+    ADD(d, h) \
+    MOVE(x4, a) LOGIC(x4, b, c, MAJORITY) ADD(h, x4) \
+    ROR(x1, a, 2) ROR(x2, a, 13) ROR(x3, a, 22) LOGIC(x1, x2, x3, XOR3) ADD(h, x1)
+
+#define TWO_ROUNDS(to, from, round) \
+    __asm__ volatile("vmovq %2, %%xmm0; sha256rnds2 %1, %0" \
+                     : "+x"(to) \
+                     : "x"(from), "m"(block[(round) / 2 * SHA256_LANES]) \
+                     : "xmm0");
+#define CHAIN_ROUNDS(round) TWO_ROUNDS(cdgh, abef, round) TWO_ROUNDS(abef, cdgh, (round) + 2)
+
+/* Sixteen rounds of the chain from `round` on, round t + i of the lanes, and some work on the schedules.  */
+#define QUARTER_BLOCK(a, b, c, d, e, f, g, h, round, i, SCHEDULE) \
+    CHAIN_ROUNDS(round) LANES_ROUND(a, b, c, d, e, f, g, h, t + (i)) CHAIN_ROUNDS((round) + 4) \
+    CHAIN_ROUNDS((round) + 8) SCHEDULE(i) CHAIN_ROUNDS((round) + 12)
+#define EXPANDING(i) EXPAND(lane_words, t + (i)) EXPAND(chain_words, t + (i))
+/* The last sixteen rounds have no word to expand, and no longer need the first sixteen words.  */
+#define LOADING(i) \
+    if ((i) % 4 == 0) { \
+        FOUR_WORDS(lane_words, t - 48 + (i), OF_LANES, lanes_at) \
+    } else if ((i) % 4 == 2) { \
+        FOUR_WORDS(chain_words, t - 48 + (i) - 2, OF_CHAIN, chain_at) \
+    }
+
+#define BLOCK(a, b, c, d, e, f, g, h, i, SCHEDULE) \
+    { \
+        __m128i abef_before = abef, cdgh_before = cdgh; \
+        /* The hardware prefetcher cannot follow so many streams, and a miss in a lane also delays the chain.  */ \
+        _mm_prefetch((const char *)lanes[(t + (i)) / 4] + lanes_at + 4 * SHA256_BLOCK, _MM_HINT_T0); \
+        _mm_prefetch((const char *)chain + chain_at + GROUP_BYTES + (t + (i)) / 4 * SHA256_BLOCK, _MM_HINT_T0); \
+        QUARTER_BLOCK(a, b, c, d, e, f, g, h, 0, i, SCHEDULE) \
+        QUARTER_BLOCK(h, a, b, c, d, e, f, g, 16, (i) + 1, SCHEDULE) \
+        ADDENDS(coming, t + (i)) \
+        QUARTER_BLOCK(g, h, a, b, c, d, e, f, 32, (i) + 2, SCHEDULE) \
+        QUARTER_BLOCK(f, g, h, a, b, c, d, e, 48, (i) + 3, SCHEDULE) \
+        ADDENDS(coming, t + (i) + 2) \
+        abef = _mm_add_epi32(abef, abef_before); \
+        cdgh = _mm_add_epi32(cdgh, cdgh_before); \
+        block++; \
+    }
+#define TWO_BLOCKS(SCHEDULE) BLOCK(a, b, c, d, e, f, g, h, 0, SCHEDULE) BLOCK(e, f, g, h, a, b, c, d, 4, SCHEDULE)
+
+#define WORDS(name, number) register words name __asm__("xmm" #number);
 #define EACH_STATE(DO) DO(0, a) DO(1, b) DO(2, c) DO(3, d) DO(4, e) DO(5, f) DO(6, g) DO(7, h)
 #define LOAD_STATE(i, x) LOAD(x, reached.all[i])
-#define ADD_STATE(i, x) ADD(x, reached.all[i]) STORE(reached.all[i], x)
+#define ADD_STATE(i, x) ADD_FROM(x, reached.all[i]) STORE(reached.all[i], x)
+#define LOOP _Pragma("GCC unroll 1") for
 
-static const union {
-    _Alignas(32) uint8_t each[32];
-    words all;
-} SWAPPED_BYTES = {{3, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12,
-                 3, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12}};
-
-TARGET void sha256_beside_avx512(uint32_t state[8], const uint8_t *chain, uint32_t *const states[SHA256_BESIDE],
-                                 const uint8_t *const lanes[SHA256_BESIDE], size_t count)
+TARGET void sha256_beside_avx512(uint32_t state[8], const uint8_t *chain, uint32_t *const states[SHA256_LANES],
+                                 const uint8_t *const lanes[SHA256_LANES], size_t count)
 {
-    WORDS(a, 16);
-    WORDS(b, 17);
-    WORDS(c, 18);
-    WORDS(d, 19);
-    WORDS(e, 20);
-    WORDS(f, 21);
-    WORDS(g, 22);
-    WORDS(h, 23);
-    WORDS(x0, 24);
-    WORDS(x1, 25);
-    WORDS(x2, 26);
-    WORDS(x3, 27);
-    WORDS(x4, 28);
-    WORDS(x5, 29);
-    WORDS(x6, 30);
-    WORDS(x7, 31);
-    words w[16];
+    WORDS(a, 16) WORDS(b, 17) WORDS(c, 18) WORDS(d, 19) WORDS(e, 20) WORDS(f, 21) WORDS(g, 22) WORDS(h, 23)
+    WORDS(x0, 24) WORDS(x1, 25) WORDS(x2, 26) WORDS(x3, 27) WORDS(x4, 28) WORDS(x5, 29) WORDS(x6, 30) WORDS(x7, 31)
+    words lane_words[64], chain_words[64], addends[2][64];
     union {
-        uint32_t each[8][SHA256_BESIDE];
+        uint32_t each[8][SHA256_LANES];
         words all[8];
     } reached;
-    union {
-        __m128i all;
-        uint64_t half[2];
-    } addend[4];
     for (int i = 0; i < 8; i++) {
-        for (int lane = 0; lane < SHA256_BESIDE; lane++) {
+        for (int lane = 0; lane < SHA256_LANES; lane++) {
             reached.each[i][lane] = states[lane][i];
         }
     }
     __m128i low = _mm_loadu_si128((const __m128i *)state), high = _mm_loadu_si128((const __m128i *)(state + 4));
     __m128i badc = _mm_shuffle_epi32(low, 0xb1), hgfe = _mm_shuffle_epi32(high, 0x1b);
     __m128i abef = _mm_alignr_epi8(badc, hgfe, 8), cdgh = _mm_blend_epi16(hgfe, badc, 0xf0);
-    __asm__ volatile("vzeroupper" ::: "memory"); /* the copy above may have used ymm0 to ymm15 */
-    for (size_t at = 0; at < count * SHA256_BLOCK; at += SHA256_BLOCK) {
-        for (int lane = 0; lane < SHA256_BESIDE; lane++) {
-            PREFETCH(lanes[lane] + at + LANE_AHEAD)
+    __asm__ volatile("vzeroupper" ::: "memory"); /* the copy above may have used zmm0 to zmm15 */
+    LOOP (size_t t = 0; t < 16; t += 4) {
+        FOUR_WORDS(lane_words, t, OF_LANES, 0) FOUR_WORDS(chain_words, t, OF_CHAIN, 0)
+    }
+    LOOP (size_t t = 0; t < 48; t++) {
+        EXPAND(chain_words, t)
+    }
+    LOOP (size_t t = 0; t < 64; t += 2) {
+        ADDENDS(addends[0], t)
+    }
+    /* Nothing is loaded beyond the end: an earlier block takes the place, and its words are not used.  */
+    LOOP (size_t t = 0; t < 16; t += 4) {
+        FOUR_WORDS(chain_words, t, OF_CHAIN, count > 1 ? GROUP_BYTES : 0)
+    }
+    EACH_STATE(LOAD_STATE)
+    for (size_t step = 0; step < count; step++) {
+        size_t lanes_at = SHA256_BLOCK * (step + 1 < count ? step + 1 : step);
+        size_t chain_at = GROUP_BYTES * (step + 2 < count ? step + 2 : step);
+        const two_words *block = (const two_words *)addends[step % 2];
+        words *coming = addends[(step + 1) % 2];
+        LOOP (size_t t = 0; t < 48; t += 8) {
+            TWO_BLOCKS(EXPANDING)
         }
-        LOAD_PART(0)
-        LOAD_PART(1)
-        LOAD_PART(2)
-        LOAD_PART(3)
-        EACH_STATE(LOAD_STATE)
-        BLOCK(FIRST, 0, 0)
-        BLOCK(FIRST, 0, 8)
-        for (int base = 16; base < 64; base += 16) {
-            BLOCK(LATER, base, 0)
-            BLOCK(LATER, base, 8)
+        LOOP (size_t t = 48; t < 64; t += 8) {
+            TWO_BLOCKS(LOADING)
         }
         EACH_STATE(ADD_STATE)
     }
     for (int i = 0; i < 8; i++) {
-        for (int lane = 0; lane < SHA256_BESIDE; lane++) {
+        for (int lane = 0; lane < SHA256_LANES; lane++) {
             states[lane][i] = reached.each[i][lane];
         }
     }

@@ -122,8 +122,8 @@ static void run_beside(const sha256_kernel *kernel, lane *file, lane *const *lan
     busy_lanes busy;
     start_lanes(&busy, lanes, count);
     for (bool has = file->next(file); has; has = file->count || file->next(file)) {
-        size_t steps = busy.count ? gather_lanes(&busy, SHA256_BESIDE, file->count / SHA256_BESIDE_BLOCKS) : 0;
-        size_t taken = steps ? steps * SHA256_BESIDE_BLOCKS : file->count;
+        size_t steps = busy.count ? gather_lanes(&busy, SHA256_LANES, file->count / SHA256_LANES) : 0;
+        size_t taken = steps ? steps * SHA256_LANES : file->count;
         if (steps) {
             kernel->beside(file->state, file->blocks, busy.states, busy.blocks, steps);
             advance_lanes(&busy, steps);
@@ -324,9 +324,9 @@ void sha256_chain_update(const sha256_kernel *kernel, sha256_chain *chain, slice
     chain_feed feed = {chain, all, states};
     lane file = {.next = chain_next, .owner = &feed};
     memcpy(file.state, chain->state, sizeof file.state);
-    size_t width = kernel->beside ? SHA256_BESIDE : 1;
+    size_t width = kernel->beside ? SHA256_LANES : 1;
     slice_queue queue = queue_slices(slices, count, width, digests);
-    lane lanes[SHA256_BESIDE], *each[SHA256_BESIDE];
+    lane lanes[SHA256_LANES], *each[SHA256_LANES];
     slice_lanes(lanes, each, width, &queue);
     if (kernel->beside) {
         run_beside(kernel, &file, each, width);

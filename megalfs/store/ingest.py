@@ -5,9 +5,8 @@ truncated mmap raises SIGBUS and mapped pages count as memory. The chain thread 
 serial and so the bottleneck.
 
 The thread with spare time computes the SHA-256 of the chunks. The chain thread does it in its own loop, where the CPU
-computes two hashes at the cost of one. The reader thread does sixteen chunks at a time. The split is decided per
-window: the chain thread takes `ChainHasher.chunk_share` of the chunks, or none while it is behind. Memory use is the
-ring plus 72 bytes per chunk.
+computes two hashes at the cost of one. On other CPUs the split is decided per window: the chain thread takes
+`ChainHasher.chunk_share` of the chunks, or none while it is behind. Memory use is the ring plus 72 bytes per chunk.
 """
 
 from __future__ import annotations
@@ -353,7 +352,7 @@ class ChainThread:
         self.sha256: list[bytes] = []
         self._free: queue.SimpleQueue[memoryview | BaseException] = queue.SimpleQueue()
         self._full: queue.SimpleQueue[tuple[Window, int] | None] = queue.SimpleQueue()  # at most one per slot
-        window, slots = (SLOT_BYTES, SLOTS) if self.hasher.chunk_share == 1 else (LANES_BYTES, LANES_SLOTS)
+        window, slots = (LANES_BYTES, LANES_SLOTS) if self.hasher.lanes > 2 else (SLOT_BYTES, SLOTS)
         is_one_window = size <= SLOT_BYTES
         for _ in range(1 if is_one_window else slots):
             self._free.put(read_buffer(size if is_one_window else slot_bytes(profile, min(window, size))))

@@ -4,9 +4,11 @@ Chaining states are what a file's proof rests on, so they are checked against FI
 file, which shares nothing with the kernels or with reference.py.
 """
 
+import ctypes
 import errno
 import hashlib
 import math
+import mmap
 import os
 import random
 import struct
@@ -428,12 +430,12 @@ def test_the_chain_hashes_the_bytes_after_the_last_chunk(kernel):
 
 
 @pytest.mark.parametrize("kernel", SHA256_COMPILED)
-@pytest.mark.parametrize("count", [*range(11), 16, 40])
+@pytest.mark.parametrize("count", [*range(11), 15, 16, 17, 40])
 def test_chunks_beside_the_chain(kernel, count):
     """Fewer chunks than lanes and more, empty ones and some that outlast the chain, at every carry."""
     rng = random.Random(count)
     for carried in (0, 1, 55, 63, 64):
-        size = rng.choice((0, 511, 512, 513, 70_000, SEGMENT_BYTES + 77))
+        size = rng.choice((0, 1023, 1024, 1025, 70_000, SEGMENT_BYTES + 77))
         ends = sorted(rng.randrange(size + 1) for _ in range(count))
         buffer = RANDOM[carried : carried + size]
         hasher = ChainHasher(kernel=kernel)
@@ -442,6 +444,24 @@ def test_chunks_beside_the_chain(kernel, count):
         assert hasher.update(buffer, le64(ends)) == expected, (carried, size, ends)
         assert hasher.digest() == hashlib.sha256(RANDOM[: carried + size]).digest()
         assert INITIAL_STATE + hasher.states() == chain(carried + size, "portable")
+
+
+@pytest.mark.parametrize("kernel", SHA256_COMPILED)
+@pytest.mark.parametrize("lanes", [1, 16])
+def test_the_chain_reads_nothing_beyond_its_buffer(kernel, lanes):
+    """A loop that loads ahead would crash at the unreadable page. Sanitizers do not check loads in assembly."""
+    end = 2 * mmap.PAGESIZE
+    memory = mmap.mmap(-1, end + mmap.PAGESIZE)
+    memory[:end] = RANDOM[:end]
+    guard = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(memory)) + end)
+    assert ctypes.CDLL(None).mprotect(guard, ctypes.c_size_t(mmap.PAGESIZE), 0) == 0
+    for size in range(1024, 6 * 1024, 1024):
+        buffer = memoryview(memory)[end - size : end]
+        ends = range(size // lanes, size + 1, size // lanes)
+        hasher = ChainHasher(kernel=kernel)
+        digests = hasher.update(buffer, le64(ends))
+        assert digests[-32:] == hashlib.sha256(buffer[-size // lanes :]).digest()
+        assert hasher.digest() == hashlib.sha256(buffer).digest()
 
 
 # ---- BLAKE3 ----

@@ -30,6 +30,7 @@ from helpers_store import (
 )
 from msgspec.structs import replace
 
+import megalfs_ext
 from megalfs.core.chunker import chunk_buffer
 from megalfs.core.manifest import Manifest
 from megalfs.core.tree import Tree
@@ -64,6 +65,24 @@ def test_every_column_is_right(tmp_path: Path, size: int) -> None:
     assert manifest.blake3.tobytes() == b"".join(blake3.blake3(chunk).digest() for chunk in chunks)
     assert manifest.sha256.tobytes() == b"".join(hashlib.sha256(chunk).digest() for chunk in chunks)
     assert manifest.has_states
+
+
+@pytest.mark.parametrize("lanes", [2, 16])
+@pytest.mark.parametrize("share", [0, 0.7, 1])
+def test_the_manifest_does_not_depend_on_which_thread_hashes_the_chunks(tmp_path, monkeypatch, share, lanes):
+    """Each kind of processor has its own share and window size."""
+
+    class Hasher(megalfs_ext.ChainHasher):
+        def __init__(self):
+            super().__init__()
+            self.chunk_share, self.lanes = share, lanes
+
+    size = 5 * SLOT_BYTES + 12345
+    (tmp_path / "file").write_bytes(random_bytes(size))
+    with (tmp_path / "file").open("rb") as file:
+        expected = hash_file(file.fileno(), size).id
+        monkeypatch.setattr(megalfs_ext, "ChainHasher", Hasher)
+        assert hash_file(file.fileno(), size).id == expected
 
 
 def test_a_safetensors_file_is_cut_at_its_tensors(tmp_path: Path) -> None:
