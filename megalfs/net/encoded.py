@@ -23,9 +23,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import megalfs_ext
+from megalfs.buffers import read_buffer
 from megalfs.errors import RemoteProtocolError
 from megalfs.formats.ids import Oid
-from megalfs.net.lanes import Lane, block_buffer
+from megalfs.net.lanes import Lane
 from megalfs.net.sealed import BLOCK_BYTES_MAX
 from megalfs.net.sinks import BaseReader
 
@@ -102,9 +103,9 @@ class EncodedLane(Lane):
         self._differences = Trials(always_bytes_s=0, of_better=DIFFERENCES_OF_BETTER, first=DIFFERENCES_FIRST)
         self._last_at = 0.0
         self._head = memoryview(bytearray(_ROOM))
-        self._file = block_buffer(BLOCK_BYTES_MAX)
-        self._older = block_buffer(BLOCK_BYTES_MAX)
-        self._encoded = block_buffer(_ROOM + megalfs_ext.encoded_size_max(BLOCK_BYTES_MAX))
+        self._file = read_buffer(BLOCK_BYTES_MAX)
+        self._older = read_buffer(BLOCK_BYTES_MAX)
+        self._encoded = read_buffer(_ROOM + megalfs_ext.encoded_size_max(BLOCK_BYTES_MAX))
         self._left = self._file[:0]  # the unread rest of the last block
         self._is_left_difference = False
 

@@ -9,7 +9,6 @@ which is also how the event loop ends a stalled lane.
 from __future__ import annotations
 
 import errno
-import mmap
 import os
 import queue
 import secrets
@@ -24,6 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import megalfs_ext
+from megalfs.buffers import read_buffer
 from megalfs.core.codec import DATA_FRAME_BYTES, Decoder, encode
 from megalfs.core.growing import Growing
 from megalfs.core.messages import Data
@@ -78,11 +78,6 @@ def _proof_of(manifest: Manifest, proofs: ChunkProofs, chunk: int, fd: int) -> b
         if not proofs.put(chunk, proof):
             raise StoreError(f"chunk {chunk} of {manifest.oid} changed on disk")
     return proof
-
-
-def block_buffer(size: int) -> memoryview:
-    """A buffer that takes memory only where it is used. A bytearray would be filled with zeros first."""
-    return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
 
 
 class Lane:
@@ -146,8 +141,8 @@ class SealedLane(Lane):
         self._sends = sends
         self._seal: Seal
         self._head = memoryview(bytearray(HEAD_BYTES))
-        self._block = block_buffer(HEAD_BYTES + BLOCK_BYTES_MAX + TAG_BYTES)
-        self._plain = block_buffer(BLOCK_BYTES_MAX)
+        self._block = read_buffer(HEAD_BYTES + BLOCK_BYTES_MAX + TAG_BYTES)
+        self._plain = read_buffer(BLOCK_BYTES_MAX)
         self._left = self._plain[:0]  # the unread rest of the last block
 
     def open(self) -> None:

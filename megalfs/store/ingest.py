@@ -25,9 +25,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import megalfs_ext
+from megalfs.buffers import read_buffer
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.store.buffers import read_buffer
 from megalfs.store.files import check_regular, map_os_errors, write_atomic, write_new
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 

@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 from msgspec.structs import replace
 
+from megalfs.buffers import is_hole
 from megalfs.core.bitfield import Bitfield, Run, runs_of
 from megalfs.core.chunk_proofs import ChunkProofs
-from megalfs.core.growing import CLAIM_BYTES, PIECE_BYTES_LARGE, Growing
+from megalfs.core.growing import CLAIM_BYTES, Growing
 from megalfs.errors import BusyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import (
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
     from megalfs.store.target import Directory
 
 _PUNCH_HOLE = 0x01 | 0x02  # <linux/falloc.h>: FALLOC_FL_PUNCH_HOLE requires FALLOC_FL_KEEP_SIZE
-_ZEROS = bytes(PIECE_BYTES_LARGE)
 RESERVE_BYTES = 64 << 20  # left free for others; a disk filled to the last block breaks more than one pull
 
 
@@ -365,8 +365,8 @@ class Partial:
         """
         try:
             # A growing blob was allocated in full, because its holes were not known in advance.
-            is_hole = isinstance(self.manifest, Growing) and _ZEROS.startswith(buffer)
-            if not (is_hole and _fallocate(self.fd, offset, len(buffer), mode=_PUNCH_HOLE)):
+            is_freed = isinstance(self.manifest, Growing) and is_hole(buffer)
+            if not (is_freed and _fallocate(self.fd, offset, len(buffer), mode=_PUNCH_HOLE)):
                 write_all(self.fd, buffer, offset)
         except OSError:  # the message is built only now: this runs a thousand times a second
             with map_os_errors(f"cannot write {str(self.path)!r}"):

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from msgspec import Struct
 
+from megalfs.buffers import read_buffer
 from megalfs.core.bitfield import Bitfield, Run
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats.digests import Digests, SortedDigests, digests_from_bytes
 from megalfs.formats.profile import DEFAULT_PROFILE, Profile
-from megalfs.store.buffers import read_buffer
 from megalfs.store.cutting import cut_windows, read_file_layout, slot_bytes
 from megalfs.store.stamp import ChangedError, open_regular
 from megalfs.store.verify import ChunkReader, split, windows

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 import megalfs_ext
+from megalfs.buffers import read_buffer
 from megalfs.core.bitfield import Run
 from megalfs.errors import CancelledByUserError
-from megalfs.store.buffers import read_buffer
 from megalfs.store.files import pread_into
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 

@@ -12,8 +12,9 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.buffers import is_hole
 from megalfs.errors import IntegrityError
-from megalfs.node.hf.upstream import BLOCK_BYTES_MAX, Upstream
+from megalfs.node.hf.upstream import Upstream
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.arriving import ArrivingFile
 from megalfs.store.partial import Partial
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
     from megalfs.formats.manifest_fields import EncodedManifest
     from megalfs.node.node import PeerNode
-
-_ZEROS = bytes(BLOCK_BYTES_MAX)
 
 
 class HubStream:
@@ -104,7 +103,7 @@ class HubStream:
         offset = self._file.arrived
         try:
             for block in self._upstream.blocks(offset, self._size):
-                if _ZEROS.startswith(block):
+                if is_hole(block):
                     os.ftruncate(partial.fd, offset + len(block))  # keeps a sparse file sparse
                 else:
                     partial.write(offset, block)

@@ -16,11 +16,11 @@ from collections.abc import Callable
 import numpy as np
 
 import megalfs_ext
+from megalfs.buffers import read_buffer
 from megalfs.core.manifest import Manifest
 from megalfs.core.proof import Proof, Segment, SerialProof, open_proof
 from megalfs.errors import StoreError
 from megalfs.formats.manifest_fields import SEGMENT_BYTES
-from megalfs.store.buffers import read_buffer
 
 # Segments checked in one call. AVX-512 needs sixteen to fill its lanes. SHA-NI has two, and gains from fewer wake-ups.
 BATCH_SEGMENTS = 16

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec import Struct, field
 
+from megalfs.buffers import is_hole
 from megalfs.core.bitfield import runs_of
 from megalfs.core.signing import SigningKey
 from megalfs.core.tally import Tally
@@ -34,7 +35,7 @@ from megalfs.errors import (
 from megalfs.formats.ids import Oid
 from megalfs.net.limiter import Limiter
 from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver
-from megalfs.net.webseed import READ_BYTES, GarbledError, Origin, OtherSizeError
+from megalfs.net.webseed import GarbledError, Origin, OtherSizeError
 from megalfs.node.pull.attempt import PartialSink
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.partial import Partial
@@ -49,7 +50,6 @@ PACE_S = 5.0
 PACE_BYTES_MIN = 4 << 10
 # Up to this many unneeded bytes are read and discarded, since a new request would take about as long.
 SKIP_BYTES_MAX = 4 << 20
-_ZEROS = memoryview(bytes(READ_BYTES))
 SAVE_S = 0.2  # the interval for saving progress
 
 
@@ -249,7 +249,7 @@ class PlainPull(Struct):
                 if self.size is not None and offset + len(fresh) > self.size:
                     self._start_over()
                     raise IntegrityError(f"{source.name} sends more than {self.size} bytes for {self.oid}")
-                if fresh == _ZEROS[: len(fresh)]:
+                if is_hole(fresh):
                     os.ftruncate(self.partial.fd, offset + len(fresh))  # keeps a sparse file sparse
                 else:
                     self.partial.write(offset, fresh)

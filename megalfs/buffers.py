@@ -1,12 +1,13 @@
-"""Buffers for reading large files."""
+"""Buffers for the bytes of large files."""
 
 import mmap
 
 MAPPED_BYTES_MIN = 128 << 10  # from this size on, glibc's malloc may map an allocation too
+_ZEROS = bytes(1 << 20)
 
 
 def read_buffer(size: int) -> memoryview:
-    """A writable buffer of `size` bytes. A large one starts at a page boundary.
+    """A writable buffer of `size` bytes. A large one starts at a page boundary, and takes memory only when used.
 
     A large bytearray starts 16 bytes after one. On Zen 3, the kernel copies at a quarter of its speed or less when
     the destination's offset in its page is 1 to 31 bytes above the source's.
@@ -14,3 +15,8 @@ def read_buffer(size: int) -> memoryview:
     if size < MAPPED_BYTES_MIN:
         return memoryview(bytearray(size))
     return memoryview(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
+
+
+def is_hole(block: bytes | bytearray | memoryview) -> bool:
+    """Whether a block of up to 1 MiB has only zeros. A sparse file need not store it."""
+    return _ZEROS.startswith(block)
