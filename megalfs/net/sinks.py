@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import mmap
 import time
+from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -34,6 +35,8 @@ log = logging.getLogger(__name__)
 GRANULE_BYTES = 1 << 20
 # A lane's granules start at this size and then double, so a lane that breaks early still delivers pieces.
 GRANULE_BYTES_FIRST = 128 << 10
+# Peers and clients wait for the pieces of a growing blob, so its granules shrink if one takes longer than this.
+GRANULE_S = 0.04
 # The verified pieces of a long run are reported in batches. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
 REPORT_BYTES = 4 << 20
@@ -170,23 +173,35 @@ class Receiver:
         claims = bytearray(CLAIM_BYTES * run.count if has_claims else 0)
         if has_claims:
             fill(memoryview(claims), self._progressed)
-        for piece in range(run.first, run.end):
-            start, length = growing.run_extent(piece, 1)
-            view = self._buffer.part(length)
+        offsets, piece = growing.offsets.data, run.first
+        while piece < run.end:
+            stop = self._granule_end(offsets, piece, run.end)
+            start, began_at = offsets[piece], time.monotonic()
+            view = self._buffer.part(offsets[stop] - start)
             fill(view, self._progressed)
-            digest = megalfs_ext.blake3_many(view, length.to_bytes(8, "little"))
-            if has_claims:
-                at = CLAIM_BYTES * (piece - run.first)
-                claim = bytes(claims[at : at + CLAIM_BYTES])
-                if not _fits(growing, piece, claim, digest):
-                    return self._corrupt([piece])
-            else:
-                claim = growing.sign(piece, digest)
-            if not growing.accept(piece, claim):
-                raise TemporaryError(f"piece {piece} of {growing.oid} has conflicting claims")
+            self._resize(is_slow=time.monotonic() - began_at > GRANULE_S)
+            digests = megalfs_ext.blake3_many(
+                view, array("Q", [end - start for end in offsets[piece + 1 : stop + 1]])
+            )
+            for index, each in enumerate(range(piece, stop)):
+                digest, at = digests[DIGEST_BYTES * index :][:DIGEST_BYTES], CLAIM_BYTES * (each - run.first)
+                claim = bytes(claims[at : at + CLAIM_BYTES]) if has_claims else growing.sign(each, digest)
+                if has_claims and not _fits(growing, each, claim, digest):
+                    return self._corrupt([each])
+                if not growing.accept(each, claim):
+                    raise TemporaryError(f"piece {each} of {growing.oid} has conflicting claims")
             sink.write(start, view)
-            self._verified(1, length)
+            self._verified(stop - piece, len(view))
+            piece = stop
         return True
+
+    def _granule_end(self, offsets: memoryview, first: int, end: int) -> int:
+        """The chunk after the next granule, which has at least one chunk."""
+        return bisect_right(offsets, offsets[first] + self._granule_bytes, first + 2, end + 1) - 1
+
+    def _resize(self, *, is_slow: bool = False) -> None:
+        size = self._granule_bytes // 2 if is_slow else 2 * self._granule_bytes
+        self._granule_bytes = min(max(size, GRANULE_BYTES_FIRST), GRANULE_BYTES)
 
     def _receive_proofs(self, fill: Fill, sink: Sink, stretches: list[Stretch]) -> bool:
         for stretch in stretches:
@@ -216,7 +231,7 @@ class Receiver:
         chunk, end = stretch.chunk, stretch.chunk + stretch.chunks
         while chunk < end:
             start = offsets[chunk]
-            stop = bisect_right(offsets, start + self._granule_bytes, chunk + 2, end + 1) - 1
+            stop = self._granule_end(offsets, chunk, end)
             view = self._buffer.part(offsets[stop] - start)
             fill(view, self._progressed)
             bad = megalfs_ext.verify_chunks(
@@ -228,7 +243,7 @@ class Receiver:
             sink.write(start, view)
             self._verified(parts.of_chunks(chunk, stop - chunk).count, len(view))
             chunk = stop
-            self._granule_bytes = min(2 * self._granule_bytes, GRANULE_BYTES)
+            self._resize()
         return True
 
     def _verified(self, count: int, size: int) -> None:

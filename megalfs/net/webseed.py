@@ -116,6 +116,7 @@ class Origin:
         # The target of the last redirect, and the headers for it.
         self._goal: tuple[str, dict[str, str]] | None = None
         self._connection: HttpConnection | None = None
+        self._read_bytes = READ_BYTES_FIRST  # follows the speed of the connection
         self._etag: str | None = None
         self._is_cut = threading.Event()
 
@@ -184,7 +185,7 @@ class Origin:
         """Like `fetch_range`, but returns a function that fills views with the bytes of the range, in order."""
         at, opened_at = offset, offset
         response = self.fetch_range(offset, size, total)
-        read = fill_from(response, self.name)
+        read = self.fill_from(response)
 
         def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
             nonlocal at, opened_at, response, read
@@ -205,9 +206,32 @@ class Origin:
                         raise
                     opened_at = at
                     response = self.fetch_range(at, offset + size - at, total)
-                    read = fill_from(response, self.name)
+                    read = self.fill_from(response)
             if at == offset + size:
                 self._end(response)
+
+        return fill
+
+    def fill_from(self, response: http.client.HTTPResponse) -> Fill:
+        """Reads a body into views; raises TemporaryError when it ends early."""
+
+        def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
+            got = 0
+            try:
+                while got < len(view):
+                    began_at, size = time.monotonic(), self._read_bytes
+                    count = response.readinto(view[got : got + size])
+                    is_slow = time.monotonic() - began_at > SIGN_S
+                    self._read_bytes = (
+                        max(size // 2, READ_BYTES_FIRST) if is_slow else min(2 * size, READ_BYTES)
+                    )
+                    if not count:
+                        raise TemporaryError(f"{self.name} closed the connection in the middle of an answer")
+                    got += count
+                    if got < len(view):
+                        progressed(count)
+            except (OSError, http.client.HTTPException) as error:
+                raise _broken_answer(self.name, error) from error
 
         return fill
 
@@ -262,6 +286,7 @@ class Origin:
 
     def close(self) -> None:
         """Drops the connection."""
+        self._read_bytes = READ_BYTES_FIRST
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -348,31 +373,6 @@ class Origin:
         return response
 
 
-def fill_from(response: http.client.HTTPResponse, url: str) -> Fill:
-    """Reads a body into views; raises TemporaryError when it ends early."""
-
-    size = READ_BYTES_FIRST
-
-    def fill(view: memoryview, progressed: Callable[[int], None]) -> None:
-        nonlocal size
-        got = 0
-        try:
-            while got < len(view):
-                began_at = time.monotonic()
-                count = response.readinto(view[got : got + size])
-                is_slow = time.monotonic() - began_at > SIGN_S
-                size = max(size // 2, READ_BYTES_FIRST) if is_slow else min(2 * size, READ_BYTES)
-                if not count:
-                    raise TemporaryError(f"{url} closed the connection in the middle of an answer")
-                got += count
-                if got < len(view):
-                    progressed(count)
-        except (OSError, http.client.HTTPException) as error:
-            raise _broken_answer(url, error) from error
-
-    return fill
-
-
 def blocks(response: http.client.HTTPResponse, url: str, size: int) -> Iterator[bytes]:
     """The body as it comes, in blocks of at most `size` bytes; raises TemporaryError when it ends early."""
     try:
@@ -402,7 +402,7 @@ class _ForwardReader:
             self.origin.close()
             self._read = None
             response = self.origin.fetch_range(0, self._total, self._total)
-            self._read, self._at = fill_from(response, self.origin.name), 0
+            self._read, self._at = self.origin.fill_from(response), 0
         scratch = memoryview(bytearray(min(READ_BYTES, offset - self._at)))
         while block := scratch[: offset - self._at]:
             pace(len(block))

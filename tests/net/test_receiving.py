@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+from blake3 import blake3
 
 from megalfs.core.growing import PIECE_BYTES_SMALL, Growing
 from megalfs.core.signing import SigningKey
@@ -82,7 +85,7 @@ def reports_of(count: int, monkeypatch, *, piece_s: float, at_third=lambda progr
     sink = SimpleNamespace(manifest=growing, write=lambda *_: None)
 
     def fill(view, progressed) -> None:
-        clock[0] += piece_s
+        clock[0] += piece_s * len(view) / PIECE_BYTES_SMALL
         filled.append(view.nbytes)
         if len(filled) == 3:
             at_third(progressed)
@@ -111,11 +114,37 @@ def test_a_slow_run_is_reported_in_parts(monkeypatch) -> None:
 
 def test_a_long_run_is_reported_while_it_arrives(monkeypatch) -> None:
     early = [("early", piece, 1) for piece in range(10, 19)]
-    assert reports_of(10, monkeypatch, piece_s=0.01) == [*early, ("last", 19, 1)]
+    assert reports_of(10, monkeypatch, piece_s=0.1) == [*early, ("last", 19, 1)]
+
+
+def test_pieces_arrive_in_larger_granules_on_a_fast_link(monkeypatch) -> None:
+    assert [count for _, _, count in reports_of(23, monkeypatch, piece_s=0.004)] == [3, 4, 8, 8]
+
+
+def test_granules_shrink_again_when_they_take_too_long(monkeypatch) -> None:
+    assert [count for _, _, count in reports_of(15, monkeypatch, piece_s=0.015)] == [1, 2, 4, 2, 4, 2]
+
+
+@pytest.mark.parametrize("wrong", [None, 1, 2, 5])
+def test_each_piece_of_a_granule_must_match_its_own_claim(monkeypatch, wrong) -> None:
+    monkeypatch.setattr(sinks, "GRANULE_S", NEVER_S)
+    pieces = [bytes([number]) * PIECE_BYTES_SMALL for number in range(6)] + [b"the short last piece"]
+    theirs, ours = (
+        Growing.of(Oid(bytes(32)), sum(map(len, pieces)), SigningKey(bytes([k]) * 32)) for k in (1, 2)
+    )
+    claims = [theirs.sign(number, blake3(piece).digest()) for number, piece in enumerate(pieces)]
+    sent = [piece[:-1] + b"!" if number == wrong else piece for number, piece in enumerate(pieces)]
+    stream, file, corrupt = io.BytesIO(b"".join(claims + sent)), io.BytesIO(), []
+    sink = SimpleNamespace(manifest=ours, write=lambda offset, view: (file.seek(offset), file.write(view)))
+    reporter = LaneReporter(lambda *_: None, lambda _, bad: corrupt.extend(bad), lambda *_: None)
+    with closing(GranuleBuffer()) as buffer:
+        is_whole = Receiver(buffer, reporter).receive(lambda view, _: stream.readinto(view), sink, 0, 7)
+    assert (is_whole, corrupt) == ((True, []) if wrong is None else (False, [wrong]))
+    assert file.getvalue() == b"".join(pieces[: {None: 7, 1: 1, 2: 1, 5: 3}[wrong]])
 
 
 def test_pieces_are_reported_when_their_peer_stalls(monkeypatch) -> None:
-    heard = reports_of(4, monkeypatch, piece_s=0.0, at_third=lambda progressed: progressed(0))
+    heard = reports_of(4, monkeypatch, piece_s=0.1, at_third=lambda progressed: progressed(0))
     assert heard == [("early", 10, 2), ("last", 12, 2)]
 
 
@@ -123,4 +152,4 @@ def test_pieces_are_reported_when_their_lane_breaks(monkeypatch) -> None:
     def break_(_) -> None:
         raise TemporaryError("cut")
 
-    assert reports_of(4, monkeypatch, piece_s=0.0, at_third=break_) == [("last", 10, 2), ("broke",)]
+    assert reports_of(4, monkeypatch, piece_s=0.1, at_third=break_) == [("last", 10, 2), ("broke",)]

@@ -18,7 +18,7 @@ from certificates import write_certificate
 from megalfs.errors import TemporaryError
 from megalfs.net import reach
 from megalfs.net.http import HttpConnection, parse_url
-from megalfs.net.webseed import fill_from
+from megalfs.net.webseed import Origin
 
 BODY = np.random.default_rng(3).bytes((3 << 20) + 17)
 
@@ -84,7 +84,7 @@ def test_a_body_arrives_intact_with_any_record_size(
             secure.sendall(BODY[at : at + record])
 
     view = memoryview(bytearray(len(BODY)))
-    fill_from(get(server([answer])), "it")(view, lambda _count: None)
+    Origin("https://it/", proxies={}).fill_from(get(server([answer])))(view, lambda _count: None)
     assert hashlib.sha256(view).digest() == hashlib.sha256(BODY).digest()
 
 
@@ -113,7 +113,9 @@ def test_a_truncated_answer_is_reported(server: Callable[..., HttpConnection], *
 
     response = get(server([answer]))
     with pytest.raises(TemporaryError, match="in the middle"):
-        fill_from(response, "it")(memoryview(bytearray(len(BODY))), lambda _count: None)
+        Origin("https://it/", proxies={}).fill_from(response)(
+            memoryview(bytearray(len(BODY))), lambda _count: None
+        )
 
 
 def test_a_certificate_for_another_name_is_refused(server: Callable[..., HttpConnection]) -> None:

@@ -9,7 +9,7 @@ from contextlib import closing
 
 from megalfs.errors import TemporaryError
 from megalfs.net.limiter import Limiter
-from megalfs.net.webseed import Origin, fill_from
+from megalfs.net.webseed import Origin
 
 # Each block wakes other threads, so blocks grow until one takes about `BLOCK_S`.
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 8 << 10, 1 << 20
@@ -55,7 +55,7 @@ class Upstream:
 
     def _one_request(self, offset: int, stop: int) -> Iterator[memoryview]:
         response, at = self._origin.fetch_from(offset, total=self.size)  # at 0 if the server ignores Range
-        fill, buffer, size = fill_from(response, self.name), bytearray(BLOCK_BYTES_MAX), BLOCK_BYTES_MIN
+        fill, buffer, size = self._origin.fill_from(response), bytearray(BLOCK_BYTES_MAX), BLOCK_BYTES_MIN
         while at < stop:
             block, began = memoryview(buffer)[: min(size, stop - at)], time.monotonic()
             self._limiter.wait(len(block), self._stop)
