@@ -127,7 +127,7 @@ static const union {
     }
 #define TWO_BLOCKS(SCHEDULE) BLOCK(a, b, c, d, e, f, g, h, 0, SCHEDULE) BLOCK(e, f, g, h, a, b, c, d, 4, SCHEDULE)
 
-#define WORDS(name, number) register words name __asm__("xmm" #number);
+#define WORDS(name, number) register words name __asm__("zmm" #number);
 #define EACH_STATE(DO) DO(0, a) DO(1, b) DO(2, c) DO(3, d) DO(4, e) DO(5, f) DO(6, g) DO(7, h)
 #define LOAD_STATE(i, x) LOAD(x, reached.all[i])
 #define ADD_STATE(i, x) ADD_FROM(x, reached.all[i]) STORE(reached.all[i], x)
