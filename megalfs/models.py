@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import glob
+import hashlib
 import importlib
 import logging
 import os
@@ -23,16 +24,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.config import proxies, root_path
-from megalfs.core.hf import HfRepo
+from megalfs.core.hf import HfFile, HfRepo
 from megalfs.core.tally import Snapshot
-from megalfs.errors import NotFoundError, TemporaryError
+from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 from megalfs.node.api import open_weights
-from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
+from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfListing, HfTarget, clients_use_cache
 from megalfs.node.pull.hf_weights import HfWeights
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import store_for_pull
-from megalfs.store.hf_cache import hf_token, is_set
+from megalfs.store.hf_cache import HfCache, hf_token, is_set, local_files
 from megalfs.tensors import Tensors, TensorSlice, loader
 
 __all__ = [
@@ -49,10 +50,11 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 MAIN = "main"
+NO_FILE = ""  # a pattern that matches no path
 
 
 class HubOptions(TypedDict, total=False):
-    """Further arguments of the Hub's own functions. All but `force_download` are ignored."""
+    """Further arguments of the Hub's own functions. All but `force_download` and `proxies` are ignored."""
 
     library_name: str | None
     library_version: str | None
@@ -63,6 +65,7 @@ class HubOptions(TypedDict, total=False):
         bool  # cached files are always verified; this also replaces those that the user has edited
     )
     max_workers: int
+    proxies: dict[str, str] | None  # huggingface_hub 0.x; a URL for each scheme
     resume_download: bool | None  # huggingface_hub 0.x; downloads always resume
     local_dir_use_symlinks: bool | str  # huggingface_hub 0.x, which ignores it too
 
@@ -116,8 +119,13 @@ async def snapshot_download_async(
         MegalfsError: as `megalfs.pull`. Received bytes are kept, and the same call resumes.
     """
     _check(others)
-    access = _access(cache_dir, token, endpoint, include=allow_patterns or (), exclude=ignore_patterns or ())
-    wanted = _RevisionFile(access, _repo(repo_id, repo_type), revision or MAIN, "", _directory(local_dir))
+    access = replace(
+        _access(cache_dir, token, endpoint, others),
+        include=() if allow_patterns is None else listed(allow_patterns) or (NO_FILE,),
+        exclude=listed(ignore_patterns or ()),
+        may_choose_none=True,
+    )
+    wanted = _RevisionFile(access, _repo(repo_id, repo_type), _revision(revision), "", _directory(local_dir))
     if dry_run:
         return await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False))
     with _bar(tqdm_class, repo_id, on_progress) as tell:
@@ -152,8 +160,8 @@ async def hf_hub_download_async(
     """
     _check(others)
     path = f"{subfolder}/{filename}" if subfolder else filename
-    access, repo = _access(cache_dir, token, endpoint), _repo(repo_id, repo_type)
-    wanted = _RevisionFile(access, repo, revision or MAIN, path, _directory(local_dir))
+    access, repo = _access(cache_dir, token, endpoint, others), _repo(repo_id, repo_type)
+    wanted = _RevisionFile(access, repo, _revision(revision), path, _directory(local_dir))
     if dry_run:
         return (await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
     with _bar(tqdm_class, filename, on_progress) as tell:
@@ -176,23 +184,23 @@ def _repo(repo_id: str, repo_type: str | None) -> HfRepo:
     return HfRepo.parse(f"{repo_type or 'model'}s/{repo_id}")
 
 
+def _revision(revision: str | None) -> str:
+    """The text of huggingface_hub's `ResolvedRevision` is a branch, but it stands for one commit."""
+    return str(getattr(revision, "resolved", revision) or MAIN)
+
+
 def _access(
     cache_dir: str | os.PathLike[str] | None,
     token: bool | str | None,
     endpoint: str | None,
-    *,
-    include: Texts = (),
-    exclude: Texts = (),
+    others: HubOptions,
 ) -> HfAccess:
-    given = {"HF_ENDPOINT": endpoint, "HF_HUB_CACHE": None if cache_dir is None else os.fspath(cache_dir)}
-    environ = {**os.environ, **{name: value for name, value in given.items() if value is not None}}
-    access = HfAccess.of(
-        environ,
-        settings_with().hub_upstream,
-        proxies=proxies(os.environ),
-        include=listed(include),
-        exclude=listed(exclude),
-    )
+    environ = dict(os.environ) if endpoint is None else {**os.environ, "HF_ENDPOINT": endpoint}
+    chosen = proxies(os.environ) | (others.get("proxies") or {})
+    access = HfAccess.of(environ, settings_with().hub_upstream, proxies=chosen)
+    if cache_dir is not None:
+        cache = HfCache.of({**environ, "HF_HUB_CACHE": os.fspath(cache_dir)})
+        access = replace(access, cache=HfCache(cache.directory.absolute()))
     if token is None:
         return access
     shown = hf_token(os.environ, is_asked=True) if token is True else token or ""
@@ -227,33 +235,43 @@ class _RevisionFile(Struct, frozen=True):
         commit, found = listing.commit.id, []
         for file in listing.files:
             place = self._place(commit) / file.path
-            is_here = place.exists() or (
-                self.directory is None and self.access.cache.find(self.repo, commit, file) is not None
-            )
+            if self.directory is not None:
+                is_here = _holds(place, file)
+            else:
+                is_here = place.exists() or self.access.cache.find(self.repo, commit, file) is not None
             will_come = is_forced or not is_here
             found.append(DryRunFileInfo(commit, file.size, file.path, str(place), is_here, will_come))
         return found
 
     async def download(self, *, is_local: bool, is_forced: bool, on_progress: Progress | None) -> str:
         """The path of the file, or of the directory that the files are in."""
-        directory, hub, failure = self.directory, self.access.hub, None
-        if not is_local and not self.access.is_offline:
-            options = PullOptions(
-                dest=directory, force=is_forced or directory is not None, proxies=hub.proxies, hf=self.access
-            )
-            try:
-                await pull_here([self.target], options, settings_with(), on_progress=on_progress)
-            except TemporaryError as error:
-                failure = error
+        if is_local or self.access.is_offline:
+            return str(self._find())
+        listings: list[HfListing] = []
+        options = PullOptions(
+            dest=self.directory,
+            force=is_forced or self.directory is not None,
+            proxies=self.access.hub.proxies,
+            hf=replace(self.access, on_listing=listings.append),
+        )
         try:
-            found = self._find()
-        except NotFoundError:
-            if failure is not None:
+            await pull_here([self.target], options, settings_with(), on_progress=on_progress)
+        except MegalfsError as failure:
+            # A directory is checked against the list. After a failure, it lacks files or has those of another commit.
+            if is_forced or (listings and self.directory is not None) or not clients_use_cache(failure):
+                raise
+            try:
+                found = self._find()
+            except NotFoundError:
                 raise failure from None
-            raise
-        if failure is not None:
             log.warning("%s; using the files on this disk", failure)
-        return str(found)
+            return str(found)
+        # The cache's ref may name another commit: the cache is read-only, or the files went to a directory.
+        listing = listings[-1]
+        if not listing.files:
+            log.warning("the patterns match no file of %s", self.repo.path)
+        snapshot = self.access.cache.snapshot(listing.target.repo, listing.commit.id)
+        return str((self.directory or snapshot) / self.path)
 
     def _place(self, commit: str) -> Path:
         return self.directory or self.access.cache.snapshot(self.repo, commit)
@@ -271,16 +289,30 @@ class _RevisionFile(Struct, frozen=True):
         if commit is None and self.directory is None:
             raise absent
         place = self._place(commit or "")
-        if not (place / self.path).exists():
+        if not (place / self.path).exists() or not (self.path or any(place.iterdir())):
             raise absent
-        if not self.path and commit is not None and (files := access.cache.files(repo, commit)) is not None:
+        if self.path or commit is None:
+            return place / self.path
+        files = access.cache.files(repo, commit) if self.directory is None else local_files(place, commit)
+        if files is not None:
             missing = [file.path for file in access.chosen(files) if not (place / file.path).exists()]
             if missing:
                 more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
                 raise NotFoundError(
                     f"{', '.join(missing[:3])}{more} of {repo.path} not on this disk at {self.revision!r}"
                 )
-        return place / self.path
+        return place
+
+
+def _holds(place: Path, file: HfFile) -> bool:
+    """Whether a path has the bytes of a file. In a directory, it may have those of another commit."""
+    with suppress(OSError), place.open("rb") as opened:
+        if os.fstat(opened.fileno()).st_size != file.size:
+            return False
+        if file.oid is None:
+            return file.has_content(opened.read())
+        return hashlib.file_digest(opened, "sha256").digest() == file.oid.raw
+    return False
 
 
 @contextmanager
@@ -338,7 +370,7 @@ def safe_open(filename: str | os.PathLike[str], framework: str = "np", device: s
     if not text.startswith(HF_SCHEME):
         return importlib.import_module("safetensors").safe_open(text, framework, device)
     settings = settings_with()
-    options = PullOptions(proxies=proxies(os.environ), hf=_access(None, None, None))
+    options = PullOptions(proxies=proxies(os.environ), hf=_access(None, None, None, {}))
     opened = ExitStack()
     try:
         store = opened.enter_context(store_for_pull(lambda: root_path(os.environ), log.warning))

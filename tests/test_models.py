@@ -23,6 +23,8 @@ from stand_in_hub import READER, StandInHub, example
 from tqdm import tqdm
 
 import megalfs
+from megalfs.net.hf import Hub
+from megalfs.store.hf_cache import HfCache
 
 WEIGHTS = model_bytes(3 * MIB)
 FILES = {"config.json": b"{}", "a/model.safetensors": WEIGHTS, "README.md": b"x"}
@@ -69,6 +71,72 @@ def test_cached_files_are_used_offline_and_while_the_hub_is_down(
     assert megalfs.snapshot_download("acme/minilm") == place
     with pytest.raises(megalfs.TemporaryError):
         megalfs.snapshot_download("acme/other")
+
+
+def test_the_result_is_the_commit_that_was_pulled(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    megalfs.snapshot_download("acme/minilm")
+    hub.add("acme/minilm", {"config.json": b"[]"})
+    place = megalfs.snapshot_download("acme/minilm", local_dir="new")
+    assert megalfs.snapshot_download("acme/minilm", local_dir="new", local_files_only=True) == place
+
+    def refuse(*_: object) -> None:
+        raise megalfs.NotAuthorisedError("the ref belongs to another user")
+
+    monkeypatch.setattr(HfCache, "set_ref", refuse)
+    assert Path(megalfs.hf_hub_download("acme/minilm", "config.json")).read_bytes() == b"[]"
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_a_directory_that_lacks_the_model_is_no_result(
+    hub: StandInHub, monkeypatch: pytest.MonkeyPatch, is_listed: bool
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+
+    def fail(*_: object) -> bytes:
+        raise megalfs.TemporaryError("the Hub has gone")
+
+    if is_listed:
+        megalfs.hf_hub_download("acme/minilm", "README.md", local_dir="model")
+        monkeypatch.setattr(Hub, "read_small", fail)
+    hub.is_down = not is_listed
+    with pytest.raises(megalfs.TemporaryError):
+        megalfs.snapshot_download("acme/minilm", local_dir="model")
+
+
+def test_a_cached_model_needs_no_token(hub: StandInHub) -> None:
+    """The Hub's own functions use the cache after a refusal."""
+    place = megalfs.snapshot_download("acme/rows", repo_type="dataset", token=READER)
+    assert megalfs.snapshot_download("acme/rows", repo_type="dataset") == place
+    with pytest.raises(megalfs.NotAuthorisedError):
+        megalfs.snapshot_download("acme/rows", repo_type="dataset", force_download=True)
+    with pytest.raises(megalfs.NotAuthorisedError):
+        megalfs.snapshot_download("acme/rows", repo_type="dataset", cache_dir="empty")
+
+
+@pytest.mark.parametrize("patterns", [[], "*.gguf"])
+def test_patterns_may_select_no_file(hub: StandInHub, patterns: list[str] | str) -> None:
+    place = megalfs.snapshot_download("acme/minilm", allow_patterns=patterns)
+    assert (Path(place).name, hub.bytes_sent) == (hub.repositories["models/acme/minilm"].commit, 0)
+    assert megalfs.snapshot_download("acme/minilm", allow_patterns=patterns, dry_run=True) == []
+
+
+def test_arguments_mean_what_they_mean_to_the_hubs_functions(hub: StandInHub, tmp_path: Path) -> None:
+    class Resolved(str):
+        __slots__ = ()
+        resolved = hub.repositories["models/acme/minilm"].commit
+
+    path = megalfs.hf_hub_download(
+        "acme/minilm", "config.json", revision=Resolved("a-branch"), cache_dir="cache", proxies=None
+    )
+    assert Path(path) == tmp_path / "cache/models--acme--minilm/snapshots" / Resolved.resolved / "config.json"
+
+
+def test_a_dry_run_sees_that_a_directory_has_another_commit(hub: StandInHub) -> None:
+    megalfs.snapshot_download("acme/minilm", local_dir="model")
+    changed = {"config.json": b"[]", "a/model.safetensors": WEIGHTS[::-1]}
+    hub.add("acme/minilm", FILES | changed)
+    planned = megalfs.snapshot_download("acme/minilm", local_dir="model", dry_run=True)
+    assert {each.filename for each in planned if each.will_download} == changed.keys()
 
 
 def test_the_examples_of_the_page_work(hub: StandInHub, tmp_path: Path) -> None:

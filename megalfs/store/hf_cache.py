@@ -172,11 +172,7 @@ class HfCache(Struct, frozen=True):
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile] | None:
         """The stored list of a commit; None if there is none."""
-        try:
-            found = msgspec.json.decode(self._tree(repo, commit).read_bytes(), type=_Tree)
-            return [_file_of(path, each) for path, each in found.files.items()]
-        except (OSError, msgspec.MsgspecError, MegalfsError):
-            return None
+        return _read_tree(self._tree(repo, commit))
 
     def listing(self, repo: HfRepo, revision: str) -> CachedCommit | None:
         """The commit of a revision, with its stored list or else the files of its snapshot."""
@@ -219,6 +215,19 @@ class HfCache(Struct, frozen=True):
         with map_os_errors(f"cannot make {str(place)!r}"):
             place.mkdir(parents=True, exist_ok=True)
         return Path(os.path.realpath(place))
+
+
+def local_files(directory: Path, commit: str) -> list[HfFile] | None:
+    """The list of a commit that `hf download --local-dir` has stored in a directory; None if there is none."""
+    return _read_tree(directory / ".cache/huggingface/trees" / f"{commit}.json")
+
+
+def _read_tree(path: Path) -> list[HfFile] | None:
+    try:
+        found = msgspec.json.decode(path.read_bytes(), type=_Tree)
+        return [_file_of(name, each) for name, each in found.files.items()]
+    except (OSError, msgspec.MsgspecError, MegalfsError):
+        return None
 
 
 def drop_link(path: Path) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatch
 from typing import Self
 from urllib.parse import unquote
@@ -83,6 +83,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     Attributes:
         include, exclude: patterns of paths, as `hf download` reads them.
         is_offline: only this disk is asked.
+        may_choose_none: it is no error if the patterns select no file.
+        on_listing: called with each resolved target, in the thread that resolves it.
     """
 
     hub: Hub
@@ -90,6 +92,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
     is_offline: bool = False
+    may_choose_none: bool = False
+    on_listing: Callable[[HfListing], None] = lambda _: None
 
     @classmethod
     def of(
@@ -142,16 +146,18 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         commit, all_files = self._all_files(target)
         found = [file for file in all_files if target.names(file.path)]
         found = self.chosen(found)
-        if not found:
+        if not found and not self.may_choose_none:
             what = repr(target.pattern) if target.pattern else "such file"
             raise NotFoundError(f"{repo.path} has no {what} at {commit.id[:12]}")
-        if commit.is_restricted and commit.is_current:
+        if found and commit.is_restricted and commit.is_current:
             try:
                 self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
             except (TemporaryError, HubLimitError):
                 # The commit came from a stored Hub response. The files may be on this disk.
                 commit = replace(commit, is_current=False)
-        return HfListing(target, commit, found, all_files)
+        listing = HfListing(target, commit, found, all_files)
+        self.on_listing(listing)
+        return listing
 
     def chosen(self, files: list[HfFile]) -> list[HfFile]:
         """The files that the include and exclude patterns select."""
@@ -186,3 +192,10 @@ class HfAccess(Struct, frozen=True, kw_only=True):
 
 def _fits(path: str, patterns: Iterable[str]) -> bool:
     return any(fnmatch(path, f"{each}*" if each.endswith("/") else each) for each in patterns)
+
+
+def clients_use_cache(error: MegalfsError) -> bool:
+    """Whether the Hub's clients use their cache after this failure. A missing revision or file stops them."""
+    if isinstance(error, HubRefusalError):
+        return error.reply.header("X-Error-Code") not in {"RevisionNotFound", "EntryNotFound"}
+    return isinstance(error, TemporaryError)
