@@ -168,7 +168,8 @@ class HfCache(Struct, frozen=True):
             return
         path = make_parent(self._make(repo, "refs"), revision)
         with map_os_errors(f"cannot write {str(path)!r}"):
-            write_atomic(path, commit.encode(), mode=0o644)
+            # The umask decides, as for clients. Old ones write into the ref, also in a cache that a group shares.
+            write_atomic(path, commit.encode(), mode=0o666)
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile] | None:
         """The stored list of a commit; None if there is none."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from megalfs.node.api import run_pull
 from megalfs.node.pull.hf_target import HfAccess, HfTarget
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.store.blobs import Store
+from megalfs.store.hf_cache import HfCache
 from megalfs.store.ingest import publish
 from megalfs.store.root import Root
 
@@ -72,6 +74,15 @@ def test_a_model_is_pulled_into_the_hub_cache(machine: Megalfs, hub: StandInHub)
     assert sent == sum(map(len, FILES.values()))
     machine.ok("pull", "hf://acme/minilm", "--no-discover")
     assert hub.bytes_sent == sent
+
+
+def test_a_ref_is_writable_for_a_group_that_shares_the_cache(tmp_path: Path) -> None:
+    umask = os.umask(0o002)
+    try:
+        HfCache(tmp_path).set_ref(HfRepo.parse("acme/minilm"), "main", "a" * 40)
+    finally:
+        os.umask(umask)
+    assert (tmp_path / "models--acme--minilm/refs/main").stat().st_mode & 0o777 == 0o664
 
 
 def test_an_intact_cached_file_is_not_downloaded_again(tmp_path: Path, hub: StandInHub) -> None:
