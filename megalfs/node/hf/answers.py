@@ -13,10 +13,10 @@ import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
-from urllib.parse import unquote
+from pathlib import Path, PurePosixPath
+from urllib.parse import parse_qs, unquote
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -24,7 +24,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo
-from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.net.hf import (
     FROM_CACHE,
     INFO_BYTES_MAX,
@@ -49,6 +49,8 @@ _OF_BRANCH = re.compile(r"(/api/[^?]+/revision/)(?![0-9a-f]{40}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
 _INFO = re.compile(rf"(/api/(?:{_KIND})/[\w.-]+(?:/[\w.-]+)?)(?:\?.*)?\Z")
 _LIST = re.compile(rf"/api/({_KIND})/([^?]+?)/tree/([^/?]+)([^?]*)")
+_REFS = re.compile(rf"/api/({_KIND})/([\w.-]+/[\w.-]+)/refs(?:\?.*)?\Z")
+_PATHS_INFO = re.compile(rf"/api/({_KIND})/([^?]+?)/paths-info/([^/?]+)(?:\?.*)?\Z")
 _REVISION = re.compile(
     rf"/api/({_KIND})/([\w.-]+(?:/[\w.-]+)?)(?:/(?:revision|tree)/([^/?]+)[^?]*)?(?:\?.*)?\Z"
 )
@@ -59,6 +61,10 @@ _OF_REPOSITORY = re.compile(
 
 class _Revision(Struct):
     sha: str
+
+
+class _Paths(Struct):
+    paths: list[str] | str
 
 
 class _CachedAnswer(Struct, frozen=True):
@@ -223,6 +229,25 @@ def _entry_of(file: HfFile) -> dict[str, object]:
     return entry | {"xetHash": MASK} if file.xet_hash == MASK else entry
 
 
+def _folder_entry(path: str) -> dict[str, object]:
+    return {"type": "directory", "path": path, "size": 0, "oid": ""}
+
+
+def _folders_of(file: HfFile) -> Sequence[PurePosixPath]:
+    return PurePosixPath(file.path).parents[:-1]
+
+
+def _asked_paths(body: bytes, kind: str) -> list[str]:
+    """The paths that a client asks about, in a form or in JSON."""
+    if "json" not in kind:
+        return parse_qs(body.decode(errors="replace")).get("paths", [])
+    try:
+        paths = msgspec.json.decode(body, type=_Paths).paths
+    except msgspec.MsgspecError as error:
+        raise UsageError(f"not a list of paths: {error}") from error
+    return [paths] if isinstance(paths, str) else paths
+
+
 def _answer(reply: Reply | None) -> Reply | HubRefusalError | None:
     """Turns a kept 404 back into its error."""
     if reply is None or reply.status < 400:
@@ -252,10 +277,7 @@ def _listed(entries: list[dict[str, object]], folder: str, *, is_deep: bool, url
         return Reply(404, {"X-Error-Code": "EntryNotFound"}, b'{"error":"Entry not found"}', url)
     if not is_deep:
         names = dict.fromkeys(start + path[len(start) :].partition("/")[0] for path in below)
-        below = {
-            path: below.get(path) or {"type": "directory", "path": path, "size": 0, "oid": ""}
-            for path in names
-        }
+        below = {path: below.get(path) or _folder_entry(path) for path in names}
     return Reply(200, {}, msgspec.json.encode(list(below.values())), url)
 
 
@@ -286,6 +308,8 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         try:
             return self.answers.get(Hub(self.url, self.token, self.proxies), path)
         except TemporaryError:
+            if refs := _REFS.match(path):
+                return self._main_branch(HfRepo.parse(f"{refs[1]}/{refs[2]}"))
             asked = revision_of(path)
             if self.cached is None or asked is None or (found := self.cached(*asked)) is None:
                 raise
@@ -293,6 +317,27 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         if isinstance(refusal := _answer(reply), HubRefusalError):
             raise refusal
         return reply
+
+    def post(self, path: str, body: bytes, kind: str) -> Reply:
+        """As `Hub.post`. While the Hub is away, the commit's list answers a question about paths."""
+        try:
+            self.check_here()
+            return super().post(path, body, kind)
+        except TemporaryError:
+            if (found := _PATHS_INFO.match(path)) is None:
+                raise
+        repo = HfRepo.parse(f"{found[1]}/{found[2]}")
+        files = self.files(repo, self.commit(repo, unquote(found[3])).id)
+        entries = {str(folder): _folder_entry(str(folder)) for file in files for folder in _folders_of(file)}
+        entries |= {file.path: _entry_of(file) for file in files}
+        known = [entries[name] for name in _asked_paths(body, kind) if name in entries]
+        return Reply(200, {}, msgspec.json.encode(known), FROM_CACHE)
+
+    def _main_branch(self, repo: HfRepo) -> Reply:
+        """A list of refs that has only `main`. llama.cpp finds its commit this way."""
+        main = {"name": "main", "ref": "refs/heads/main", "targetCommit": self.commit(repo, "main").id}
+        refs = {"branches": [main], "tags": [], "converts": [], "pullRequests": []}
+        return Reply(200, {}, msgspec.json.encode(refs), FROM_CACHE)
 
     def check_here(self) -> None:
         """As `Hub.check_here`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 from hub_nodes import fill_cache, get, has, hub_node, oid_of, state_of
+from processes import ask
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.formats.hostport import HostPort
@@ -196,5 +198,32 @@ def test_a_cache_in_the_cluster_stands_in_for_the_hub(
             assert not await has(stranger, bob, WEIGHTS)
             missing = await get(bob, "/acme/minilm/resolve/main/vocab.txt")
             assert (missing.status, "x-repo-commit" in missing.headers) == (404, False)
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_refs_and_paths_are_known_while_the_hub_is_away(
+    tmp_path: Path, upstream: StandInHub, secret: str, is_loaded: bool
+) -> None:
+    """llama.cpp asks for the refs, and `HfFileSystem` for single paths. No client has asked the Hub for either."""
+    repository = upstream.add("acme/minilm", {"q4/model.gguf": WEIGHTS})
+    fill_cache(tmp_path / "hub", "acme/minilm", repository)
+
+    async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
+        if is_loaded:
+            await get(ann, "/acme/minilm/resolve/main/q4/model.gguf")
+        upstream.is_down = True
+        peers = (HostPort("127.0.0.1", ann.port),)
+        async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, peers=peers) as bob:
+            refs = json.loads((await get(bob, "/api/models/acme/minilm/refs")).body)
+            assert [(each["name"], each["targetCommit"]) for each in refs["branches"]] == [
+                ("main", repository.commit)
+            ]
+            assert (await get(bob, "/api/models/acme/other/refs")).status == 523
+            path, form = "/api/models/acme/minilm/paths-info/main", b"paths=q4%2Fmodel.gguf&paths=q4&paths=no"
+            reply = await asyncio.to_thread(ask, f"127.0.0.1:{bob.port}", path, method="POST", body=form)
+            entries = [(each["type"], each["size"]) for each in json.loads(reply.body)]
+            assert entries == [("file", len(WEIGHTS)), ("directory", 0)]
 
     play(tmp_path, upstream.url, secret, scene)
