@@ -134,3 +134,20 @@ class CachedCommit(Struct, frozen=True):
 def is_provisional(files: Iterable[HfFile]) -> bool:
     """Whether a list may lack files or hashes, and so must not be kept as the list of its commit."""
     return any(file.xet_hash == MASK for file in files)
+
+
+def merged(listings: Iterable[CachedCommit | None]) -> CachedCommit | None:
+    """The commit of the first listing, with the files of all listings of that commit. Earlier ones take precedence.
+
+    A cache without a stored list knows only the files that it has. Listings after a complete one are not read.
+    """
+    result: CachedCommit | None = None
+    for each in filter(None, listings):
+        if result is None:
+            result = each
+        elif each.id == result.id:
+            files = {file.path: file for file in (*each.files, *result.files)}
+            result = CachedCommit(each.id, list(files.values()), result.is_closed or each.is_closed)
+        if each.id == result.id and not is_provisional(each.files):
+            break
+    return result

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.hf import CachedCommit, HfFile, HfRepo
+from megalfs.core.hf import CachedCommit, HfFile, HfRepo, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
@@ -145,9 +145,9 @@ class FoundModels:
                     self._files.setdefault(file.oid, []).append(found)
 
     def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
-        """A revision, as the first cache that has it lists it. The cache `besides` is skipped."""
+        """A revision's commit in the first cache that has it, with the files of all caches but `besides`."""
         caches = (cache for cache in self._caches if cache != besides)
-        return next(filter(None, (cache.listing(repo, revision) for cache in caches)), None)
+        return merged(cache.listing(repo, revision) for cache in caches)
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:
         """The verified content of a small file, if a cache has it."""

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, HfRepo, is_provisional
+from megalfs.core.hf import MASK, CachedCommit, HfRepo, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, SpaceError, TemporaryError
 from megalfs.net import reach
@@ -166,12 +166,11 @@ class HubGateway:
         own = self._cache.listing(repo, revision)  # the client must not get less than its own cache has
         revision = revision if own is None else own.id
         found = self._others.cached(repo, revision)
-        if found is None and uid_of(request) in {0, os.getuid()}:
-            found = self._found.listing(repo, revision, besides=self._cache)
+        if (found is None or is_provisional(found.files)) and uid_of(request) in {0, os.getuid()}:
+            found = merged([found, self._found.listing(repo, revision, besides=self._cache)])
         if found is None or found.is_closed:
             return None
-        files = {file.path: file for file in (*found.files, *(own.files if own else ()))}
-        return CachedCommit(found.id, list(files.values()))
+        return merged([own, found])
 
     # --- the API ---------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, is_commit
+from megalfs.core.hf import CachedCommit, is_commit, is_provisional, merged
 from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
@@ -150,16 +150,23 @@ class Others:
         )
 
     def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision, as a cache in the cluster lists it."""
+        """A revision, as the caches in the cluster list it. Nodes are asked until one has the complete list."""
         if self._node.cluster.is_alone:
             return None
+        listings: list[CachedCommit] = []
+
+        def is_complete(content: bytes) -> bool:
+            with suppress(msgspec.MsgspecError, MegalfsError):
+                if is_commit((found := msgspec.msgpack.decode(content, type=CachedCommit)).id):
+                    listings.append(found)
+                    return not is_provisional(found.files)
+            return False
+
         wanted = _HubQuery(repo.folder, "0" * 64, 0, revision)
-        with suppress(msgspec.MsgspecError, MegalfsError):
-            content = self._fetch(wanted, asks=self._node.cluster.has, is_private=True)
-            found = msgspec.msgpack.decode(content or b"", type=CachedCommit)
-            if is_commit(found.id):
-                return found
-        return None
+        with suppress(MegalfsError):
+            self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=is_complete)
+        # The commit with the most bytes is the likeliest to load.
+        return merged(sorted(listings, key=lambda each: -sum(file.size for file in each.files)))
 
     def read_small(self, wanted: WantedFile, *, prefers_nodes: bool = False) -> bytes:
         """A small file: from a cache, else from the Hub, else from another node.
@@ -222,7 +229,8 @@ class Others:
                         with suppress(MegalfsError):
                             if is_right(content := await self._read(*reached, wanted)):
                                 return content
-                            log.warning("%s sent a small file that does not match its git id", reached[0])
+                            if not wanted.revision:
+                                log.warning("%s sent a small file that does not match its git id", reached[0])
             finally:
                 for dial in dials:
                     dial.cancel()

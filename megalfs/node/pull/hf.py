@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import is_commit
+from megalfs.core.hf import is_commit, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
@@ -80,9 +80,11 @@ class HfPull:
         self.notes: list[str] = []
 
     def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision from this machine's caches, else from the cluster's."""
+        """A revision from this machine's caches. The cluster's caches add the files that those do not list."""
         own = self._found.listing(repo, revision)
-        return own or self._others.cached(repo, revision)
+        if own is not None and not is_provisional(own.files):
+            return own
+        return merged([own, self._others.cached(repo, revision if own is None else own.id)])
 
     def begin(self) -> list[Job]:
         """Asks the Hub, and reads the small files; the large ones are left to be pulled.

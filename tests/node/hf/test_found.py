@@ -15,11 +15,17 @@ from hub_nodes import fill_cache, get, has, hub_node, oid_of, state_of
 from processes import ask
 from stand_in_hub import OWNER, READER, StandInHub
 
+from megalfs.config import Settings
 from megalfs.formats.hostport import HostPort
+from megalfs.node.api import run_pull
 from megalfs.node.hf import gateway
 from megalfs.node.node import PeerNode
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.request import PullOptions
+from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.hf_found import models_in
+from megalfs.store.root import Root
 
 WEIGHTS = Random(5).randbytes(700_000)
 FILES = {"config.json": b"{}", "model.safetensors": WEIGHTS}
@@ -225,5 +231,42 @@ def test_refs_and_paths_are_known_while_the_hub_is_away(
             reply = await asyncio.to_thread(ask, f"127.0.0.1:{bob.port}", path, method="POST", body=form)
             entries = [(each["type"], each["size"]) for each in json.loads(reply.body)]
             assert entries == [("file", len(WEIGHTS)), ("directory", 0)]
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+@pytest.mark.parametrize("place", ["hub_caches", "neighbours"])
+def test_a_part_of_a_model_does_not_hide_the_rest(
+    tmp_path: Path, upstream: StandInHub, secret: str, place: str
+) -> None:
+    """Caches without a stored list have different files of one commit, and the Hub is away."""
+    files = FILES | {"tokenizer.json": b"[]"}
+    repository = upstream.add("acme/minilm", files)
+    for home, kept in zip(("bob", ".", "ours"), files, strict=True):
+        snapshot = fill_cache(tmp_path / home / "hub", "acme/minilm", repository)
+        for path in files.keys() - {kept}:
+            (snapshot / path).resolve().unlink()
+            (snapshot / path).unlink()
+    upstream.is_down = True
+
+    async def scene(ann: PeerNode, ours: PeerNode, _stranger: PeerNode) -> None:
+        more: dict[str, Any] = {"hub_caches": (str(tmp_path / "hub"), str(tmp_path / "ours"))}
+        if place == "neighbours":
+            peers = tuple(HostPort("127.0.0.1", each.port) for each in (ann, ours))
+            more = {"peers": peers, "cluster_secret": secret}
+        async with hub_node(tmp_path / "bob", upstream.url, **more) as bob:
+            listed = json.loads((await get(bob, INFO)).body)["siblings"]
+            assert {each["rfilename"] for each in listed} == files.keys()
+        with Store(Root.open(tmp_path / "bob/root", create=True)) as store:
+            done = await run_pull(
+                ["hf://acme/minilm"],
+                PullOptions(hf=HfAccess.of({"HF_HOME": str(tmp_path / "bob")}, upstream.url, proxies={})),
+                store=store,
+                settings=Settings(discover=False, share=False, hub_upstream=upstream.url, **more),
+                cwd=tmp_path,
+                on_progress=lambda _: None,
+                stop=asyncio.Event(),
+            )
+        assert {file.path.name: file.path.read_bytes() for file in done.files} == files
 
     play(tmp_path, upstream.url, secret, scene)
