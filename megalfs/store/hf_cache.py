@@ -16,7 +16,7 @@ import hashlib
 import os
 import re
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
@@ -216,6 +216,43 @@ class HfCache(Struct, frozen=True):
         with map_os_errors(f"cannot make {str(place)!r}"):
             place.mkdir(parents=True, exist_ok=True)
         return Path(os.path.realpath(place))
+
+
+class Unlinked(Struct, frozen=True):
+    """A regular file in a snapshot, as a cache without symlinks has them.
+
+    Attributes:
+        listed: its entry in the stored list of the commit, if there is a list.
+    """
+
+    path: Path
+    size: int
+    listed: HfFile | None
+
+
+def unlinked_in(folder: Path) -> Iterator[Unlinked]:
+    """The regular files in the snapshots of a repository's directory."""
+    with suppress(OSError):
+        for snapshot in sorted((folder / "snapshots").iterdir()):
+            if paths := list(_regular_files(snapshot)):
+                listed = {
+                    file.path: file for file in _read_tree(folder / "trees" / f"{snapshot.name}.json") or ()
+                }
+                for path in paths:
+                    with suppress(OSError):
+                        yield Unlinked(
+                            path, path.stat().st_size, listed.get(path.relative_to(snapshot).as_posix())
+                        )
+
+
+def _regular_files(directory: Path) -> Iterator[Path]:
+    """The regular files below a directory. Symlinks are skipped without a `stat`."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                yield from _regular_files(Path(entry.path))
+            elif entry.is_file(follow_symlinks=False):
+                yield Path(entry.path)
 
 
 def local_files(directory: Path, commit: str) -> list[HfFile] | None:

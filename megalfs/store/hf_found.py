@@ -25,7 +25,7 @@ from megalfs.core.hf import CachedCommit, HfFile, HfRepo, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
-from megalfs.store.hf_cache import HfCache
+from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.root import REPOS_NAME
@@ -66,14 +66,15 @@ class Model(Struct, frozen=True):
 
 def models_in(places: Iterable[Path]) -> list[Model]:
     """The models in these directories, the oldest first."""
-    found: dict[Path, dict[Oid, Path]] = {}
-    for place in places:
-        for oid, file in files_in(place):
-            found.setdefault(file.model, {})[oid] = file.path
     models = []
-    for path, files in found.items():
+    for path in dict.fromkeys(folder for place in places for folder in _folders(place)):
+        files = {oid: file.path for oid, file in _large_files(path)}
+        # Without symlinks and without a list, only the Hub knows a file's SHA-256.
+        unnamed = [
+            each.path for each in unlinked_in(path) if each.listed is None and each.size > SMALL_BYTES_MAX
+        ]
         stats = []
-        for blob in files.values():
+        for blob in [*files.values(), *unnamed]:
             with suppress(OSError):
                 stats.append(blob.stat())
         if stats:
@@ -122,7 +123,15 @@ class FoundModels:
             for place in self._places:
                 for oid, found in files_in(place):
                     files.setdefault(oid, []).append(found)
-            ids = set(map(cached_id, {found.model.name for each in files.values() for found in each}))
+            # Tokenizers and the code of models have repositories without large files.
+            folders = {
+                each
+                for place in self._places
+                for each in _folders(place)
+                if _is_directory(each / "snapshots")
+            }
+            folders |= {found.model for each in files.values() for found in each}
+            ids = {cached_id(folder.name) for folder in folders}
             self._shared |= self._read_shared()
             # A removed file keeps its key, and so stays private until the announcer has dropped it.
             self._files, self._is_scanned = {oid: [] for oid in self._files} | files, True
@@ -165,6 +174,12 @@ class FoundModels:
                 size = (cache.directory / repo.folder / "blobs" / git_id).stat().st_size
                 if size <= bytes_max:
                     return self.read_small(repo, "", HfFile("", size, git_id))
+        for cache in self._caches:
+            for each in unlinked_in(cache.directory / repo.folder):
+                if each.size <= SMALL_BYTES_MAX and (each.listed is None or each.listed.etag == git_id):
+                    with suppress(OSError):
+                        if HfFile("", each.size, git_id).has_content(content := each.path.read_bytes()):
+                            return content
         return None
 
     def sweep(self) -> None:
@@ -309,15 +324,29 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
 
 def files_in(place: Path) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a cache, or of a directory that models were copied to."""
-    for folder in (place, *_directories(place), *_directories(place / "hub")):
-        yield from _blobs(folder) if _FOLDER.match(folder.name) else _copied(folder)
+    for folder in _folders(place):
+        yield from _large_files(folder)
+
+
+def _folders(place: Path) -> list[Path]:
+    """The directories that may hold one model each."""
+    return [place, *_directories(place), *_directories(place / "hub")]
+
+
+def _large_files(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
+    return _blobs(folder) if _FOLDER.match(folder.name) else _copied(folder)
 
 
 def _blobs(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
+    """The large files of a repository in a cache. Without symlinks, clients move each blob into its snapshot."""
     with suppress(OSError), os.scandir(folder / "blobs") as entries:
         for entry in entries:
             if _SHA256.match(entry.name):
                 yield Oid.parse(entry.name), FoundFile(Path(entry.path), folder)
+    for each in unlinked_in(folder):
+        oid = each.listed.oid if each.listed is not None and each.listed.size == each.size else None
+        if oid is not None and not os.path.lexists(folder / "blobs" / str(oid)):
+            yield oid, FoundFile(each.path, folder)
 
 
 def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:

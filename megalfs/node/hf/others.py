@@ -325,6 +325,7 @@ class Others:
                 return None
             for file in found.files:
                 self._found.look_for(repo, found.id, file)
+            self._announce_files(found)
             return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
         with suppress(OSError):
             return (self.directory / wanted.folder / wanted.name).read_bytes()
@@ -333,6 +334,16 @@ class Others:
             if is_commit(wanted.name)
             else None
         )
+
+    def _announce_files(self, commit: CachedCommit) -> None:
+        """Announces the files that no scan has found. The asking node is about to look for them."""
+        announcer = self._node.announcer
+        missed = {file.oid for file in commit.files if file.oid is not None} - announcer.found
+        if fresh := set(filter(self._found.has, missed)):
+            announcer.found = (
+                announcer.found | fresh
+            )  # a new set, since the announcer may be reading the old one
+            announcer.wake()
 
     def keep_small(self, wanted: WantedFile, content: bytes) -> None:
         """Stores a small file next to the answers if no cache has it, so that other nodes can fetch it."""

@@ -12,11 +12,14 @@ from typing import Any
 
 import pytest
 from hub_nodes import fill_cache, get, has, hub_node, oid_of, state_of
+from nodes import until, url
 from processes import ask
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.hf import HfRepo
 from megalfs.formats.hostport import HostPort
+from megalfs.net.hf import Hub
 from megalfs.node.api import run_pull
 from megalfs.node.hf import gateway
 from megalfs.node.node import PeerNode
@@ -24,7 +27,8 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
-from megalfs.store.hf_found import models_in
+from megalfs.store.hf_cache import HfCache
+from megalfs.store.hf_found import cached_id, models_in
 from megalfs.store.root import Root
 
 WEIGHTS = Random(5).randbytes(700_000)
@@ -270,3 +274,41 @@ def test_a_part_of_a_model_does_not_hide_the_rest(
         assert {file.path.name: file.path.read_bytes() for file in done.files} == files
 
     play(tmp_path, upstream.url, secret, scene)
+
+
+@pytest.mark.parametrize("layout", ["no symlinks", "no symlinks, no list", "small files only"])
+def test_every_cached_repository_is_found_through_a_tracker(
+    tmp_path: Path, upstream: StandInHub, secret: str, monkeypatch: pytest.MonkeyPatch, layout: str
+) -> None:
+    for module in ("hf_cache", "hf_found"):
+        monkeypatch.setattr(f"megalfs.store.{module}.SMALL_BYTES_MAX", 1000)
+    files = {"modeling.py": b"pass"} if layout == "small files only" else FILES
+    repository = upstream.add("acme/minilm", files)
+    snapshot = fill_cache(tmp_path / "hub", "acme/minilm", repository)
+    if layout != "small files only":
+        for path in files:
+            (snapshot / path).resolve().replace(snapshot / path)
+        if layout == "no symlinks":
+            repo = HfRepo.parse("acme/minilm")
+            listed = Hub(upstream.url).files(repo, repository.commit)
+            HfCache(tmp_path / "hub").set_files(repo, repository.commit, listed)
+        (model,) = models_in([tmp_path])
+        assert (model.name, model.size) == ("hf://acme/minilm", len(WEIGHTS))
+        assert (oid_of(WEIGHTS) in model.files) == (layout == "no symlinks")
+    upstream.is_down = True
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "head", cluster_secret=secret) as head:
+            more = {"cluster_secret": secret, "trackers": (url(head),)}
+            async with (
+                hub_node(tmp_path, upstream.url, **more),
+                hub_node(tmp_path / "bob", upstream.url, **more) as bob,
+            ):
+                await until(
+                    lambda: bool(head.announcer.peers_of(cached_id("models--acme--minilm"), bob.key.public))
+                )
+                assert {
+                    path: (await get(bob, f"/acme/minilm/resolve/main/{path}")).body for path in files
+                } == files
+
+    asyncio.run(run())
