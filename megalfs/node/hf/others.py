@@ -175,6 +175,8 @@ class Others:
             prefers_nodes: other nodes get a short try before the Hub.
         """
         repo, commit, file = wanted.repo, wanted.commit, wanted.file
+        if file.has_content(b""):
+            return b""  # clients do not request an empty file, so nodes often lack it
 
         def from_nodes(within_s: float | None) -> bytes | None:
             return self._fetch(

@@ -312,3 +312,28 @@ def test_every_cached_repository_is_found_through_a_tracker(
                 } == files
 
     asyncio.run(run())
+
+
+def test_a_small_file_that_no_node_has_is_not_promised(
+    tmp_path: Path, upstream: StandInHub, secret: str
+) -> None:
+    """The neighbour has the whole list, but only some files. transformers loads without an optional file."""
+    repository, repo = (
+        upstream.add("acme/minilm", FILES | {"vocab.txt": b"a", "empty.txt": b""}),
+        HfRepo.parse("acme/minilm"),
+    )
+    snapshot = fill_cache(tmp_path / "hub", "acme/minilm", repository)
+    for path in ("vocab.txt", "empty.txt"):
+        (snapshot / path).resolve().unlink()
+    HfCache(tmp_path / "hub").set_files(
+        repo, repository.commit, Hub(upstream.url).files(repo, repository.commit)
+    )
+    upstream.is_down = True
+
+    async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
+        peers = (HostPort("127.0.0.1", ann.port),)
+        async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, peers=peers) as bob:
+            for path, status in (("config.json", 200), ("vocab.txt", 523), ("empty.txt", 200)):
+                assert (await get(bob, f"/acme/minilm/resolve/main/{path}", method="HEAD")).status == status
+
+    play(tmp_path, upstream.url, secret, scene)
