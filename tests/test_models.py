@@ -6,6 +6,7 @@ import asyncio
 import io
 import pickle
 import re
+import shutil
 import subprocess
 import sys
 import traceback
@@ -24,6 +25,7 @@ from tqdm import tqdm
 
 import megalfs
 from megalfs.net.hf import Hub
+from megalfs.net.limiter import RateLimiter
 from megalfs.store.hf_cache import HfCache
 
 WEIGHTS = model_bytes(3 * MIB)
@@ -273,3 +275,43 @@ def test_a_refused_name_is_reported_and_the_rest_arrives(hub: StandInHub, tmp_pa
     with pytest.raises(megalfs.PartialError, match=r"\.git/config"):
         megalfs.snapshot_download("acme/odd", local_dir="odd")
     assert (tmp_path / "odd/a\u200cb.txt").read_bytes() == b"1"
+
+
+def test_an_interrupted_pull_leaves_a_snapshot_for_hf_cache_rm(hub: StandInHub, tmp_path: Path) -> None:
+    def stop(now: megalfs.Snapshot) -> None:
+        if now.bytes_total:
+            raise InterruptedError
+
+    hub.limiter = RateLimiter(MIB)
+    with pytest.raises(InterruptedError):
+        megalfs.snapshot_download("acme/minilm", on_progress=stop)
+    commit = hub.repositories["models/acme/minilm"].commit
+    assert (tmp_path / "hf/hub/models--acme--minilm/snapshots" / commit).is_dir()
+    assert (tmp_path / "hf/hub/models--acme--minilm/trees" / f"{commit}.json").is_file()
+
+
+def test_a_local_dir_of_a_client_is_pulled_offline(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`hf download --local-dir` stores the ref in the cache, and the list in the directory."""
+    folder = Path(megalfs.snapshot_download("acme/minilm")).parents[1]
+    megalfs.snapshot_download("acme/minilm", local_dir="model")
+    (tmp_path / "model/.cache/huggingface").mkdir(parents=True)
+    (folder / "trees").rename(tmp_path / "model/.cache/huggingface/trees")
+    for name in ("blobs", "snapshots"):
+        shutil.rmtree(folder / name)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    assert len(megalfs.pull("hf://acme/minilm", "model").files) == len(FILES)
+    (tmp_path / "model/config.json").unlink()
+    with pytest.raises(megalfs.NotFoundError, match=r"config\.json"):
+        megalfs.snapshot_download("acme/minilm", local_dir="model")
+
+
+def test_an_endpoint_without_a_node_is_named_in_the_hint(
+    hub: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    hub.is_down = True
+    with pytest.raises(megalfs.TemporaryError) as raised:
+        megalfs.pull("hf://acme/minilm")
+    assert "unset HF_ENDPOINT" in (raised.value.hint or "")

@@ -122,6 +122,12 @@ class HfCache(Struct, frozen=True):
             drop_link(blob)
         return blob
 
+    def begin_blob(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
+        """As `make_blob`, for a download that may be interrupted. `hf cache rm` needs a snapshot to remove it."""
+        with suppress(MegalfsError):
+            self._make(repo, f"snapshots/{commit}")
+        return self.make_blob(repo, file)
+
     def make_shown(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
         """The path for writing a file into a snapshot, in place of a stray one.
 

@@ -346,7 +346,7 @@ class HubFiles:
     async def _request(self, wanted: WantedFile, oid: Oid) -> PullRequest:
         node, settings, file = self._node, self._node.settings, wanted.file
         await asyncio.to_thread(node.restrict if wanted.commit.is_restricted else node.open_up, oid)
-        target = await asyncio.to_thread(self._cache.make_blob, wanted.repo, file)
+        target = await asyncio.to_thread(self._cache.begin_blob, wanted.repo, wanted.commit.id, file)
         if await asyncio.to_thread(is_foreign, node.store, target):
             raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable")
         await asyncio.to_thread(note_writing, node.store.root, target)

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+NO_NODE = "HF_ENDPOINT names this machine: if no node runs there, start one or unset HF_ENDPOINT"
 READ_AT_ONCE = 8  # small files: a model has some dozen, and each costs a round trip or two
 
 
@@ -69,6 +70,7 @@ class HfPull:
             answers = HubAnswers(self._others.directory, self._others.answer)
             known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=self._cached)
             self._access = replace(options.hf, hub=known)
+        self._access = replace(self._access, directory=directory)
         self._target = target
         self._directory = directory
         self._listing: HfListing | None = None
@@ -95,7 +97,9 @@ class HfPull:
         try:
             self._listing = listing = self._access.files(self._target)
         except TemporaryError as error:
-            if self._node.cluster.is_alone:
+            if not self._is_upstream and self._is_on_this_machine() and not self._is_own_node():
+                error.hint = error.hint or NO_NODE
+            elif self._node.cluster.is_alone:
                 error.hint = error.hint or ALONE
             raise
         self._target, commit = listing.target, listing.commit
@@ -112,6 +116,9 @@ class HfPull:
         self._jobs = list(
             zip(files, each_in_daemon_thread(self._job_or_fault, files, at_once=READ_AT_ONCE), strict=True)
         )
+        if self._directory is None:  # by the list, clients see that an interrupted pull has left files out
+            with suppress(MegalfsError):  # a read-only cache works without it
+                self._access.cache.set_files(self._target.repo, commit.id, listing.all_files)
         if not commit.is_restricted and self._may_give_out:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
@@ -124,7 +131,7 @@ class HfPull:
         return jobs + made
 
     def finish(self) -> None:
-        """Links the pulled files into the snapshot, and writes the ref and the list."""
+        """Links the pulled files into the snapshot, and writes the ref."""
         assert self._listing is not None
         if self._directory is not None:
             return
@@ -141,8 +148,6 @@ class HfPull:
                 cache.set_ref(repo, self._target.revision, commit.id)
         except MegalfsError as error:  # the files are there all the same
             log.warning("%s: programs that are offline may not find %s", error, repo.path)
-        with suppress(MegalfsError):  # a read-only cache works without the list
-            cache.set_files(repo, commit.id, self._listing.all_files)
 
     def _drop_stray_link(self, file: HfFile, job: Job) -> None:
         """Removes the user's symlink from the snapshot, unless it leads to the right bytes."""
@@ -154,9 +159,12 @@ class HfPull:
 
     def _is_own_node(self) -> bool:
         """Whether `HF_ENDPOINT` names this root's node, which is a proxy for `hub_upstream`."""
-        url, running = urlsplit(self._access.hub.url), self._node.store.root.read_node()
-        is_here = url.hostname == "localhost" or is_loopback(url.hostname or "")
-        return is_here and running is not None and url.port == running.http_port
+        port, running = urlsplit(self._access.hub.url).port, self._node.store.root.read_node()
+        return self._is_on_this_machine() and running is not None and port == running.http_port
+
+    def _is_on_this_machine(self) -> bool:
+        host = urlsplit(self._access.hub.url).hostname or ""
+        return host == "localhost" or is_loopback(host)
 
     def _is_newest(self, commit: Commit) -> bool:
         """Whether to write the ref. While the Hub is away, an existing ref may be newer."""
@@ -272,7 +280,7 @@ class HfPull:
                 found = stray if _size_of(stray) == file.size else None
                 target = shown if theirs is not None else self._stray_target(file, found)
             elif found is None or not cache.is_in_place(found, repo, commit, file):
-                target = cache.make_blob(repo, file)
+                target = cache.begin_blob(repo, commit, file)
             elif file.oid is not None:
                 target = cache.blob(repo, file)
             else:

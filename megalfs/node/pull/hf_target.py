@@ -11,17 +11,18 @@ import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatch
+from pathlib import Path
 from typing import Self
 from urllib.parse import unquote
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import Commit, HfFile, HfRepo, is_provisional
+from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo, is_provisional
 from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError, UsageError
 from megalfs.net import reach
 from megalfs.net.hf import Hub, HubLimitError, HubRefusalError
-from megalfs.store.hf_cache import HfCache, hf_token, is_offline
+from megalfs.store.hf_cache import HfCache, hf_token, is_offline, local_files
 
 log = logging.getLogger(__name__)
 
@@ -83,6 +84,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     Attributes:
         include, exclude: patterns of paths, as `hf download` reads them.
         is_offline: only this disk is asked.
+        directory: the destination, if it is not the cache. A client may have stored a list there.
         may_choose_none: it is no error if the patterns select no file.
         on_listing: called with each resolved target, in the thread that resolves it.
     """
@@ -92,6 +94,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
     is_offline: bool = False
+    directory: Path | None = None
     may_choose_none: bool = False
     on_listing: Callable[[HfListing], None] = lambda _: None
 
@@ -183,11 +186,22 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         except (NotFoundError, TemporaryError, HubLimitError) as error:
             if isinstance(error, HubRefusalError) and not isinstance(error, HubLimitError):
                 raise
-            if (known := self.cache.listing(repo, target.revision)) is None:
+            if (known := self._stored(repo, target.revision)) is None:
                 raise
             if not self.is_offline:
                 log.warning("%s; using the cache", error)
             return Commit(known.id, is_restricted=True, is_current=False), known.files
+
+    def _stored(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """A revision as this disk lists it. `hf download --local-dir` leaves only the ref in the cache."""
+        commit = self.cache.commit(repo, revision)
+        if (
+            self.directory is not None
+            and commit is not None
+            and (files := local_files(self.directory, commit))
+        ):
+            return CachedCommit(commit, files)
+        return self.cache.listing(repo, revision)
 
 
 def _fits(path: str, patterns: Iterable[str]) -> bool:
