@@ -51,8 +51,8 @@ class Tensors:
         self._lock = threading.Lock()
 
     def keys(self) -> list[str]:
-        """The names of all tensors, over all files."""
-        return list(self._found)
+        """The names of all tensors, over all files, sorted."""
+        return sorted(self._found)
 
     def offset_keys(self) -> list[str]:
         """As `keys`, in the order of the files."""
@@ -70,6 +70,14 @@ class Tensors:
             MegalfsError: no source delivers it.
         """
         return self._read(name, self._tensor(name))
+
+    def get_tensors(self) -> dict[str, Any]:
+        """All tensors by name.
+
+        Raises:
+            MegalfsError: no source delivers one of them.
+        """
+        return {name: self.get_tensor(name) for name in self._found}
 
     def get_slice(self, name: str) -> TensorSlice:
         """A lazy tensor that fetches only the requested rows.

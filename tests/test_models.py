@@ -151,6 +151,22 @@ def test_the_examples_of_the_page_work(hub: StandInHub, tmp_path: Path) -> None:
     assert ([path.name for path in Path(place).iterdir()], shape) == (["config.json"], "(500, 500)")
 
 
+def test_a_remote_file_lists_its_tensors_as_safetensors_does(hub: StandInHub, tmp_path: Path) -> None:
+    arrays = {
+        "b": np.arange(3, dtype=np.float64),
+        "a": np.arange(2, dtype=np.int8),
+        "c": np.ones(1, np.float32),
+    }
+    safetensors.numpy.save_file(arrays, tmp_path / "m.safetensors")
+    hub.add("acme/mixed", {"model.safetensors": (tmp_path / "m.safetensors").read_bytes()})
+    with (
+        megalfs.safe_open("hf://acme/mixed") as ours,
+        safetensors.safe_open(tmp_path / "m.safetensors", "np") as theirs,
+    ):
+        assert ours.keys() == theirs.keys() != theirs.offset_keys() == ours.offset_keys()
+        np.testing.assert_equal(ours.get_tensors(), arrays)
+
+
 def test_only_requested_tensors_are_fetched(hub: StandInHub, tmp_path: Path) -> None:
     arrays = {f"h.{number}.w": np.full((500, 500), number, np.float32) for number in range(8)}
     files = {"a.safetensors": dict(list(arrays.items())[:5]), "b.safetensors": dict(list(arrays.items())[5:])}
