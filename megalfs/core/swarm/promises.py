@@ -3,6 +3,9 @@
 A node that is nearer to the peer than to the source waits for the peer. A promise lasts `promise_s`. Promises are
 ignored from a peer that broke too many. A node never waits for a piece that it has promised itself: two nodes whose
 requests were recalled would wait for each other.
+
+A peer does not announce pieces to a node that holds them. So a promise of pieces that this node holds is moot: it is
+neither kept nor broken.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections import OrderedDict
 
 import numpy as np
 
-from megalfs.core.bitfield import Bits, Run
+from megalfs.core.bitfield import Bitfield, Bits, Run
 from megalfs.core.swarm.availability import Counts
 from megalfs.core.swarm.peer import Peer, Promise
 from megalfs.core.topology import Tier
@@ -23,8 +26,9 @@ BROKEN_PROMISES_MAX = 16  # after that, the peer's promises are ignored
 class Promises:
     """The open promises of all peers, oldest first, and how many cover each piece, by the peer's tier."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, have: Bitfield) -> None:
         self._size = size
+        self._have = have
         self._open: OrderedDict[Promise, None] = OrderedDict()
         self._counts: dict[Tier, Counts] = {}
         self._own: Bits | None = None
@@ -36,6 +40,9 @@ class Promises:
 
     def add(self, peer: Peer, run: Run, *, until: float) -> None:
         """Records a promise. `until` must not decrease from call to call."""
+        if len(peer.promises) >= PROMISES_MAX:
+            for moot in [each for each in peer.promises if self._is_moot(each)]:
+                self._close(moot)
         if peer.broken_promises >= BROKEN_PROMISES_MAX or len(peer.promises) >= PROMISES_MAX:
             return
         promise = Promise(peer, until, [run])
@@ -66,7 +73,8 @@ class Promises:
         """Counts overdue promises against their peers."""
         while self._open and (promise := next(iter(self._open))).until <= now:
             self._close(promise)
-            promise.peer.broken_promises += 1
+            if not self._is_moot(promise):
+                promise.peer.broken_promises += 1
 
     def forget(self, peer: Peer) -> None:
         """Drops the promises of a peer that left."""
@@ -84,6 +92,9 @@ class Promises:
         for row in rows[1:]:
             promised |= row > 0
         return promised if self._own is None else promised & ~self._own[low:high]
+
+    def _is_moot(self, promise: Promise) -> bool:
+        return all(self._have.has_all(part.first, part.count) for part in promise.left)
 
     def _close(self, promise: Promise) -> None:
         del self._open[promise]

@@ -78,7 +78,7 @@ class Swarm:
             manifest,
             pieces,
             Availability(pieces.count),
-            Promises(pieces.count),
+            Promises(pieces.count, pieces.have),
             Gateways(
                 manifest, instance, pieces, block_bytes_max=params.run_bytes_max, delay_s=params.gateway_s
             ),

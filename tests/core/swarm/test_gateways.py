@@ -10,6 +10,7 @@ from sim.solo import MANIFEST, Solo
 from megalfs.core.bitfield import Run
 from megalfs.core.messages import Expecting, HaveRuns
 from megalfs.core.swarm.effects import Fetch, PeerId
+from megalfs.core.swarm.promises import BROKEN_PROMISES_MAX, PROMISES_MAX
 from megalfs.core.topology import Tier
 
 RATE = 100 * MBIT
@@ -110,6 +111,25 @@ def test_promises_are_ignored_from_a_peer_that_broke_many() -> None:
     solo.hear(PeerId(99), HaveRuns(MANIFEST, (Run(PIECES - 1, 1),)))
     solo.wait(GATEWAY_S * 1.001)
     assert asked(solo, of=99) == {PIECES - 1}
+
+
+@pytest.mark.parametrize(
+    ("count", "wait_s"),
+    [pytest.param(BROKEN_PROMISES_MAX, 20.0, id="expired"), pytest.param(PROMISES_MAX, 0.0, id="open")],
+)
+def test_promises_of_pieces_that_came_from_elsewhere_do_not_count(count: int, wait_s: float) -> None:
+    """The member does not announce such pieces, because we hold them."""
+    solo = Solo(" " * (count + 1), **{**ONE, "gateway_s": GATEWAY_S})
+    mate, far = solo.join(1, " " * (count + 1), tier=Tier.RACK), solo.join(99, " " * (count + 1))
+    for piece in range(count):
+        solo.hear(mate, Expecting(MANIFEST, (Run(piece, 1),)))
+    solo.hear(far, HaveRuns(MANIFEST, (Run(0, count),)))
+    solo.swarm.verified(None, 0, count, now=solo.now)
+    solo.wait(wait_s)
+    solo.hear(mate, Expecting(MANIFEST, (Run(count, 1),)))
+    solo.hear(far, HaveRuns(MANIFEST, (Run(count, 1),)))
+    solo.wait(50 * GATEWAY_S)
+    assert not asked(solo)
 
 
 @pytest.mark.parametrize("seed", [1, 2] if IS_LONG else [1])
