@@ -41,6 +41,7 @@ class PullView(Struct, frozen=True, kw_only=True):
         age_s: time since the pull started.
         idle_s: time since the last piece arrived, or since the start.
         offered_s: time since `ranked` got its first entry.
+        away_s: time since a peer that had made an offer last failed to confirm it.
         ranked: the manifests that peers offer, best first, without refuted and starved ones.
         compared: the manifests that were compared with each other.
         local: a manifest from this root, a caller or an origin.
@@ -57,6 +58,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     age_s: float = 0.0
     idle_s: float = 0.0
     offered_s: float = 0.0
+    away_s: float = math.inf
     answers: Mapping[HostPort, PeerAnswer] = field(default_factory=dict)
     ranked: Sequence[Candidate] = ()
     compared: Set[ManifestId] = frozenset()
@@ -203,7 +205,7 @@ def watch(view: PullView, attempt: AttemptView) -> Stay | GiveUp:
     1. The blob is growing, and no node reads the origin any more.
     2. Another manifest is on offer, and this one has no source or has been idle for `switch_s`.
     3. No source is left, and the wait for one is over.
-    4. Sources are connected or being dialled, but stay silent.
+    4. Sources are connected or being dialled, but stay silent. A peer that is away still gets its whole wait.
     """
     is_idle = view.idle_s > IDLE_S
     if attempt.is_reading_disk or attempt.is_complete:
@@ -211,7 +213,7 @@ def watch(view: PullView, attempt: AttemptView) -> Stay | GiveUp:
     has_sources = bool(attempt.sessions or attempt.origins)
     is_deserted = is_idle and not has_sources and not attempt.is_dialling
     has_other = any(each.manifest_id != attempt.candidate.manifest_id for each in view.ranked)
-    patience_s = 0.0 if has_sources else _patience_s(view, attempt)
+    patience_s = _patience_s(view, attempt)
     if (
         (attempt.is_growing and view.has_origins and _is_origin_lost(view, attempt))
         or (has_other and (is_deserted or view.idle_s > view.switch_s))
@@ -219,7 +221,7 @@ def watch(view: PullView, attempt: AttemptView) -> Stay | GiveUp:
         or view.idle_s > max(STALL_SWITCHES_MAX * view.switch_s, patience_s)
     ):
         return GiveUp()
-    return Stay(asks_exchanged=is_idle, asks_again=is_deserted)
+    return Stay(asks_exchanged=is_idle, asks_again=is_deserted or view.idle_s > view.switch_s)
 
 
 def _is_origin_lost(view: PullView, attempt: AttemptView) -> bool:
@@ -233,6 +235,10 @@ def _is_origin_lost(view: PullView, attempt: AttemptView) -> bool:
 
 def _patience_s(view: PullView, attempt: AttemptView) -> float:
     """The wait for a source. It is longest for a peer that has sent pieces and may return."""
+    if attempt.sessions or attempt.origins:
+        # The connected peers may be leechers that wait for the same seeder, or that seeder has just returned.
+        is_awaited = view.away_s < view.idle_s and not view.has_origins
+        return view.wait_lost_s if is_awaited else 0.0
     if attempt.senders - set(map(str, _hopeless(view, attempt.usable))):
         return max(IDLE_S, view.wait_lost_s)
     return max(IDLE_S, view.wait_peers_s) if _may_find_peer(view, attempt.usable) else IDLE_S

@@ -22,6 +22,8 @@ from megalfs.core.topology import Tier
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
+    NotFoundError,
+    TemporaryError,
 )
 from megalfs.net.tasks import wait_at_most
 from megalfs.node.pull.attempt import Attempt, Outcome
@@ -161,6 +163,7 @@ class Pull:
             age_s=now - sources.started_at,
             idle_s=now - self._progress_at if self._attempt is None else self._attempt.idle_s,
             offered_s=0.0 if offered_at is None else now - offered_at,
+            away_s=now - sources.offers.away_at(),
             answers=sources.offers.answers(),
             ranked=ranked,
             compared=manifests.compared,
@@ -208,10 +211,10 @@ class Pull:
             manifests.rounds.failed(manifest, self._tally)
         elif outcome is Outcome.REFUTED:
             await manifests.refute(manifest.id)
-            manifests.starved.clear()  # the pull may have abandoned them for the false manifest
+            manifests.revive_all()  # the pull may have abandoned them for the false manifest
         elif outcome is Outcome.STARVED:
             log.info("manifest %s: no source has the missing pieces", manifest.id)
-            manifests.starved.add(manifest.id)
+            manifests.starve(manifest.id, bytes_verified=self._latest.bytes_verified)
         return outcome is Outcome.PROVEN
 
     async def _attempt_manifest(self, candidate: Candidate, manifest: Manifest) -> Outcome:
@@ -290,7 +293,7 @@ class Pull:
         return step is not None
 
     async def _stream(self) -> bool:
-        """The last resort. Returns False if it failed and a peer has made a new offer meanwhile."""
+        """The last resort. Returns False if it failed or was stopped, and a peer has made a new offer meanwhile."""
         manifest = self._file.fullest() or self._manifests.rounds.current()
         try:
             if manifest is None or not await self._stream_missing(manifest):
@@ -342,16 +345,39 @@ class Pull:
             patient_until=self._sources.started_at + self.request.wait_peers_s,
         )
         try:
-            await plain.run(sources)
+            await (
+                self._run_until_revived(plain, sources) if self._manifests.has_starved else plain.run(sources)
+            )
         finally:
             self._latest = self.snapshot()
             plain.stop.set()
             self._plain = None
         return plain
 
+    async def _run_until_revived(self, plain: PlainPull, sources: Sequence[PlainSource]) -> None:
+        """Runs a stream, and stops it if the swarm can resume. A stream without a manifest would lose its bytes.
+
+        Raises:
+            TemporaryError: a seeder of a starved manifest has appeared.
+        """
+        work = asyncio.create_task(plain.run(sources))
+        work.add_done_callback(lambda _: self._wake.set())
+        try:
+            while not work.done():
+                if self._manifests.has_revived() and not (plain.partial.manifest is None and plain.verified):
+                    raise TemporaryError("a seeder is back")
+                self._sources.offers.ask_again()
+                await self._sleep(TICK_S)
+            work.result()
+        finally:
+            work.cancel()
+            await asyncio.gather(work, return_exceptions=True)
+
     def _failure(self, error: MegalfsError | None = None) -> MegalfsError:
         """The error for the user: a source's error, or else the reason why no source is left."""
         saw_wrong = bool(self._tally.rejected or self._manifests.refuted)
+        if isinstance(error, NotFoundError) and self._sources.offers.lost():
+            error = None  # the blob exists at a peer that may return
         error = error or no_source(self._node, self.request, self._sources, saw_wrong=saw_wrong)
         return explained(error, self.request.name, self._tally, saw_wrong=saw_wrong)
 

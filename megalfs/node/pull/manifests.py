@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
 from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
 from megalfs.core.pull.ranking import Candidate, rank
@@ -33,6 +35,17 @@ log = logging.getLogger(__name__)
 
 # On a saturated link the manifest may time out once. Without it, the file would come from a single peer.
 MANIFEST_TRIES = 2
+# A manifest that starves this often in a row without progress stays given up. So a seeder cannot hold a pull for ever
+# by leaving and returning.
+STARVATIONS_MAX = 3
+
+
+class _Starvation(Struct, frozen=True):
+    """The last time that a manifest lacked sources."""
+
+    arrivals: int  # of its seeders until then
+    bytes_verified: int
+    count: int  # in a row without progress
 
 
 def candidate_of(manifest: Manifest) -> Candidate:
@@ -45,7 +58,6 @@ class Manifests:
 
     Attributes:
         refuted: false manifests.
-        starved: manifests whose missing pieces no source has.
         handed: signatures that callers sent with their manifests.
         notes: lines for the pull's summary.
     """
@@ -55,12 +67,44 @@ class Manifests:
         self._request = request
         self._sources = sources
         self._unanswered: Counter[ManifestId] = Counter()
+        self._starvations: dict[ManifestId, _Starvation] = {}
         self.rounds = Rounds(node, request, sources)
         self.refuted: set[ManifestId] = set()
-        self.starved: set[ManifestId] = set()
         self.compared: set[ManifestId] = set()
         self.handed: set[ManifestSignature] = set()
         self.notes: list[str] = []
+
+    @property
+    def starved(self) -> set[ManifestId]:
+        """The manifests whose missing pieces no source has. A seeder that appears or returns revives its manifest."""
+        arrivals = self._sources.offers.arrivals
+        return {
+            manifest_id
+            for manifest_id, last in self._starvations.items()
+            if last.arrivals == arrivals[manifest_id] or last.count >= STARVATIONS_MAX
+        }
+
+    @property
+    def has_starved(self) -> bool:
+        """Whether a manifest has lacked sources, even if it is revived now."""
+        return bool(self._starvations)
+
+    def starve(self, manifest_id: ManifestId, *, bytes_verified: int = 0) -> None:
+        """Gives a manifest up for lack of sources."""
+        last = self._starvations.get(manifest_id, _Starvation(0, 0, 0))
+        self._starvations[manifest_id] = _Starvation(
+            arrivals=self._sources.offers.arrivals[manifest_id],
+            bytes_verified=max(bytes_verified, last.bytes_verified),
+            count=1 if bytes_verified > last.bytes_verified else last.count + 1,
+        )
+
+    def revive_all(self) -> None:
+        """Makes the starved manifests candidates again."""
+        self._starvations.clear()
+
+    def has_revived(self) -> bool:
+        """Whether a manifest that once starved is a candidate again."""
+        return any(each.manifest_id in self._starvations for each in self.ranked())
 
     def ranked(self) -> list[Candidate]:
         """The offered manifests that have not failed, best first."""
@@ -107,7 +151,9 @@ class Manifests:
             log.info("manifest %s: %s", manifest_id, error)
             self._unanswered[manifest_id] += 1
             if self._unanswered[manifest_id] >= MANIFEST_TRIES:
-                self.starved.add(manifest_id)
+                del self._unanswered[manifest_id]
+                self.starve(manifest_id)
+                await self._sources.offers.confirm()  # the plan waits for a peer that is away
         except MegalfsError as error:
             log.warning("manifest %s: %s", manifest_id, error)
             self.refuted.add(manifest_id)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
@@ -46,6 +48,7 @@ HEDGE_S = 2.0
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 10.0
 NOT_YET_S_MAX = 5.0
+CONFIRM_S = 1.0  # a refused connection is noticed within this time
 
 
 class NotYetError(TemporaryError):
@@ -63,6 +66,12 @@ class _AskedPeer(Struct):
     offers: list[Offer] = field(default_factory=list)
     error: MegalfsError | None = None
     retry_s: float = RETRY_S_MIN
+    away_at: float = -math.inf  # the time of its latest answer that was not an offer
+
+    def seeds(self) -> set[ManifestId]:
+        """The manifests under which the peer offers the whole blob now."""
+        offers = self.offers if self.answer is PeerAnswer.OFFERS else []
+        return {offer.manifest_id for offer in offers if offer.is_complete}
 
 
 def not_listed(root: Root, node_name: str) -> NotAuthorisedError:
@@ -80,7 +89,11 @@ def node_url(peer: HostPort, path: str) -> str:
 
 
 class Offers:
-    """The peers of one blob and their offers. `changed` is called on the loop whenever an answer arrives."""
+    """The peers of one blob and their offers. `changed` is called on the loop whenever an answer arrives.
+
+    Attributes:
+        arrivals: for each manifest, how often a seeder has appeared or returned.
+    """
 
     def __init__(
         self,
@@ -95,6 +108,7 @@ class Offers:
             restricted: called with a peer and its access list for the blob, before that peer sends any bytes.
         """
         self.oid = oid
+        self.arrivals: Counter[ManifestId] = Counter()
         self._restricted = restricted
         self._calls = calls
         self._changed = changed
@@ -127,23 +141,42 @@ class Offers:
             for signature in offer.signatures
         }
 
+    def lost(self) -> list[HostPort]:
+        """The peers that have made an offer, and cannot be reached now."""
+        peers = self._peers.values()
+        return [peer.address for peer in peers if peer.offers and peer.answer is PeerAnswer.UNREACHABLE]
+
+    def away_at(self) -> float:
+        """The last time at which a peer failed to confirm an offer that it has not withdrawn."""
+        return max((peer.away_at for peer in self._peers.values() if peer.offers), default=-math.inf)
+
     def last_error(self) -> MegalfsError | None:
-        """Why the last unreachable peer was not reached."""
-        errors = [peer.error for peer in self._peers.values() if peer.error is not None]
+        """Why the last unreachable peer was not reached. Peers that had made an offer come first."""
+        peers = [self._peers[address] for address in self.lost()] or self._peers.values()
+        errors = [peer.error for peer in peers if peer.error is not None]
         return errors[-1] if errors else None
 
     def ask_again(self) -> None:
         """Asks peers to confirm their offers, since they may have left or lost the blob."""
-        for peer in self._peers.values():
-            if peer.answer is PeerAnswer.OFFERS and not peer.is_asked and not self._is_closed:
-                self._start(peer, delay_s=peer.retry_s)
+        for peer in self._unconfirmed():
+            self._start(peer, delay_s=peer.retry_s)
 
-    def _start(self, peer: _AskedPeer, *, delay_s: float) -> None:
+    async def confirm(self) -> None:
+        """Like `ask_again`, but asks at once and waits briefly for the answers."""
+        if asked := [self._start(peer, delay_s=0.0) for peer in self._unconfirmed()]:
+            await asyncio.wait(asked, timeout=CONFIRM_S)
+
+    def _unconfirmed(self) -> list[_AskedPeer]:
+        peers = [] if self._is_closed else self._peers.values()
+        return [peer for peer in peers if peer.answer is PeerAnswer.OFFERS and not peer.is_asked]
+
+    def _start(self, peer: _AskedPeer, *, delay_s: float) -> asyncio.Task[None]:
         peer.is_asked = True
-        self._tasks.start(self._ask(peer, delay_s=delay_s))
+        return self._tasks.start(self._ask(peer, delay_s=delay_s))
 
     async def _ask(self, peer: _AskedPeer, *, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
+        seeded = peer.seeds()
         async with self._slots:
             try:
                 key, held = await _ask_held(self._calls, peer.address, self.oid)
@@ -159,10 +192,12 @@ class Offers:
                 log.info("peer %s: %s", peer.address, error)
                 peer.answer, peer.error = PeerAnswer.UNREACHABLE, error
         peer.is_asked = False
+        self.arrivals.update(peer.seeds() - seeded)
         if self._is_closed:
             return
         self._changed()
         if peer.answer is not PeerAnswer.OFFERS:
+            peer.away_at = asyncio.get_running_loop().time()
             # Peers come up, and learn of blobs, while a pull waits for them.
             self._start(peer, delay_s=peer.retry_s)
         peer.retry_s = min(2 * peer.retry_s, RETRY_S_MAX)

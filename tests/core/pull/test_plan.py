@@ -119,6 +119,21 @@ def test_the_last_source_vanishes(answer, facts, after_s):
     assert first_action(known, AttemptView(candidate=TRUE, **facts)) == (after_s + TICK_S, GiveUp())
 
 
+@pytest.mark.parametrize(
+    ("facts", "after_s"),
+    [
+        pytest.param({"away_s": 5}, 90, id="the seeder is away"),
+        pytest.param({"away_s": 65}, 60, id="it was away before the last piece"),
+        pytest.param({"away_s": 5, "has_origins": True}, 60, id="an origin may stream"),
+    ],
+)
+def test_connected_leechers_wait_for_their_seeder(facts, after_s):
+    known = view(answers={ANN: OFFERS, BOB: UNREACHABLE}, ranked=[TRUE], **facts)
+    attempt = AttemptView(candidate=TRUE, sessions=1, usable={ANN, BOB})
+    assert first_action(known, attempt) == (after_s + TICK_S, GiveUp())
+    assert watch(replace(known, idle_s=31), attempt) == Stay(asks_exchanged=True, asks_again=True)
+
+
 def test_an_idle_attempt_looks_for_sources():
     known, attempt = view(answers={BOB: OFFERS}, idle_s=2), AttemptView(candidate=TRUE, usable={BOB})
     assert watch(replace(known, idle_s=0), attempt) == Stay()

@@ -10,19 +10,22 @@ from typing import Any
 
 import pytest
 from adversaries import MIB, model_bytes, oid_of
-from nodes import place, publish, running
+from nodes import place, publish, running, until
 
 from megalfs.core.pull import plan
 from megalfs.core.pull.ranking import PeerAnswer
 from megalfs.core.sources import Sources
-from megalfs.errors import TemporaryError
+from megalfs.errors import NotFoundError, TemporaryError
 from megalfs.node.node import PeerNode
 from megalfs.node.pull import offers
-from megalfs.node.pull.attempt import DIAL_FAILURES_MAX
+from megalfs.node.pull.attempt import DIAL_FAILURES_MAX, Attempt, Outcome
 from megalfs.node.pull.blob import Pull
+from megalfs.node.pull.manifests import STARVATIONS_MAX
 from megalfs.node.pull.request import PullRequest
+from megalfs.node.pull.stream import PlainPull
 
 CONTENT = model_bytes(MIB)
+STREAM = Pull._stream
 
 
 @pytest.fixture(autouse=True)
@@ -116,4 +119,107 @@ def test_a_peer_that_refuses_every_dial_is_given_up(tmp_path: Path, monkeypatch:
             await pull.run()
 
     with pytest.raises(TemporaryError, match="the swarm was given up"):
+        asyncio.run(run())
+
+
+class Absence:
+    """While `is_away` is set, the seeder answers no question and no dial."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, leecher: PeerNode) -> None:
+        self.is_away = False
+        for owner, name in ((offers, "_ask_held"), (offers, "fetch_manifest"), (leecher.hub, "connect")):
+            monkeypatch.setattr(owner, name, self._unless_away(getattr(owner, name)))
+
+    def _unless_away(self, call: Any) -> Any:
+        async def maybe(*arguments: Any, **more: Any) -> Any:
+            if self.is_away:
+                raise TemporaryError("refused")
+            return await call(*arguments, **more)
+
+        return maybe
+
+    async def end_once_noticed(self, pull: Pull) -> None:
+        await until(lambda: PeerAnswer.UNREACHABLE in pull._view().answers.values(), within_s=20)
+        self.is_away = False
+
+
+def test_a_seeder_that_left_before_it_sent_the_manifest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run() -> Path:
+        async with scene(tmp_path) as (_, leecher, pull), asyncio.TaskGroup() as group:
+            absence, step = Absence(monkeypatch, leecher), plan.next_step
+
+            def leave_after_the_offer(view: plan.PullView) -> Any:
+                if view.ranked:
+                    absence.is_away = True
+                    monkeypatch.setattr(plan, "next_step", step)
+                return step(view)
+
+            monkeypatch.setattr(plan, "next_step", leave_after_the_offer)
+            group.create_task(absence.end_once_noticed(pull))
+            return await pull.run()
+
+    assert asyncio.run(run()).read_bytes() == CONTENT
+
+
+def starve_attempts(monkeypatch: pytest.MonkeyPatch, count: int) -> list[Outcome]:
+    """The first attempts starve at once. Returns a list that will hold the outcomes."""
+    outcomes: list[Outcome] = []
+    drive = Pull._drive
+
+    async def starve_or_drive(pull: Pull, attempt: Attempt) -> Outcome:
+        outcomes.append(Outcome.STARVED if len(outcomes) < count else await drive(pull, attempt))
+        return outcomes[-1]
+
+    monkeypatch.setattr(Pull, "_drive", starve_or_drive)
+    monkeypatch.setattr(Pull, "_stream", STREAM)
+    return outcomes
+
+
+@pytest.mark.parametrize("starvations", [1, STARVATIONS_MAX])
+def test_a_stream_gives_way_to_a_seeder_that_returns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, starvations: int
+) -> None:
+    """A seeder that keeps returning without sending anything is left to the stream."""
+    outcomes, stream = starve_attempts(monkeypatch, starvations), PlainPull.run
+
+    async def run() -> Path:
+        async with scene(tmp_path) as (_, leecher, pull):
+            absence = Absence(monkeypatch, leecher)
+
+            async def leave_and_return(plain: PlainPull, sources: Any) -> None:
+                absence.is_away = True
+                await absence.end_once_noticed(pull)
+                await until(lambda: len(outcomes) == STARVATIONS_MAX, within_s=20)
+                await until(lambda: PeerAnswer.OFFERS in pull._view().answers.values())
+                assert not pull._view().ranked
+                await stream(plain, sources)
+
+            monkeypatch.setattr(PlainPull, "run", leave_and_return)
+            return await pull.run()
+
+    assert asyncio.run(run()).read_bytes() == CONTENT
+    assert outcomes == [Outcome.STARVED] * starvations + [Outcome.PROVEN] * (starvations < STARVATIONS_MAX)
+
+
+def test_a_blob_is_not_reported_missing_while_its_seeder_is_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The stream asks other leechers, and they have given up too."""
+    starve_attempts(monkeypatch, 1)
+
+    async def run() -> None:
+        async with scene(tmp_path) as (_, leecher, pull):
+            absence = Absence(monkeypatch, leecher)
+
+            async def find_nothing(*_: object) -> None:
+                absence.is_away = True
+                await until(lambda: PeerAnswer.UNREACHABLE in pull._view().answers.values(), within_s=20)
+                raise NotFoundError("404")
+
+            monkeypatch.setattr(PlainPull, "run", find_nothing)
+            await pull.run()
+
+    with pytest.raises(TemporaryError, match=r"no peer for .*: refused"):
         asyncio.run(run())
