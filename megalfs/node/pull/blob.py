@@ -81,8 +81,13 @@ class Pull:
 
     def tally(self) -> Tally:
         """The byte counts so far, over all attempts."""
-        attempt = self._attempt
-        return Tally.sum([self._tally] if attempt is None else [self._tally, attempt.driver.totals])
+        if self._attempt is None:
+            return Tally.sum([self._tally])
+        latest = self._attempt.driver.totals
+        total = Tally.sum([self._tally, latest])
+        # An attempt finds the bytes of earlier attempts and streams on the disk. They are counted already.
+        total.bytes_reused -= min(latest.bytes_reused, self._latest.bytes_verified)
+        return total
 
     def snapshot(self) -> Snapshot:
         """The pull's progress."""

@@ -15,12 +15,14 @@ from nodes import place, publish, running, until
 from megalfs.core.pull import plan
 from megalfs.core.pull.ranking import PeerAnswer
 from megalfs.core.sources import Sources
+from megalfs.core.tally import Tally
 from megalfs.errors import NotFoundError, TemporaryError
 from megalfs.node.node import PeerNode
 from megalfs.node.pull import offers
 from megalfs.node.pull.attempt import DIAL_FAILURES_MAX, Attempt, Outcome
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.manifests import STARVATIONS_MAX
+from megalfs.node.pull.placing import Placement
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainPull
 
@@ -223,3 +225,20 @@ def test_a_blob_is_not_reported_missing_while_its_seeder_is_away(
 
     with pytest.raises(TemporaryError, match=r"no peer for .*: refused"):
         asyncio.run(run())
+
+
+def test_streamed_bytes_do_not_count_as_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The attempt that proves the stream finds them all in the partial."""
+    outcomes = starve_attempts(monkeypatch, 1)
+
+    async def run() -> Tally:
+        async with scene(tmp_path) as (seeder, _, pull):
+            oid = pull.request.oid
+            manifest = seeder.store.load_manifest(seeder.store.manifests(oid)[0], oid)
+            monkeypatch.setattr(Placement, "fullest", lambda _: manifest)
+            await pull.run()
+            return pull.tally()
+
+    tally = asyncio.run(run())
+    assert outcomes == [Outcome.STARVED, Outcome.PROVEN]
+    assert (tally.bytes_fetched, tally.bytes_reused) == (len(CONTENT), 0)
