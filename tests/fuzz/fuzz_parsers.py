@@ -11,6 +11,7 @@ import argparse
 import itertools
 import random
 import secrets
+import struct
 import time
 from array import array
 from collections.abc import Callable
@@ -24,7 +25,7 @@ from megalfs.core.codec import Decoder, encode
 from megalfs.core.link import Link
 from megalfs.core.manifest import Manifest
 from megalfs.core.messages import HaveRuns, Request
-from megalfs.core.names import SignedName
+from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.repos.announcements import FileBody, NodeBody, announce, parse_announcement
 from megalfs.core.repos.bundle_protocol import Chunk, Start
 from megalfs.core.repos.bundle_protocol import decode as decode_bundle
@@ -45,7 +46,7 @@ from megalfs.errors import MegalfsError
 from megalfs.formats import bencode
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.formats.layout import Plain
+from megalfs.formats.layout import Plain, Reading
 from megalfs.formats.manifest_fields import encode_manifest
 from megalfs.formats.pointer import Pointer
 from megalfs.formats.profile import DEFAULT_PROFILE
@@ -129,15 +130,37 @@ def read_announcement(data: bytes) -> None:
     except msgspec.MsgspecError:
         return
     said.peer(PRIVATE.public, bytes(16), source="10.0.0.1")
-    said.blobs()
+    list(said.listing.blobs())
+
+
+TENSOR_BYTES = 1 << 20  # the header of a small file is never read
+
+
+def headers() -> list[bytes]:
+    """A safetensors header and a GGUF header. Each describes one tensor of `TENSOR_BYTES`."""
+
+    def text(octets: bytes) -> bytes:
+        return struct.pack("<Q", len(octets)) + octets
+
+    numbers = TENSOR_BYTES // 2
+    table = b'{"w":{"dtype":"F16","shape":[%d],"data_offsets":[0,%d]}}' % (numbers, TENSOR_BYTES)
+    gguf = b"GGUF" + struct.pack("<IQQ", 3, 1, 2)
+    gguf += text(b"general.alignment") + struct.pack("<II", 4, 32)
+    gguf += text(b"tokens") + struct.pack("<IIQ", 9, 8, 2) + text(b"a") + text(b"bc")
+    gguf += text(b"w") + struct.pack("<IQIQ", 1, numbers, 1, 0)
+    return [text(table), gguf + bytes(-len(gguf) % 32)]
+
+
+def read_header(data: bytes) -> Reading:
+    """Reads the start of a file whose tensor follows."""
+    return plan_layout(data, len(data) + TENSOR_BYTES, DEFAULT_PROFILE)
 
 
 def targets() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
     """Every parser with inputs that it accepts."""
     mid = ManifestId(bytes(32))
     frames = encode(HaveRuns(mid, (Run(0, 5), Run(9, 2)))) + encode(Request(mid, 3, 4))
-    header = b'{"w":{"dtype":"BF16","shape":[2,8],"data_offsets":[0,32]}}'
-    safetensors = len(header).to_bytes(8, "little") + header + bytes(32)
+    record = NameRecord(name="llama", oid=OID, size=7, manifest=mid, kind="blob", seq=1, expires=2)
     announcement = msgspec.msgpack.encode(
         TrackerAnnouncement(host="", port=7427, labels=Labels(), whole=OID.raw, partial=OID.raw)
     )
@@ -145,17 +168,17 @@ def targets() -> dict[str, tuple[Callable[[bytes], object], list[bytes]]]:
         "codec": (lambda data: Decoder().feed(data), [frames]),
         "manifest": (Manifest.decode, [manifest()]),
         "manifest json": (Manifest.from_json, [Manifest.decode(manifest()).to_json()]),
-        "layout": (
-            lambda data: plan_layout(data, len(data), DEFAULT_PROFILE),
-            [safetensors, b"GGUF" + bytes(60)],
-        ),
+        "layout": (read_header, headers()),
         "tree": (Tree.decode, [Tree.of([TreeEntry("a/b.bin", False, OID, 7)]).encode()]),
         "link": (
             lambda data: Link.parse(data.decode("latin-1")),
-            [f"megalfs:{OID}?name=a&size=7&peer=h:1&tracker=http://t:1".encode()],
+            [
+                f"megalfs:{OID},name=a,size=7,key={PRIVATE.public},peer=h:1,origin=http://o/a".encode(),
+                f"megalfs:{OID}?name=a&size=7&peer=h:1&tracker=http://t:1".encode(),
+            ],
         ),
         "pointer": (Pointer.parse, [Pointer(OID, 12).encode()]),
-        "name": (SignedName.parse, [b'{"key":"did:key:z6Mk","record":{},"signature":""}']),
+        "name": (SignedName.parse, [SignedName.sign(PRIVATE, record).encode()]),
         "announcement": (read_announcement, [announcement]),
         **between_nodes(),
     }
@@ -188,9 +211,6 @@ def main() -> None:
     args = parser.parse_args()
     rng = random.Random(args.seed)
     found = targets()
-    for parse, inputs in found.values():
-        for data in inputs[:1]:
-            try_one(parse, data)
     deadline, count = time.monotonic() + args.seconds, 0
     while time.monotonic() < deadline:
         name = rng.choice(list(found))
