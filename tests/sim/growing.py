@@ -44,7 +44,10 @@ class Growing:
             self.world.clock.at(over_s * rng.random(), self._join, node)
 
     def _join(self, node: Node) -> None:
-        node.started_at = self.world.clock.now
+        importing = node.swarm._importing
+        assert importing is not None
+        # A real node creates its swarm now. An older one would take the importer for stalled.
+        node.started_at = importing.progress_at = self.world.clock.now
         for other in self._here:
             self.world.connect(node, other)
         self._here.append(node)

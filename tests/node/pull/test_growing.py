@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 from adversaries import MIB, Origin, Stage, oid_of, plain_origin
 from machines import Lan, lan
@@ -91,7 +92,7 @@ def check_done(pulls: list[Running], content: bytes) -> list[int]:
 
 
 def test_four_nodes_take_one_copy(stage: Stage) -> None:
-    content = random.Random(1).randbytes(SIZE)
+    content = np.random.default_rng(1).bytes(SIZE)
     with plain_origin({"/model": content}) as origin:
         check_done(begin(stage, origin, content, 4), content)
         assert origin.sent <= COPIES_MAX * len(content)
@@ -99,7 +100,7 @@ def test_four_nodes_take_one_copy(stage: Stage) -> None:
 
 def test_another_node_takes_over_when_the_origin_reader_is_killed(stage: Stage) -> None:
     """Another node continues with the bytes that no node has. The killed node recovers what it had."""
-    content = random.Random(2).randbytes(SIZE)
+    content = np.random.default_rng(2).bytes(SIZE)
     with plain_origin({"/model": content}) as origin:
         pulls = begin(stage, origin, content, 3)
 
