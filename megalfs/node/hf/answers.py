@@ -48,9 +48,11 @@ _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
 _OF_BRANCH = re.compile(r"(/api/[^?]+/revision/)(?![0-9a-f]{40}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
 _INFO = re.compile(rf"(/api/(?:{_KIND})/[\w.-]+(?:/[\w.-]+)?)(?:\?.*)?\Z")
-_LIST = re.compile(rf"/api/({_KIND})/([^?]+?)/tree/([^/?]+)([^?]*)")
+# A repository may be named like a route, such as `org/tree`. So patterns try the longest name first.
+_NAME = r"[\w.-]+(?:/[\w.-]+)?"
+_LIST = re.compile(rf"/api/({_KIND})/({_NAME})/tree/(?!revision/)([^/?]+)([^?]*)")
 _REFS = re.compile(rf"/api/({_KIND})/([\w.-]+/[\w.-]+)/refs(?:\?.*)?\Z")
-_PATHS_INFO = re.compile(rf"/api/({_KIND})/([^?]+?)/paths-info/([^/?]+)(?:\?.*)?\Z")
+_PATHS_INFO = re.compile(rf"/api/({_KIND})/({_NAME})/paths-info/([^/?]+)(?:\?.*)?\Z")
 _REVISION = re.compile(
     rf"/api/({_KIND})/([\w.-]+(?:/[\w.-]+)?)(?:/(?:revision|tree)/([^/?]+)[^?]*)?(?:\?.*)?\Z"
 )

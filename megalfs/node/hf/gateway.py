@@ -90,6 +90,7 @@ class HubGateway:
         """The Hub's routes that its clients use."""
         if not self._url:
             return []
+        file = self._for_clients(self._file)
         return [
             web.get(TOKEN_PATH, self._for_clients(self._xet_token)),
             web.get(UNIT_PATH, self._for_clients(self._xet.unit)),
@@ -98,8 +99,9 @@ class HubGateway:
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
             web.get("/api/{path:.+}", self._for_clients(self._api)),
             web.post("/api/{path:.+}", self._for_clients(self._question)),
-            web.get("/{repo:.+?}/resolve/{revision}/{path:.+}", self._for_clients(self._file)),
-        ]
+            # The longest name comes first, since a repository or its owner may be named `resolve`.
+            web.get("/{repo:(?:(?:datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:.+}", file),
+        ]  # fmt: skip
 
     async def start(self) -> None:
         """Starts announcing models."""

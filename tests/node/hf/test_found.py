@@ -337,3 +337,19 @@ def test_a_small_file_that_no_node_has_is_not_promised(
                 assert (await get(bob, f"/acme/minilm/resolve/main/{path}", method="HEAD")).status == status
 
     play(tmp_path, upstream.url, secret, scene)
+
+
+def test_a_repository_may_be_named_like_a_route(tmp_path: Path, upstream: StandInHub, secret: str) -> None:
+    """The Hub is away, so the node derives each answer from the neighbour's cache."""
+    names = ["acme/resolve", "datasets/resolve/resolve", "acme/tree", "acme/revision", "acme/refs", "gpt2"]
+    for name in names:
+        fill_cache(tmp_path / "hub", name, upstream.add(name, {"resolve/a/b": name.encode()}))
+    upstream.is_down = True
+
+    async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
+        peers = (HostPort("127.0.0.1", ann.port),)
+        async with hub_node(tmp_path / "bob", upstream.url, peers=peers, cluster_secret=secret) as bob:
+            for name in names:
+                assert (await get(bob, f"/{name}/resolve/main/resolve/a/b")).body == name.encode()
+
+    play(tmp_path, upstream.url, secret, scene)
