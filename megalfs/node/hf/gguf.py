@@ -28,7 +28,7 @@ def chosen_gguf(files: Sequence[HfFile], tag: str) -> dict[str, dict[str, object
     projectors = [file for file in named if "mmproj" in file.path.lower()]
     models = [file for file in named if file not in projectors]
     wanted = PREFERRED if tag == "latest" else (tag,)
-    found = [file for each in wanted for file in models if each.lower() in file.path.lower()]
+    found = [file for each in wanted for file in _tagged(models, each)]
     if tag == "latest":
         found += models
     if not found:
@@ -37,3 +37,10 @@ def chosen_gguf(files: Sequence[HfFile], tag: str) -> dict[str, dict[str, object
     return {
         name: {"rfilename": file.path, "size": file.size} for name, each in chosen.items() for file in each
     }
+
+
+def _tagged(files: Sequence[HfFile], tag: str) -> list[HfFile]:
+    """The files with a tag in their path. The exact tag comes first, since `F16` is also a part of `BF16`."""
+    exact = re.compile(rf"(?<![a-z0-9]){re.escape(tag.lower())}(?!\w)")
+    found = [file for file in files if tag.lower() in file.path.lower()]
+    return sorted(found, key=lambda file: exact.search(file.path.lower()) is None)

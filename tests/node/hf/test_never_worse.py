@@ -284,3 +284,15 @@ def test_room_for_one_copy_is_left_to_the_client(
 
     play(tmp_path, upstream, scene)
     assert not list(tmp_path.glob("ann/hub/*/blobs/*"))
+
+
+def test_a_tag_of_llama_cpp_selects_its_own_quantization(tmp_path: Path, upstream: StandInHub) -> None:
+    tags = ["BF16", "F16", "Q4_0_4_4", "Q4_0", "Q6_K_L", "Q6_K"]
+    upstream.add("acme/gguf", {f"m-{tag}.gguf": tag.encode() for tag in tags})
+
+    async def scene(node: PeerNode) -> None:
+        for asked, tag in {**{tag.lower(): tag for tag in tags}, "latest": "Q4_0"}.items():
+            found = (await get(node, f"/v2/acme/gguf/manifests/{asked}")).json()
+            assert found["ggufFile"]["rfilename"] == f"m-{tag}.gguf"
+
+    play(tmp_path, upstream, scene)
