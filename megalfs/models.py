@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from megalfs.config import proxies, root_path
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.core.tally import Snapshot
-from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.errors import MegalfsError, NotFoundError, SpaceError
 from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 from megalfs.node.api import open_weights
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfListing, HfTarget, clients_use_cache
@@ -256,6 +256,11 @@ class _RevisionFile(Struct, frozen=True):
         )
         try:
             await pull_here([self.target], options, settings_with(), on_progress=on_progress)
+        except SpaceError as failure:  # the full disk may be that of megalfs's root
+            if is_forced or (whole := await asyncio.to_thread(self._whole)) is None:
+                raise
+            log.warning("%s; using the files on this disk", failure)
+            return str(whole)
         except MegalfsError as failure:
             # A directory is checked against the list. After a failure, it lacks files or has those of another commit.
             if is_forced or (listings and self.directory is not None) or not clients_use_cache(failure):
@@ -275,6 +280,14 @@ class _RevisionFile(Struct, frozen=True):
 
     def _place(self, commit: str) -> Path:
         return self.directory or self.access.cache.snapshot(self.repo, commit)
+
+    def _whole(self) -> Path | None:
+        """Its path, if this disk has all its files at the commit that the Hub names. Blocks."""
+        with suppress(MegalfsError):
+            planned = self.plan(is_forced=False)
+            if planned and all(each.is_cached and Path(each.local_path).exists() for each in planned):
+                return self._place(planned[0].commit_hash) / self.path
+        return None
 
     def _find(self) -> Path:
         """Its path on this disk.

@@ -24,6 +24,7 @@ from stand_in_hub import READER, StandInHub, example
 from tqdm import tqdm
 
 import megalfs
+from megalfs.errors import SpaceError
 from megalfs.net.hf import Hub
 from megalfs.net.limiter import RateLimiter
 from megalfs.store.hf_cache import HfCache
@@ -331,3 +332,19 @@ def test_an_endpoint_without_a_node_is_named_in_the_hint(
     with pytest.raises(megalfs.TemporaryError) as raised:
         megalfs.pull("hf://acme/minilm")
     assert "unset HF_ENDPOINT" in (raised.value.hint or "")
+
+
+def test_a_cached_model_loads_while_the_disk_of_the_root_is_full(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshot = fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.repositories["models/acme/minilm"])
+
+    async def fail(*_: object, **__: object) -> None:
+        raise SpaceError("no space left on device")
+
+    monkeypatch.setattr("megalfs.models.pull_here", fail)
+    assert megalfs.snapshot_download("acme/minilm") == str(snapshot)
+    assert megalfs.hf_hub_download("acme/minilm", "config.json") == str(snapshot / "config.json")
+    hub.add("acme/minilm", FILES | {"config.json": b"[]"})
+    with pytest.raises(SpaceError):  # an older commit does not stand in for the newest
+        megalfs.snapshot_download("acme/minilm")
