@@ -335,22 +335,27 @@ def _bar(tqdm_class: type | None, name: str, on_progress: Progress | None) -> It
     if make is None:
         yield on_progress
         return
-    bar = make(total=0, initial=0, unit="B", unit_scale=True, desc=name)
+    begin = partial(make, total=0, initial=0, unit="B", unit_scale=True, desc=name)
+    bar = None if tqdm_class is None else begin()  # the default bar does not appear for cached files
     shown = 0  # a disabled bar does not count
 
     def tell(snapshot: Snapshot) -> None:
-        nonlocal shown
-        bar.total = snapshot.bytes_total
-        if (more := snapshot.bytes_verified - shown) > 0:
-            shown += more
-            bar.update(more)
+        nonlocal bar, shown
+        if bar is None and (snapshot.bytes_fetched or 0 < snapshot.bytes_verified < snapshot.bytes_total):
+            bar = begin()
+        if bar is not None:
+            bar.total = snapshot.bytes_total
+            if (more := snapshot.bytes_verified - shown) > 0:
+                shown += more
+                bar.update(more)
         if on_progress is not None:
             on_progress(snapshot)
 
     try:
         yield tell
     finally:
-        bar.close()
+        if bar is not None:
+            bar.close()
 
 
 def _own_bar() -> Callable[..., Any] | None:

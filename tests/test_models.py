@@ -11,6 +11,7 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -348,3 +349,14 @@ def test_a_cached_model_loads_while_the_disk_of_the_root_is_full(
     hub.add("acme/minilm", FILES | {"config.json": b"[]"})
     with pytest.raises(SpaceError):  # an older commit does not stand in for the newest
         megalfs.snapshot_download("acme/minilm")
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize("path", ["config.json", "a/model.safetensors"])
+def test_a_cached_file_shows_no_progress_bar(monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    first, second = io.StringIO(), io.StringIO()
+    for shown in (first, second):
+        monkeypatch.setattr("megalfs.models._own_bar", lambda shown=shown: partial(tqdm, file=shown))
+        megalfs.hf_hub_download("acme/minilm", path)
+    assert f"{path}: 100%" in first.getvalue()
+    assert not second.getvalue()
