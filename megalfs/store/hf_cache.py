@@ -18,6 +18,7 @@ import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
@@ -30,6 +31,7 @@ from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors, write_atomic
+from megalfs.store.stamp import Stamp
 from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
 TOKEN_BYTES_MAX = 4096
 TREE_VERSION = 1  # `format_version` of huggingface_hub/_tree_cache.py
 SMALL_BYTES_MAX = 10_000_000  # the Hub keeps no larger file in git itself
+HASHED_MAX = 32_768  # files without a symlink or a list, whose ids are remembered
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})", re.ASCII)
 _TRUE = frozenset({"1", "ON", "YES", "TRUE"})  # ENV_VARS_TRUE_VALUES of huggingface_hub/constants.py
@@ -240,25 +243,34 @@ def unlinked_in(folder: Path) -> Iterator[Unlinked]:
     """The regular files in the snapshots of a repository's directory."""
     with suppress(OSError):
         for snapshot in sorted((folder / "snapshots").iterdir()):
-            if paths := list(_regular_files(snapshot)):
+            if entries := list(_regular_files(snapshot)):
                 listed = {
                     file.path: file for file in _read_tree(folder / "trees" / f"{snapshot.name}.json") or ()
                 }
-                for path in paths:
+                for entry in entries:
                     with suppress(OSError):
-                        yield Unlinked(
-                            path, path.stat().st_size, listed.get(path.relative_to(snapshot).as_posix())
-                        )
+                        name = entry.path.removeprefix(f"{snapshot}/")
+                        yield Unlinked(Path(entry), entry.stat().st_size, listed.get(name))
 
 
-def _regular_files(directory: Path) -> Iterator[Path]:
+def small_unlinked_in(folder: Path) -> dict[str, list[Path]]:
+    """The small files of `unlinked_in`, by git id. An edit may have made an id wrong."""
+    found: dict[str, list[Path]] = {}
+    for each in unlinked_in(folder):
+        if each.size <= SMALL_BYTES_MAX:
+            with suppress(OSError):
+                found.setdefault((each.listed or _shown_file(each.path, "")).etag, []).append(each.path)
+    return found
+
+
+def _regular_files(directory: Path) -> Iterator[os.DirEntry[str]]:
     """The regular files below a directory. Symlinks are skipped without a `stat`."""
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
                 yield from _regular_files(Path(entry.path))
             elif entry.is_file(follow_symlinks=False):
-                yield Path(entry.path)
+                yield entry
 
 
 def local_files(directory: Path, commit: str) -> list[HfFile] | None:
@@ -332,16 +344,23 @@ def _expanded(path: str, environ: Mapping[str, str]) -> Path:
 
 def _shown_file(path: Path, name: str) -> HfFile:
     """Describes a file of a snapshot. The name of its symlink target is its ETag. Raises OSError."""
-    size, etag = path.stat().st_size, path.readlink().name if path.is_symlink() else ""
+    stamp, etag = Stamp.of(path.stat()), path.readlink().name if path.is_symlink() else ""
+    size = stamp.size
     if _SHA256.match(etag):
         return HfFile(name, size, "", Oid.parse(etag))
     if is_commit(etag):
         return HfFile(name, size, etag)
-    with path.open("rb") as file:  # a cache without symlinks, or a file that was copied there
-        if size > SMALL_BYTES_MAX:
-            return HfFile(name, size, "", Oid(hashlib.file_digest(file, "sha256").digest()))
-        content = b"blob %d\0" % size + file.read()
-    return HfFile(name, size, hashlib.sha1(content, usedforsecurity=False).hexdigest())
+    return replace(_hashed(str(path), stamp), path=name)
+
+
+@lru_cache(maxsize=HASHED_MAX)
+def _hashed(path: str, stamp: Stamp) -> HfFile:
+    """The id of a file in a cache without symlinks. While the Hub is away, each request of a client needs it."""
+    with Path(path).open("rb") as file:
+        if stamp.size > SMALL_BYTES_MAX:
+            return HfFile("", stamp.size, "", Oid(hashlib.file_digest(file, "sha256").digest()))
+        content = b"blob %d\0" % stamp.size + file.read()
+    return HfFile("", stamp.size, hashlib.sha1(content, usedforsecurity=False).hexdigest())
 
 
 def _file_of(path: str, noted: _TreeFile) -> HfFile:

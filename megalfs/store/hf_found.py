@@ -25,7 +25,7 @@ from megalfs.core.hf import CachedCommit, HfFile, HfRepo, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
-from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, unlinked_in
+from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.root import REPOS_NAME
@@ -108,6 +108,7 @@ class FoundModels:
         self._hashing: dict[Oid, threading.Lock] = {}
         self._wrong: dict[Path, Stamp] = {}  # files whose content does not match their name
         self._shared: set[Oid] = set()
+        self._unlinked: dict[Path, tuple[list[int], dict[str, list[Path]]]] = {}  # see `_small_unlinked`
 
     def models(self) -> list[Model]:
         """The models by name."""
@@ -136,6 +137,7 @@ class FoundModels:
             # A removed file keeps its key, and so stays private until the announcer has dropped it.
             self._files, self._is_scanned = {oid: [] for oid in self._files} | files, True
             self._model_ids |= ids
+            self._unlinked = {}
             return ids | files.keys()
 
     def _scan_once(self) -> None:
@@ -175,12 +177,25 @@ class FoundModels:
                 if size <= bytes_max:
                     return self.read_small(repo, "", HfFile("", size, git_id))
         for cache in self._caches:
-            for each in unlinked_in(cache.directory / repo.folder):
-                if each.size <= SMALL_BYTES_MAX and (each.listed is None or each.listed.etag == git_id):
-                    with suppress(OSError):
-                        if HfFile("", each.size, git_id).has_content(content := each.path.read_bytes()):
-                            return content
+            for path in self._small_unlinked(cache.directory / repo.folder).get(git_id, ()):
+                with suppress(OSError):
+                    size = path.stat().st_size
+                    if size <= bytes_max and HfFile("", size, git_id).has_content(
+                        content := path.read_bytes()
+                    ):
+                        return content
         return None
+
+    def _small_unlinked(self, folder: Path) -> dict[str, list[Path]]:
+        """As `small_unlinked_in`. The result is reused until the next scan, or until a snapshot's directory changes."""
+        try:
+            times_ns = [each.stat().st_mtime_ns for each in (folder / "snapshots").iterdir()]
+        except OSError:
+            return {}
+        known = self._unlinked.get(folder)
+        if known is None or known[0] != times_ns:
+            known = self._unlinked[folder] = times_ns, small_unlinked_in(folder)
+        return known[1]
 
     def sweep(self) -> None:
         """Removes the links that killed nodes left. A file that has no other name gets its own back."""

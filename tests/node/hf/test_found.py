@@ -28,7 +28,7 @@ from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.hf_cache import HfCache
-from megalfs.store.hf_found import cached_id, models_in
+from megalfs.store.hf_found import FoundModels, cached_id, models_in
 from megalfs.store.root import Root
 
 WEIGHTS = Random(5).randbytes(700_000)
@@ -353,3 +353,27 @@ def test_a_repository_may_be_named_like_a_route(tmp_path: Path, upstream: StandI
                 assert (await get(bob, f"/{name}/resolve/main/resolve/a/b")).body == name.encode()
 
     play(tmp_path, upstream.url, secret, scene)
+
+
+def test_a_cache_without_symlinks_is_not_read_again_for_each_request(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repo, opened, open_path = HfRepo.parse("acme/minilm"), [], Path.open
+    repository = upstream.add("acme/minilm", {f"part/{each}.txt": b"%d" % each for each in range(20)})
+    snapshot = fill_cache(tmp_path / "hub", "acme/minilm", repository)
+    for path in repository.files:
+        (snapshot / path).resolve().replace(snapshot / path)
+
+    def counted(path: Path, *args: Any, **options: Any) -> Any:
+        opened.append(path.suffix)
+        return open_path(path, *args, **options)
+
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        found = FoundModels(store, [tmp_path / "hub"])
+        monkeypatch.setattr(Path, "open", counted)
+        for file in repository.files.values():
+            assert found.listing(repo, "main") is not None
+            assert found.read_blob(repo, file.git_id, bytes_max=100) == file.content
+        assert opened.count(".txt") == 2 * len(repository.files), "once for its id, and once to send it"
+        (snapshot / path).write_bytes(b"edited")
+        assert found.read_blob(repo, file.git_id, bytes_max=100) is None
