@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal, Self, get_args
 from urllib.parse import quote
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.core.pathrules import path_fault
 from megalfs.errors import UsageError
@@ -151,3 +152,14 @@ def merged(listings: Iterable[CachedCommit | None]) -> CachedCommit | None:
         if each.id == result.id and not is_provisional(each.files):
             break
     return result
+
+
+def best_of(listings: Sequence[CachedCommit]) -> CachedCommit | None:
+    """Merges the listings of several machines. The commit with the most bytes is the likeliest to load.
+
+    Its complete list takes precedence, since a snapshot may have edited files. One machine's word makes it closed.
+    """
+    by_size = sorted(listings, key=lambda each: -sum(file.size for file in each.files))
+    same = [each for each in by_size if each.id == by_size[0].id]
+    found = merged(sorted(same, key=lambda each: is_provisional(each.files)))
+    return None if found is None else replace(found, is_closed=any(each.is_closed for each in listings))

@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, is_commit, is_provisional, merged
+from megalfs.core.hf import CachedCommit, best_of, is_commit, is_provisional
 from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
@@ -165,8 +165,7 @@ class Others:
         wanted = _HubQuery(repo.folder, "0" * 64, 0, revision)
         with suppress(MegalfsError):
             self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=is_complete)
-        # The commit with the most bytes is the likeliest to load.
-        return merged(sorted(listings, key=lambda each: -sum(file.size for file in each.files)))
+        return best_of(listings)
 
     def read_small(self, wanted: WantedFile, *, prefers_nodes: bool = False) -> bytes:
         """A small file: from a cache, else from the Hub, else from another node.

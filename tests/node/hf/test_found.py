@@ -17,7 +17,7 @@ from processes import ask
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.config import Settings
-from megalfs.core.hf import HfRepo
+from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo, best_of
 from megalfs.formats.hostport import HostPort
 from megalfs.net.hf import Hub
 from megalfs.node.api import run_pull
@@ -377,3 +377,17 @@ def test_a_cache_without_symlinks_is_not_read_again_for_each_request(
         assert opened.count(".txt") == 2 * len(repository.files), "once for its id, and once to send it"
         (snapshot / path).write_bytes(b"edited")
         assert found.read_blob(repo, file.git_id, bytes_max=100) is None
+
+
+@pytest.mark.parametrize("commit", ["a" * 40, "b" * 40])
+def test_a_merged_list_is_closed_if_one_neighbour_says_so(commit: str) -> None:
+    whole = CachedCommit("a" * 40, [HfFile("config.json", 2, "1" * 40), HfFile("vocab.txt", 9, "2" * 40)])
+    part = CachedCommit(commit, [HfFile("config.json", 2, "1" * 40, xet_hash=MASK)], is_closed=True)
+    assert best_of([part, whole]) == CachedCommit(whole.id, whole.files, is_closed=True)
+
+
+def test_a_neighbours_edit_does_not_replace_the_complete_list() -> None:
+    whole = CachedCommit("a" * 40, [HfFile("config.json", 2, "1" * 40)])
+    edited = CachedCommit(whole.id, [HfFile("config.json", 30, "2" * 40, xet_hash=MASK)])
+    assert best_of([edited, whole]) == whole
+    assert best_of([]) is None
