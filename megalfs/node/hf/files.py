@@ -51,7 +51,7 @@ PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may
 BLOCK_BYTES = 4 << 20
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
-TAIL_BYTES = 1024  # while the file is hashed, one is sent every SILENCE_S; they last for an hour
+TAIL_BYTES = 1024  # while the file is hashed or late, one is sent every SILENCE_S; they last for an hour
 FIRST_S = 0.3
 SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
@@ -234,7 +234,7 @@ class HubFiles:
             unstored: list[
                 tuple[int, int, bytes]
             ] = []  # offset, size and SHA-256 of sent bytes that bypassed the disk
-            began_at, stored_to = self._node.now(), 0
+            began_at, stored_to, is_away = self._node.now(), 0, False
             tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
             async with self._reading(wanted) as reading:
                 while offset < stop:
@@ -244,6 +244,9 @@ class HubFiles:
                         until = stop if await _ends_soon(reading) else offset + 1
                     try:
                         block = await self._next(reading, wanted, upstream, (offset, until), patience_s)
+                        is_away = is_away or wanted.is_hub_away
+                        if is_away and not is_ahead and isinstance(block, FileBlock):
+                            block = await _without_reserve(reading, block, until)
                     except (MegalfsError, OSError) as error:
                         if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
                             await self._passing.take_over(wanted, reading.fileno(), offset)
@@ -385,6 +388,23 @@ class HubFiles:
             yield
         finally:
             kept.is_sent.set()
+
+
+async def _without_reserve(reading: Coming, block: FileBlock, stop: int) -> FileBlock:
+    """The start of a block. Its end is held back, and goes out byte by byte while the next block is late.
+
+    On a slow link, a piece takes longer than clients wait. Without the Hub, no other bytes can fill the pause.
+    """
+    end = block.offset + block.size
+    if end >= stop:
+        return block
+    if block.size > TAIL_BYTES:
+        return FileBlock(block.fd, block.offset, block.size - TAIL_BYTES)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(SILENCE_S):
+            await reading.wait(end)
+            return block
+    return FileBlock(block.fd, block.offset, 1)
 
 
 async def _ends_soon(reading: Coming) -> bool:

@@ -216,7 +216,7 @@ class HubGateway:
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
         if request.method == "HEAD":
             await for_asker(self._files.link_into_cache, wanted)
-            if file.oid is None and _is_away(wanted):
+            if file.oid is None and wanted.is_hub_away:
                 # After a failed HEAD, transformers goes on without an optional file. A failed GET stops it.
                 async with _signs_of_life(request):
                     await in_daemon_thread(self._read_small, wanted)
@@ -338,14 +338,6 @@ class HubGateway:
                 write_atomic(cache.make_blob(repo, file), content, mode=0o644)
                 cache.show(repo, commit, file)
         return content
-
-
-def _is_away(wanted: WantedFile) -> bool:
-    """Whether the Hub cannot send the file now."""
-    with suppress(TemporaryError):
-        wanted.hub.check_here()
-        return not wanted.commit.is_current
-    return True
 
 
 async def _write(request: web.Request, response: web.StreamResponse, block: bytes | FileBlock) -> None:

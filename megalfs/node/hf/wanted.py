@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from megalfs.errors import TemporaryError
 from megalfs.node.hf.upstream import Upstream
 
 if TYPE_CHECKING:
@@ -33,6 +35,14 @@ class WantedFile(Struct, frozen=True):
     def url(self) -> str:
         """The file's URL at the Hub."""
         return self.hub.url_of(self.repo, self.commit.id, self.file.path)
+
+    @property
+    def is_hub_away(self) -> bool:
+        """Whether the Hub cannot send the file now."""
+        with suppress(TemporaryError):
+            self.hub.check_here()
+            return not self.commit.is_current
+        return True
 
     def upstream(self, limiter: Limiter) -> Upstream:
         """The Hub as a source of its bytes."""

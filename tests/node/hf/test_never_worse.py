@@ -18,10 +18,12 @@ from hub_nodes import get, hub_node
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.core.node_key import NodeKey
-from megalfs.errors import SpaceError
+from megalfs.errors import SpaceError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.limiter import RateLimiter
 from megalfs.node.hf import gateway, xet
+from megalfs.node.hf.answers import KnownHub
+from megalfs.node.hf.stream import HubStream
 from megalfs.node.node import PeerNode
 from megalfs.store.partial import Partial
 
@@ -294,5 +296,40 @@ def test_a_tag_of_llama_cpp_selects_its_own_quantization(tmp_path: Path, upstrea
         for asked, tag in {**{tag.lower(): tag for tag in tags}, "latest": "Q4_0"}.items():
             found = (await get(node, f"/v2/acme/gguf/manifests/{asked}")).json()
             assert found["ggufFile"]["rfilename"] == f"m-{tag}.gguf"
+
+    play(tmp_path, upstream, scene)
+
+
+def test_bytes_keep_coming_while_a_piece_is_late_and_the_hub_is_away(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second half of the file arrives only after the client has got three single bytes."""
+    half, may_go_on, sizes = len(WEIGHTS) // 2, asyncio.Event(), []
+    wait, write = HubStream.wait, gateway._write
+
+    async def wait_long(stream: HubStream, offset: int) -> int:
+        await stream.ended()
+        if offset < half:
+            return min(await wait(stream, offset), half - offset)
+        await may_go_on.wait()
+        return await wait(stream, offset)
+
+    async def write_and_count(request: object, response: object, block: bytes) -> None:
+        sizes.append(len(block))
+        if sizes[-3:] == [1, 1, 1]:
+            may_go_on.set()
+        await write(request, response, block)
+
+    monkeypatch.setattr(HubStream, "wait", wait_long)
+    monkeypatch.setattr(gateway, "_write", write_and_count)
+    monkeypatch.setattr("megalfs.node.hf.files.SILENCE_S", 0.02)
+
+    def away(*_: object) -> None:
+        raise TemporaryError("the Hub is away")
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE, method="HEAD")).status == 200
+        monkeypatch.setattr(KnownHub, "check_here", away)
+        assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)
