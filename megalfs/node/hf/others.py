@@ -52,6 +52,7 @@ ASKED_MAX = 32  # nodes, for one file
 DIAL_S = 2.5
 SOON_S = 3.0  # for a file that the Hub could send instead
 PLACES_S = 10.0  # how long a list of nodes is reused
+LISTED_S = 10.0  # how long the list of a commit is reused; each request for a file needs it
 SILENT_S = 10.0  # how long a silent node is skipped
 # Empty files beside the kept answers. They record whether the Hub shows the repository without a token.
 _OPEN, _CLOSED = "open", "closed"
@@ -93,6 +94,7 @@ class Others:
         self._node = node
         self._found = found
         self._places: dict[Oid, tuple[float, list[HostPort]]] = {}
+        self._listed: dict[tuple[HfRepo, str], tuple[float, CachedCommit]] = {}  # by revision
         self._silent_until: dict[HostPort, float] = {}
         self._last: tuple[_HubQuery, bytes] | None = None  # saves reading a file again for each part
 
@@ -153,6 +155,10 @@ class Others:
         """A revision, as the caches in the cluster list it. Nodes are asked until one has the complete list."""
         if self._node.cluster.is_alone:
             return None
+        now = self._node.now()
+        self._listed = {key: each for key, each in self._listed.copy().items() if now - each[0] < LISTED_S}
+        if (recent := self._listed.get((repo, revision))) is not None:
+            return recent[1]
         listings: list[CachedCommit] = []
 
         def is_complete(content: bytes) -> bool:
@@ -165,7 +171,9 @@ class Others:
         wanted = _HubQuery(repo.folder, "0" * 64, 0, revision)
         with suppress(MegalfsError):
             self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=is_complete)
-        return best_of(listings)
+        if (best := best_of(listings)) is not None:
+            self._listed[repo, revision] = self._node.now(), best
+        return best
 
     def read_small(self, wanted: WantedFile, *, prefers_nodes: bool = False) -> bytes:
         """A small file: from a cache, else from the Hub, else from another node.

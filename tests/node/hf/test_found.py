@@ -391,3 +391,23 @@ def test_a_neighbours_edit_does_not_replace_the_complete_list() -> None:
     edited = CachedCommit(whole.id, [HfFile("config.json", 30, "2" * 40, xet_hash=MASK)])
     assert best_of([edited, whole]) == whole
     assert best_of([]) is None
+
+
+def test_a_neighbour_is_not_asked_for_the_list_again_with_each_file(
+    tmp_path: Path, upstream: StandInHub, secret: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {f"{each}.txt": b"%d" % each for each in range(5)}
+    fill_cache(tmp_path / "hub", "acme/minilm", upstream.add("acme/minilm", files))
+    upstream.is_down = True
+
+    async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
+        assert ann.found is not None
+        asked, listing = [], ann.found.listing
+        monkeypatch.setattr(ann.found, "listing", lambda *args: asked.append(args) or listing(*args))
+        peers = (HostPort("127.0.0.1", ann.port),)
+        async with hub_node(tmp_path / "bob", upstream.url, peers=peers, cluster_secret=secret) as bob:
+            for path, content in files.items():
+                assert (await get(bob, f"/acme/minilm/resolve/main/{path}")).body == content
+        assert len(asked) < len(files)
+
+    play(tmp_path, upstream.url, secret, scene)
