@@ -329,7 +329,7 @@ def test_design_lists_the_routes() -> None:
     served = set()
     for path in MODULES:
         text = path.read_text(encoding="utf-8")
-        served |= set(re.findall(r'web\.(?:get|post|put)\("(/[^"]+)"', text))
+        served |= set(re.findall(r'web\.(?:get|post|put)\(\s*"(/[^"]+)"', text))
         served |= set(re.findall(r'^[A-Z]+_PATH = "(/v1/files)"', text, re.MULTILINE))
     plain = {re.sub(r"\{(\w+):[^}]*\}", r"{\1}", route) for route in served}
     public = {route for route in plain if not route.startswith("/v1/local/")}

@@ -69,6 +69,7 @@ def store_for_pull(find_root: Callable[[], Path], warn: Callable[[str], None]) -
         try:
             root = found = Root.open(find_root(), create=True)
             root.check_writable()
+            root.check_room()
         except MegalfsError as error:
             import tempfile
 

@@ -1,4 +1,4 @@
-"""Lets the temporary root of a pull find the files of a read-only root."""
+"""Lets the temporary root of a pull find the files of a root that is read-only or full."""
 
 from __future__ import annotations
 

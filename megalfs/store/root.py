@@ -66,6 +66,7 @@ ROOT_VERSION = 1
 _LOCAL_BASES = ("/var/tmp", "/tmp")  # noqa: S108 - owner and mode of what is made there are checked
 MOVED = "moved"  # this file exists until we have checked whether another machine has the same key
 LOCK = "node.lock"
+PROBE_BYTES = 64 << 10
 REPOS_NAME = "repos.sqlite"  # in the host's directory; see repos.py
 KEY_BYTES = 32
 TOKEN_BYTES = 32
@@ -170,6 +171,16 @@ class Root(Struct, frozen=True):
         """Raises NotAuthorisedError for a root that can only be read."""
         if self.is_read_only:
             raise NotAuthorisedError(f"the root {str(self.path)!r} is read-only", hint=ANOTHER_ROOT)
+
+    def check_room(self) -> None:
+        """Raises SpaceError if the root cannot take a few records. Only a write reveals a full quota."""
+        from tempfile import TemporaryFile
+
+        with (
+            map_os_errors(f"cannot write to the root {str(self.path)!r}"),
+            TemporaryFile(dir=self.host) as probe,
+        ):
+            probe.write(bytes(PROBE_BYTES))
 
     @property
     def is_shared(self) -> bool:

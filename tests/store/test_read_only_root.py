@@ -56,3 +56,16 @@ def test_a_pull_finds_the_files_of_the_root(read_only: Megalfs, tmp_path: Path, 
     oid = Megalfs(read_only.directory).ok("publish", tmp_path / "file", "--json").records[0]["oid"]
     read_only.ok("pull", oid, "-o", tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == b"x" * size
+
+
+def test_a_pull_to_another_disk_works_while_the_root_is_full(megalfs: Megalfs, tmp_path: Path) -> None:
+    """A home directory at its quota, and a scratch disk with room."""
+    (tmp_path / "file").write_bytes(b"x" * 3_000_000)
+    oid = megalfs.ok("publish", tmp_path / "file", "--json").records[0]["oid"]
+    fill = 'cp -a "$0" "$0.copy" && mount -t tmpfs -o size=2m tmpfs "$0" && cp -a "$0.copy/." "$0"'
+    shell = ["unshare", "-m", "sh", "-c"]
+    if subprocess.run([*shell, 'mount -t tmpfs tmpfs "$0"', megalfs.root], capture_output=True).returncode:
+        pytest.skip("no mount namespace (needs root and unshare)")
+    megalfs.prefix = [*shell, f'{fill} && ! cat /dev/zero > "$0/filler" && {WARM}', str(megalfs.root)]
+    assert "temporary root" in megalfs.ok("pull", oid, "-o", tmp_path / "copy").err
+    assert (tmp_path / "copy").read_bytes() == b"x" * 3_000_000

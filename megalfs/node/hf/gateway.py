@@ -90,7 +90,6 @@ class HubGateway:
         """The Hub's routes that its clients use."""
         if not self._url:
             return []
-        file = self._for_clients(self._file)
         return [
             web.get(TOKEN_PATH, self._for_clients(self._xet_token)),
             web.get(UNIT_PATH, self._for_clients(self._xet.unit)),
@@ -99,9 +98,12 @@ class HubGateway:
             web.get("/v2/{repo:.+?}/manifests/{tag}", self._for_clients(self._quantized)),
             web.get("/api/{path:.+}", self._for_clients(self._api)),
             web.post("/api/{path:.+}", self._for_clients(self._question)),
-            # The longest name comes first, since a repository or its owner may be named `resolve`.
-            web.get("/{repo:(?:(?:datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:.+}", file),
-        ]  # fmt: skip
+            # The longest name is tried first, since a repository or its owner may be named `resolve`.
+            web.get(
+                "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:.+}",
+                self._for_clients(self._file),
+            ),
+        ]
 
     async def start(self) -> None:
         """Starts announcing models."""
