@@ -74,7 +74,8 @@ class Audience(Struct):
                 if not self.repos.access.may_read(None, oid):
                     self.repos.access.set_readers(oid, ())
         elif self.readers:
-            self.repos.access.restrict(self.path, [oid for oid in oids if not self._is_open_elsewhere(oid)])
+            closed = [oid for oid in dict.fromkeys(oids) if not self._is_open_elsewhere(oid)]
+            self.repos.access.restrict(self.path, closed)
 
     def _is_open_elsewhere(self, oid: Oid) -> bool:
         """Whether a blob is also public outside this path. A file shared with a public model stays public."""

@@ -24,8 +24,9 @@ from msgspec import Struct
 from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signatures, sign_manifest
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import ManifestId, Oid
+from megalfs.store.batches import FILES_MAX
 from megalfs.store.files import map_os_errors, one_spelling, pread_into
-from megalfs.store.index import Blob, Index, KnownManifest, Place
+from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found
 from megalfs.store.sidecars import Sidecars
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
 SMALL_BYTES = 256 << 10
 LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
+UNRECORDED_BYTES_MAX = 32 << 20  # `verify` and `recheck` record their results after hashing this much
+GOOD_PATHS_MAX = 4096
 CACHED_MANIFESTS_MAX = 256
 CACHED_NAMES_MAX = 8192  # some 2 KB each; checking a signature takes 0.1 ms
 CACHED_CHUNKS_MAX = 256 << 10  # manifests kept decoded: 256 Ki chunks are some 20 MB
@@ -106,6 +109,7 @@ class Store:
         self._needs_sidecar: set[Oid] = set()  # in the running transaction, even if the record log has them
         # the stamps of touched files when their chunks were last sampled
         self._sampled: dict[Path, Stamp] = {}
+        self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
         self.known_tensors: dict[Oid, NDArray[np.int64]] = {}
         """A cache for `bases.similar`: the tensors of each examined blob, 8 bytes per tensor."""
 
@@ -150,12 +154,28 @@ class Store:
 
     def holds(self, oid: Oid, *, at: Path | None = None) -> bool:
         """Whether any file, or the file `at`, holds the blob now. Costs a stat."""
-        if at is None:
-            places: Iterable[Place] = self.index.each_place(oid)
-        else:
-            found = self.index.place_at(at)
-            places = [found[1]] if found is not None and found[0] == oid else []
-        return any(place_state(place, place.stamp.size) is FileState.WHOLE for place in places)
+        if at is not None:
+            place = self.index.place_of(oid, at)
+            return place is not None and place_state(place, place.stamp.size) is FileState.WHOLE
+        for tried, place in enumerate(self._candidates(oid)):
+            if place_state(place, place.stamp.size) is FileState.WHOLE:
+                self._prefer(oid, place.path, tried)
+                return True
+        return False
+
+    def _candidates(self, oid: Oid) -> Iterator[Place]:
+        """The files of a blob. The one that `_prefer` has noted comes first."""
+        good = self._good_paths.get(oid)
+        if good is not None and (place := self.index.place_of(oid, good)) is not None:
+            yield place
+        yield from (place for place in self.index.each_place(oid) if place.path != good)
+
+    def _prefer(self, oid: Oid, path: Path, tried: int) -> None:
+        """Notes a good file that came after many others, such as the equal files of a deleted directory."""
+        if tried >= PLACES_AT_ONCE:
+            if len(self._good_paths) >= GOOD_PATHS_MAX:
+                self._good_paths.clear()
+            self._good_paths[oid] = path
 
     def states(self) -> dict[Oid, FileState]:
         """The state of every blob. Checking takes about 10 microseconds per file."""
@@ -185,18 +205,26 @@ class Store:
             NotFoundError: the blob is not known here.
             ChangedError: the blob is known, but no file holds it now.
         """
-        for place in self.index.each_place(oid):
-            if not place.is_suspect:
-                opened = self._open_place(oid, place)
-                if opened is not None:
-                    return opened
+        changed: list[Path] = []
+        for tried, place in enumerate(self._candidates(oid)):
+            opened = None if place.is_suspect else self._open_place(oid, place, changed)
+            if opened is not None:
+                self._prefer(oid, place.path, tried)
+                with ExitStack() as closing:
+                    closing.enter_context(opened)
+                    self._withdraw(oid, changed)
+                    closing.pop_all()
+                return opened
+        self._withdraw(oid, changed)
         if self.index.blob(oid) is None:
             raise NotFoundError(f"no blob {oid} here")
         raise ChangedError(
             f"the files of {oid} changed or are gone", hint="run megalfs publish on them again"
         )
 
-    def _open_place(self, oid: Oid, place: Place) -> OpenBlob | None:
+    def _open_place(self, oid: Oid, place: Place, changed: list[Path]) -> OpenBlob | None:
+        """Opens one file of a blob. A file that has changed is added to `changed`."""
+
         def withdraw() -> None:
             self.withdraw(oid, place.path)
 
@@ -210,7 +238,7 @@ class Store:
         stamp = Stamp.of_fd(fd)
         if stamp != place.stamp and not (place.stamp.is_untouched(stamp) and is_same(stamp)):
             os.close(fd)
-            withdraw()
+            changed.append(place.path)
             return None
         if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # only the device changed
             with self._noting(oid):
@@ -249,7 +277,7 @@ class Store:
         is_computed: bool = False,
         has_sidecars: bool = False,
     ) -> Blob:
-        """Records that a file holds a blob, after its bytes were verified.
+        """Records that a file holds a blob, after its bytes were verified. The result lists only this file.
 
         Args:
             stamp: the file's stamp at verification; None takes the current stamp.
@@ -269,7 +297,7 @@ class Store:
                     _one_per_key(*self.signatures(manifest.id, manifest.oid), *signatures)
                 )
             self.adopt_small([HashedFile(str(path), manifest, stamp, is_computed, text)])
-            blob = self.index.blob(manifest.oid)
+            blob = self.index.blob(manifest.oid, only=path)
             assert blob is not None
             return blob
         self.sidecars.write_manifest(manifest.id, manifest.oid, manifest.encode())
@@ -312,13 +340,17 @@ class Store:
         return self.record(Place(path, stamp), oid, None)
 
     def record(self, place: Place, oid: Oid, known: KnownManifest | None) -> Blob:
-        """Adds a file and its manifest to the index. The manifest must already be stored."""
+        """Adds a file and its manifest to the index. The manifest must already be stored.
+
+        Returns:
+            The blob. Its `places` has only this file.
+        """
         with self._changing(oid):
             self.add_place(place, oid)
             if known is not None:
                 self.index.put_manifest(known)
                 self._needs_sidecar.add(oid)
-        blob = self.index.blob(oid)
+        blob = self.index.blob(oid, only=place.path)
         assert blob is not None
         return blob
 
@@ -359,8 +391,8 @@ class Store:
         if self.oid_at(path) is not None:
             return True
         found = self.index.place_at(path.absolute())
-        blob = self.index.blob(found[0]) if found is not None else None
-        return blob is not None and self._recheck_place(blob, path.absolute(), None)
+        blob = self.index.blob(found[0], only=path.absolute()) if found is not None else None
+        return blob is not None and any(self._recheck_places(blob, blob.places, None).values())
 
     @contextmanager
     def _changing(self, *oids: Oid) -> Iterator[None]:
@@ -389,18 +421,16 @@ class Store:
 
     def withdraw(self, oid: Oid, path: Path | None = None) -> None:
         """Stops offering a blob, or one file of it, until `recheck` hashed it again."""
-        blob = self.index.blob(oid)
-        if blob is None:
-            return
-        with self._noting(oid):
-            for place in blob.places:
-                if (path is None or place.path == path) and self._is_still(oid, place.path):
-                    self.index.put_place(oid, Place(place.path, place.stamp, is_suspect=True))
+        self._withdraw(oid, [each.path for each in self.index.places(oid)] if path is None else [path])
+
+    def _withdraw(self, oid: Oid, paths: Sequence[Path]) -> None:
+        with self._noting(oid) if paths else nullcontext():
+            for place in filter(None, (self.index.place_of(oid, path) for path in paths)):
+                self.index.put_place(oid, Place(place.path, place.stamp, is_suspect=True))
 
     def _is_still(self, oid: Oid, path: Path) -> bool:
         """Whether the index still maps a file to this blob. It may have been republished during a check."""
-        found = self.index.place_at(path)
-        return found is not None and found[0] == oid
+        return self.index.place_of(oid, path) is not None
 
     def drop_place(self, oid: Oid, path: Path) -> None:
         """Forgets that a file holds a blob."""
@@ -419,10 +449,9 @@ class Store:
             Whether the blob is held now.
         """
         blob = self.index.blob(oid)
-        for place in blob.places if blob is not None else ():
-            assert blob is not None
-            if place_state(place, blob.size) is FileState.SUSPECT:
-                self._recheck_place(blob, place.path, progress)
+        if blob is not None:
+            suspects = [place for place in blob.places if place_state(place, blob.size) is FileState.SUSPECT]
+            self._recheck_places(blob, suspects, progress)
         return self.holds(oid)
 
     def verify(self, oid: Oid, *, progress: Callable[[int], None] | None = None) -> dict[Path, bool]:
@@ -434,31 +463,50 @@ class Store:
         blob = self.index.blob(oid)
         if blob is None:
             raise NotFoundError(f"no blob {oid} here")
-        return {place.path: self._recheck_place(blob, place.path, progress) for place in blob.places}
+        return self._recheck_places(blob, blob.places, progress)
 
-    def _recheck_place(self, blob: Blob, path: Path, progress: Callable[[int], None] | None) -> bool:
-        """Checks by manifest or SHA-256 whether a file holds the blob, and records the result."""
+    def _recheck_places(
+        self, blob: Blob, places: Sequence[Place], progress: Callable[[int], None] | None
+    ) -> dict[Path, bool]:
+        """Checks by manifest or SHA-256 which of these files hold the blob, and records what has changed."""
         from megalfs.store.verify import holds_blob
 
-        manifest = None
+        manifest = self._manifest_for_checks(blob) if places else None
+        results = dict.fromkeys((place.path for place in places), False)
+        step = max(1, min(FILES_MAX, UNRECORDED_BYTES_MAX // max(1, blob.size)))
+        for start in range(0, len(places), step):
+            found: dict[Path, Place] = {}
+            for path in (place.path for place in places[start : start + step]):
+                with suppress(OSError):
+                    real = path.resolve(strict=True) if path.is_symlink() else path
+                    if (read := holds_blob(real, blob, manifest, progress)) is not None:
+                        stamp, is_right = read
+                        found[path] = Place(real if is_right else path, stamp, not is_right, not is_right)
+            results |= self._record_checks(blob.oid, found)
+        return results
+
+    def _manifest_for_checks(self, blob: Blob) -> Manifest | None:
+        """A stored manifest of a blob. Deriving one costs more than the SHA-256 of the file."""
         for manifest_id in blob.manifests:
-            with suppress(MegalfsError):
-                manifest = self.load_manifest(manifest_id, blob.oid)
-                break
-        with suppress(OSError):
-            real = path.resolve(strict=True) if path.is_symlink() else path
-            read = holds_blob(real, blob, manifest, progress)
-            if read is not None:
-                stamp, is_right = read
-                with self._noting(blob.oid):
-                    if not self._is_still(blob.oid, path):
-                        return False
-                    if is_right and real != path:
-                        self.index.drop_place(path)
-                    place = Place(real if is_right else path, stamp, not is_right, not is_right)
-                    self.index.put_place(blob.oid, place)
-                return is_right
-        return False
+            small = self.index.small_manifest(manifest_id)
+            if small is None or small[2]:
+                with suppress(MegalfsError):
+                    return self.load_manifest(manifest_id, blob.oid)
+        return None
+
+    def _record_checks(self, oid: Oid, found: dict[Path, Place]) -> dict[Path, bool]:
+        """Records the hashed files that differ from their records. Returns whether each holds the blob."""
+        news = {path: place for path, place in found.items() if self.index.place_of(oid, path) != place}
+        results = {path: not place.is_suspect for path, place in found.items()}
+        with self._noting(oid) if news else nullcontext():
+            for path, place in news.items():
+                if not self._is_still(oid, path):
+                    results[path] = False
+                    continue
+                if place.path != path:
+                    self.index.drop_place(path)
+                self.index.put_place(oid, place)
+        return results
 
     def pin(self, oid: Oid) -> None:
         """Protects a blob's record from `gc`."""

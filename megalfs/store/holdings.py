@@ -14,6 +14,7 @@ from msgspec import Struct
 from megalfs.core.tree import TREE_BYTES_MAX, Tree, listed_files
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
+from megalfs.store.batches import batches
 from megalfs.store.files import map_os_errors
 from megalfs.store.gc import GcReport, half_done
 from megalfs.store.hf_found import check_ours, how_to_remove, repo_of
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 
     from megalfs.store.blobs import Store
     from megalfs.store.index import Blob
-
-REMOVED_AT_ONCE = 256  # files per index transaction, which takes longer than removing a file
 
 
 class Holding(Struct, frozen=True):
@@ -156,9 +155,9 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
             hint="--force removes it anyway",
         )
     with map_os_errors("cannot remove everything"):
-        for start in range(0, len(chosen), REMOVED_AT_ONCE):
+        for batch in batches(chosen, lambda file: file[1]):
             with nullcontext() if is_dry else store.index.change():
-                for path, oid in chosen[start : start + REMOVED_AT_ONCE]:
+                for path, oid in batch:
                     _remove_file(store, path, oid, report)
         for each in partials:
             report.partials.append(each.part)

@@ -175,11 +175,15 @@ class Index:
 
     # Reading.
 
-    def blob(self, oid: Oid) -> Blob | None:
-        """One blob with its places and manifests."""
+    def blob(self, oid: Oid, *, only: Path | None = None) -> Blob | None:
+        """One blob with its places and manifests.
+
+        Args:
+            only: `places` has at most this file. Work on one file must not read the thousands that may equal it.
+        """
         with self._lock:
             rows = self._ask("SELECT oid, size, pinned, added FROM blobs WHERE oid = ?", (oid.raw,))
-            return self._blob(rows[0]) if rows else None
+            return self._blob(rows[0], only) if rows else None
 
     def blobs(self) -> list[Blob]:
         """Every blob, oldest first."""
@@ -236,12 +240,13 @@ class Index:
         """As `files`, with only the oid and the path."""
         return self._ask("SELECT oid, path FROM blobs LEFT JOIN places USING (oid)", ())
 
-    def _blob(self, row: tuple[bytes, int, int, int]) -> Blob:
+    def _blob(self, row: tuple[bytes, int, int, int], only: Path | None = None) -> Blob:
         oid = Oid(row[0])
         known = tuple(entry.id for entry in self.manifests(oid) if not entry.is_refuted)
         directories = self._ask("SELECT path FROM directories WHERE oid = ? ORDER BY path", (oid.raw,))
         paths = tuple(Path(os.fsdecode(path)) for (path,) in directories)
-        return Blob(oid, row[1], bool(row[2]), row[3], tuple(self.places(oid)), known, paths)
+        places = self.places(oid) if only is None else filter(None, [self.place_of(oid, only)])
+        return Blob(oid, row[1], bool(row[2]), row[3], tuple(places), known, paths)
 
     def places(self, oid: Oid) -> list[Place]:
         """The files that hold a blob, good ones first."""
@@ -264,6 +269,11 @@ class Index:
         query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE path = ?"  # noqa: S608 - constant
         rows = self._ask(query, (os.fsencode(path),))
         return (Oid(rows[0][7]), _place(rows[0][:7])) if rows else None
+
+    def place_of(self, oid: Oid, path: Path) -> Place | None:
+        """The record of a file, if the file is recorded to hold this blob."""
+        found = self.place_at(path)
+        return found[1] if found is not None and found[0] == oid else None
 
     def oid_at(self, path: Path, stamp: Stamp) -> Oid | None:
         """The blob of a good file that was recorded with exactly this stamp."""

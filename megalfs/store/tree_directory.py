@@ -10,6 +10,7 @@ import hashlib
 import os
 from bisect import bisect_left
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ from megalfs.core.pathrules import escape_for_terminal, parents_of
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
+from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, read_json, write_json
 from megalfs.store.path_marks import is_found
@@ -72,10 +74,12 @@ class TreeDirectory:
             self._write([*(oid for oid in earlier if oid != self.oid), self.oid])
             self.path.mkdir(parents=True, exist_ok=True)
             self.directory = Directory(self.path)
-        for path, oids in self._dropped(earlier).items():
-            # A file where a directory must be now, or the other way round.
-            if self._is_folder(path) or not self._files.keys().isdisjoint(parents_of(path)):
-                self._remove(path, oids)
+        # A file is where a directory must be now, or the other way round.
+        self._remove(
+            (path, oids)
+            for path, oids in self._dropped(earlier).items()
+            if self._is_folder(path) or not self._files.keys().isdisjoint(parents_of(path))
+        )
 
     def make_targets(self) -> list[Path]:
         """Makes the subdirectories. Returns the path of each file, in the order of the tree.
@@ -94,9 +98,7 @@ class TreeDirectory:
 
     def finish(self) -> list[str]:
         """Removes files that only earlier versions had, after the pull. Returns a warning about extra files."""
-        earlier = self._earlier()
-        for path, oids in self._dropped(earlier).items():
-            self._remove(path, oids)
+        self._remove(self._dropped(self._earlier()).items())
         self._write([self.oid])
         if any("/" in path for path in self._paths):
             self._unregister_directories()
@@ -162,7 +164,8 @@ class TreeDirectory:
             for folder, _, files in os.walk(self.path)
             for name in files
         )
-        needed = sum(entry.size for entry in self.tree.entries if not self._store.holds(entry.oid)) - begun
+        holds = cache(self._store.holds)
+        needed = sum(entry.size for entry in self.tree.entries if not holds(entry.oid)) - begun
         if needed > free:
             raise SpaceError(
                 f"no space for {str(self.path)!r}: {needed} bytes are needed, {free} are free",
@@ -179,21 +182,27 @@ class TreeDirectory:
                         found.setdefault(entry.path, set()).add(entry.oid)
         return found
 
-    def _remove(self, path: str, oids: set[Oid]) -> None:
-        """Removes an earlier version's file if it is unchanged, and the directories that become empty."""
-        file = self.path / path
-        blob = self._store.at(file)
-        if blob is None or blob.oid not in oids or is_found(self._store.root, file):
-            return
-        assert self.directory is not None
-        with suppress(OSError, MegalfsError):
-            with self.directory.held(file) as place:
-                place.unlink()
-            self._store.drop_place(blob.oid, file)
-            for folder in file.parents:
-                if folder == self.path:
-                    break
-                folder.rmdir()
+    def _remove(self, dropped: Iterable[tuple[str, set[Oid]]]) -> None:
+        """Removes the unchanged files of earlier versions, and the directories that become empty."""
+        removed = []
+        for path, oids in dropped:
+            file = self.path / path
+            oid = self._store.oid_at(file)
+            if oid is None or oid not in oids or is_found(self._store.root, file):
+                continue
+            assert self.directory is not None
+            with suppress(OSError, MegalfsError):
+                with self.directory.held(file) as place:
+                    place.unlink()
+                removed.append((file, oid))
+                for folder in file.parents:
+                    if folder == self.path:
+                        break
+                    folder.rmdir()
+        for batch in batches(removed, lambda file: file[1]):
+            with suppress(MegalfsError), self._store.index.change():
+                for file, oid in batch:
+                    self._store.drop_place(oid, file)
 
 
 def forget_directory(root: Root, path: Path) -> None:

@@ -11,7 +11,8 @@ from msgspec import Struct
 
 from megalfs.errors import NotFoundError
 from megalfs.formats.ids import Oid
-from megalfs.store.holdings import REMOVED_AT_ONCE, tree_of
+from megalfs.store.batches import batches
+from megalfs.store.holdings import tree_of
 from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 
 if TYPE_CHECKING:
@@ -88,10 +89,9 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
 
 def forget_files(store: Store, files: Mapping[Path, Oid]) -> None:
     """Removes files from the index, and their blobs too unless another file holds them."""
-    items = list(files.items())
-    for start in range(0, len(items), REMOVED_AT_ONCE):
+    for batch in batches(files.items(), lambda file: file[1]):
         with store.index.change():
-            for path, oid in items[start : start + REMOVED_AT_ONCE]:
+            for path, oid in batch:
                 store.drop_place(oid, path)
                 if not any(store.index.each_place(oid)):
                     store.forget(oid)

@@ -69,6 +69,7 @@ class PullSet:
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
         self._merged_sources: dict[Sources, Sources] = {}
+        self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
         self._stop = StopSignal()
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
@@ -321,7 +322,8 @@ class PullSet:
     def _restrict(self, oid: Oid, tree: Tree) -> None:
         """Applies the tree's access list to its files, except for those that are already here. Blocks."""
         if self._node.readers_of(oid) is not None:
-            coming = [each.oid for each in tree.entries if not self._node.store.holds(each.oid)]
+            oids = {each.oid for each in tree.entries}
+            coming = [each for each in oids if not self._node.store.holds(each)]
             self._node.repos.access.restrict(oid, coming)
 
     async def _run_small(self, jobs: Sequence[Job], slots: asyncio.Semaphore) -> None:
@@ -329,6 +331,10 @@ class PullSet:
         self._small = SmallJobs(self._node, self._settle, self._request_of, self._may_replace)
         try:
             left = await self._small.run(jobs)
+            firsts: dict[Oid, Job] = {}
+            twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
+            await asyncio.gather(*(self._run(job, slots) for job in firsts.values()))
+            left = await self._small.copy(twins)
         except MegalfsError as error:  # a local failure of the index or the disk
             for job in jobs:
                 job.error = job.error if job.is_settled else error
@@ -435,11 +441,15 @@ class PullSet:
     def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
+        if group is not None and oid in group.absent:
+            return False
         if not store.manifests(oid) or not (
             store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)
         ):
             models = self._node.found
             if models is None or not models.take_up(oid, self._stop.go_on):
+                if group is not None:
+                    group.absent.add(oid)
                 return False
         try:
             with store.open(oid) as opened:
@@ -492,8 +502,10 @@ class PullSet:
             return False
         if own.st_nlink == 1:
             return False
-        paths = [place.path for place in store.index.each_place(oid) if is_found(store.root, place.path)]
-        for path in paths + ([] if models is None else models.foreign_files(oid)):
+        if oid not in self._found_files:
+            paths = (place.path for place in store.index.each_place(oid))
+            self._found_files[oid] = [path for path in paths if is_found(store.root, path)]
+        for path in self._found_files[oid] + ([] if models is None else models.foreign_files(oid)):
             with suppress(OSError):
                 if os.path.samestat(own, path.stat()):
                     return True

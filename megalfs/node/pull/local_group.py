@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
@@ -15,8 +17,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+    from megalfs.formats.ids import Oid
     from megalfs.node.pull.job import Job
     from megalfs.store.blobs import Store
+
+TRANSACTION_S_MAX = 1.0  # other writers wait meanwhile
 
 
 class LocalGroup:
@@ -24,17 +29,25 @@ class LocalGroup:
 
     def __init__(self, store: Store, *, durable: bool) -> None:
         self.linked_into: set[Path] = set()  # directories with names that are not synced yet
+        self.absent: set[Oid] = set()  # blobs that were looked for on this disk in vain
+        self._contents: dict[Oid, bytes] = {}
         self._store = store
         self._durable = durable
         self._copies: dict[Job, NewFile] = {}
 
     def run(self, jobs: Sequence[Job], settle: Callable[[Job, LocalGroup | None], bool]) -> list[Job]:
-        """Calls `settle` for each job in one transaction, then writes the copies. Returns the jobs that are left."""
-        with self._store.index.change():
-            left = [job for job in jobs if not settle(job, self)]
-            with map_os_errors("cannot sync what was pulled"):
-                for directory in self.linked_into if self._durable else ():
-                    fsync_dir(directory)
+        """Calls `settle` for each job in few transactions, then writes the copies. Returns the jobs that are left."""
+        waiting, left = deque(jobs), []
+        while waiting:
+            with self._store.index.change():
+                commit_at = time.monotonic() + TRANSACTION_S_MAX
+                while waiting and time.monotonic() < commit_at:
+                    if not settle(job := waiting.popleft(), self):
+                        left.append(job)
+                with map_os_errors("cannot sync what was pulled"):
+                    for directory in self.linked_into if self._durable else ():
+                        fsync_dir(directory)
+                self.linked_into.clear()
         named, errors = write_group(self._store, list(self._copies.values()), durable=self._durable)
         record_group(self._store, named)
         for job, file in self._copies.items():
@@ -49,11 +62,13 @@ class LocalGroup:
         if job.is_executable is None:
             return False
         oid = job.wanted.oid
-        try:
-            content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX)
-        except MegalfsError:
-            return False
-        if sha256(content).digest() != oid.raw:
-            return False
-        self._copies[job] = NewFile(job.target, oid, content, job.is_executable, False, job.below)
+        if oid not in self._contents:
+            try:
+                content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX)
+            except MegalfsError:
+                return False
+            if sha256(content).digest() != oid.raw:
+                return False
+            self._contents[oid] = content
+        self._copies[job] = NewFile(job.target, oid, self._contents[oid], job.is_executable, False, job.below)
         return True

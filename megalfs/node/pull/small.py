@@ -32,6 +32,7 @@ from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
 from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import node_url
 from megalfs.node.threads import in_daemon_thread
+from megalfs.store.batches import batches
 from megalfs.store.write_group import NewFile, record_group, remove_left_behind, write_group
 
 if TYPE_CHECKING:
@@ -328,7 +329,6 @@ class BulkPull:
         self._plan.leftover.clear()
 
 
-SETTLED_AT_ONCE = 256
 RUNS_MIN = 64
 # Trackers are asked about this many blobs. A peer with a directory's tree or some of its files likely has them all.
 ORACLES = 4
@@ -362,16 +362,21 @@ class SmallJobs:
     async def run(self, jobs: Sequence[Job]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs, or no peer is known."""
         await asyncio.to_thread(remove_left_behind, self._node.store.root)
-        wanted: list[Job] = []
-        for start in range(0, len(jobs), SETTLED_AT_ONCE):
-            local = LocalGroup(self._node.store, durable=self._node.settings.durable)
-            wanted += await asyncio.to_thread(local.run, jobs[start : start + SETTLED_AT_ONCE], self._settle)
+        wanted = await self.copy(jobs)
         groups: dict[tuple[Sources, bool], list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
             groups.setdefault((job.wanted.sources, job.wanted.is_secret), []).append(job)
         for group in groups.values():
             await self._pull(group)
         return [job for job in wanted if not job.is_settled]
+
+    async def copy(self, jobs: Sequence[Job]) -> list[Job]:
+        """Finishes the jobs whose blobs are on this disk, and returns the others."""
+        left: list[Job] = []
+        for batch in batches(jobs, lambda job: job.wanted.oid):
+            local = LocalGroup(self._node.store, durable=self._node.settings.durable)
+            left += await asyncio.to_thread(local.run, batch, self._settle)
+        return left
 
     async def _pull(self, jobs: Sequence[Job]) -> None:
         request = self._request_of(jobs[0])
