@@ -629,7 +629,10 @@ class Index:
             self.close()
             if self.directory is not None:
                 with map_os_errors(f"cannot rebuild the index {str(self._path)!r}"):
-                    self._build(replaces=before)
+                    try:
+                        self._build(replaces=before)
+                    except sqlite3.Error as error:
+                        raise _mapped(error, self._path) from error
 
     def sweep(self) -> None:
         """Removes databases that are no longer in use: the one replaced last, and what killed processes left."""
@@ -654,20 +657,25 @@ class Index:
             if self._generation() != replaces:
                 return
             name = f"index-{nonce()}.sqlite"
-            self._fill(self._path.with_name(name))
-            link = self._path.with_name(f".{name}.link")
-            link.symlink_to(name)
+            try:
+                self._fill(self._path.with_name(name))
+                link = self._path.with_name(f".{name}.link")
+                link.symlink_to(name)
+            except BaseException:  # a half-built database would keep the last space of a full disk
+                with suppress(OSError):
+                    self._sweep(keep=(replaces,))
+                raise
             link.replace(self._path)
             self._sweep(keep=(name, replaces))
 
     def _fill(self, path: Path) -> None:
         connection = _connect(path)
-        # No process uses this file yet. A power cut leaves zeros in it, which `_open` detects and rebuilds. With sync,
-        # the first pull into a fresh root spent 7 to 11 ms here; without, 1.2 ms.
-        connection.execute("PRAGMA synchronous = OFF")
-        connection.executescript(_SCHEMA)
         previous, self._connection, self._filling = self._connection, connection, True
         try:
+            # No process uses this file yet. A power cut leaves zeros in it, which `_open` detects and rebuilds. With
+            # sync, the first pull into a fresh root spent 7 to 11 ms here; without, 1.2 ms.
+            connection.execute("PRAGMA synchronous = OFF")
+            connection.executescript(_SCHEMA)
             self._rebuild(self)
             add_small_tables(connection, self.log)
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import signal
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,10 @@ from helpers_store import end, make_store, published, random_bytes, start
 
 from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 from megalfs.core.signing import SigningKey, sign_manifest
-from megalfs.errors import NotFoundError
+from megalfs.errors import NotFoundError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.formats.profile import Profile
+from megalfs.store import index
 from megalfs.store.blobs import Store
 from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.gc import collect
@@ -238,3 +240,23 @@ def test_a_kill_in_a_compaction_or_a_commit_loses_nothing(tmp_path: Path, step: 
         publish_path(store, tmp_path / "later")
         assert all(map(store.holds, later))
         assert_rebuilt_alike(store)
+
+
+def test_a_rebuild_on_a_full_disk_says_so_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cramped(path: Path) -> sqlite3.Connection:
+        connection = connect(path)
+        connection.execute("PRAGMA max_page_count = 3")
+        return connection
+
+    connect = index._connect
+    oids = make_files(tmp_path / "data", 3).values()
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        before = set(store.root.path.iterdir())
+        monkeypatch.setattr(index, "_connect", cramped)
+        with pytest.raises(SpaceError):
+            store.repair()
+        assert set(store.root.path.iterdir()) == before
+        assert all(map(store.holds, oids))
