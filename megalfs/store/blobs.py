@@ -690,7 +690,7 @@ class Store:
     def repair(self) -> int:
         """Throws the index away and builds it from the sidecars; returns how many blobs it has."""
         with suppress(MegalfsError), self._changing():
-            pass  # the commit logs the blobs that an older version forgot
+            self.index.complete_log()
         self.index.rebuild()
         return self.count()
 

@@ -380,6 +380,17 @@ class Index:
         for oid in self._changed:
             self._on_changed(Oid(oid), records.get(oid) is not None)
 
+    def complete_log(self) -> None:
+        """Logs the blobs that an older version forgot, and the files that a damaged log has lost.
+
+        A blob that the log calls forgotten stays so.
+        """
+        query = "SELECT oid, count(*) FROM places WHERE oid IN (SELECT oid FROM small_manifests) GROUP BY oid"
+        with self.change():
+            logged = {oid: len(record.places) for oid, record in self.log.read()}
+            lost = {oid for oid, count in self._ask(query, ()) if count > logged.get(oid, 0)}
+            self._changed |= lost - self.log.forgotten()
+
     def compact(self) -> None:
         """Compacts the record log, unless the index is in memory: then no lock may exclude other writers."""
         with self.change():

@@ -72,6 +72,12 @@ class RecordLog:
             with suppress(ValueError, msgspec.DecodeError):
                 yield bytes.fromhex(line[_OID].decode()), decode(line[_RECORD])
 
+    def forgotten(self) -> set[bytes]:
+        """The blobs whose last line says that they are forgotten."""
+        with map_os_errors(f"cannot read {str(self.path)!r}"):
+            is_forgotten = {line[_OID]: line[_RECORD] == _FORGOTTEN for line in self._valid_lines()}
+        return {bytes.fromhex(oid.decode()) for oid, is_so in is_forgotten.items() if is_so}
+
     def compact(self) -> None:
         """Drops outdated lines if they are half of the log. On a full disk the log stays as it is."""
         if not self.path.exists():
@@ -83,13 +89,15 @@ class RecordLog:
 
     def _current_lines(self) -> list[bytes]:
         lines: dict[bytes, bytes] = {}
-        with suppress(FileNotFoundError), self.path.open("rb") as file:
-            for line in file:
-                if line.startswith(b"%08x " % crc32(line[_OID.start :])):
-                    lines.pop(line[_OID], None)
-                    if line[_RECORD] != _FORGOTTEN:
-                        lines[line[_OID]] = line
+        for line in self._valid_lines():
+            lines.pop(line[_OID], None)
+            if line[_RECORD] != _FORGOTTEN:
+                lines[line[_OID]] = line
         return list(lines.values())
+
+    def _valid_lines(self) -> Iterator[bytes]:
+        with suppress(FileNotFoundError), self.path.open("rb") as file:
+            yield from (line for line in file if line.startswith(b"%08x " % crc32(line[_OID.start :])))
 
     @contextmanager
     def _locked(self) -> Iterator[BinaryIO]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 import signal
 import sqlite3
 from pathlib import Path
@@ -160,7 +161,7 @@ def test_a_damaged_line_costs_one_record(tmp_path: Path, damage: str) -> None:
             {"torn": log[:-30], "flipped": flipped, "zeros": log[:-30] + bytes(4096)}[damage]
         )
         publish_path(store, tmp_path / "later")
-        store.repair()
+        store.index.rebuild()
         assert sum(map(store.holds, oids)) == 9
         assert all(map(store.holds, later))
 
@@ -240,6 +241,22 @@ def test_a_kill_in_a_compaction_or_a_commit_loses_nothing(tmp_path: Path, step: 
         publish_path(store, tmp_path / "later")
         assert all(map(store.holds, later))
         assert_rebuilt_alike(store)
+
+
+def test_repair_keeps_what_only_the_index_still_has(tmp_path: Path) -> None:
+    make_files(tmp_path / "data", 4)
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        size = store.index.log.path.stat().st_size
+        shutil.copytree(tmp_path / "data", tmp_path / "copy")
+        publish_path(store, tmp_path / "copy")
+        before = store.blobs()
+        os.truncate(store.index.log.path, size // 2)
+        store.repair()
+        assert store.blobs() == before
+        log = store.index.log.path.read_bytes()
+        store.repair()
+        assert store.index.log.path.read_bytes() == log
 
 
 def test_a_rebuild_on_a_full_disk_says_so_and_leaves_nothing(
