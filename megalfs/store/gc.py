@@ -74,7 +74,8 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
     for start in range(0, len(blobs), FORGOTTEN_AT_ONCE):
         some = blobs[start : start + FORGOTTEN_AT_ONCE]
         gone = [[each.path for each in blob.places if place_state(each, blob.size) in _GONE] for blob in some]
-        with store.index.change() if any(gone) and not is_dry else nullcontext():
+        has_work = any(gone) or not all(blob.places for blob in some)  # a replaced blob has no files
+        with store.index.change() if has_work and not is_dry else nullcontext():
             for blob, paths in zip(some, gone, strict=True):
                 _forget_gone_files(store, blob, paths, report)
     if not is_dry:

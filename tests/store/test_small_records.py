@@ -277,3 +277,13 @@ def test_a_rebuild_on_a_full_disk_says_so_and_leaves_nothing(
             store.repair()
         assert set(store.root.path.iterdir()) == before
         assert all(map(store.holds, oids))
+
+
+def test_gc_forgets_replaced_blobs_together(tmp_path: Path) -> None:
+    with make_store(tmp_path) as store:
+        for size in (100, 101):
+            make_files(tmp_path / "data", 30, size)
+            publish_path(store, tmp_path / "data")
+        transactions = store.version()[2]
+        assert len(collect(store).forgotten) == 30
+        assert store.version()[2] - transactions < 5
