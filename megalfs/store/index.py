@@ -34,6 +34,7 @@ from megalfs.store.files import map_os_errors, nonce
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import add_small_tables, take_records
 from megalfs.store.stamp import Stamp
+from megalfs.store.turns import Turns
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -152,6 +153,7 @@ class Index:
         self._rebuild = rebuild
         self._lock = threading.RLock()
         self._writes = 0
+        self._turns = Turns()
         self._depth = 0
         self._connection: sqlite3.Connection | None = None
         self._ino = 0
@@ -356,6 +358,7 @@ class Index:
         with self._lock:
             if self._depth == 0:
                 self._execute("BEGIN IMMEDIATE", ())
+                self._turns.begin()
                 self._writes += 1
                 self._changed = set()
             self._depth += 1
@@ -372,6 +375,9 @@ class Index:
             if self._depth == 1:
                 self._commit()
             self._depth -= 1
+            must_pause = self._depth == 0 and not self._filling and self._turns.end()
+        if must_pause:
+            self._turns.pause()
 
     def _write_records(self) -> None:
         records = self._guarded(lambda connection: take_records(connection, self._changed))

@@ -287,3 +287,25 @@ def test_gc_forgets_replaced_blobs_together(tmp_path: Path) -> None:
         transactions = store.version()[2]
         assert len(collect(store).forgotten) == 30
         assert store.version()[2] - transactions < 5
+
+
+@pytest.mark.parametrize(("gap_s", "pauses"), [(0.001, 2), (0.5, 0)])
+def test_a_long_run_of_transactions_lets_others_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gap_s: float, pauses: int
+) -> None:
+    now_s, paused = 0.0, 0
+
+    def pause(seconds: float) -> None:
+        nonlocal now_s, paused
+        now_s, paused = now_s + seconds, paused + 1
+        with other.index.change():
+            pass
+
+    monkeypatch.setattr("megalfs.store.turns.monotonic", lambda: now_s)
+    monkeypatch.setattr("megalfs.store.turns.sleep", pause)
+    with make_store(tmp_path) as store, make_store(tmp_path) as other:
+        for _ in range(7):
+            with store.index.change():
+                now_s += 0.75
+            now_s += gap_s
+    assert paused == pauses
