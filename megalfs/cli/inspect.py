@@ -277,10 +277,12 @@ def _chosen(store: Store, targets: Iterable[str]) -> tuple[list[Blob], list[tupl
             chosen[blob.oid] = blob
             continue
         for entry in tree.entries:
-            held = store.find(entry.oid)
-            places = {place.path for place in held.places} if held is not None else set()
-            paths = [directory / entry.path for directory in blob.directories]
-            lost += [(entry.oid, path) for path in paths if places.isdisjoint({path, path.resolve()})]
+            held = chosen.get(entry.oid) or store.find(entry.oid)
+            lost += [
+                (entry.oid, path)
+                for path in (directory / entry.path for directory in blob.directories)
+                if not any(store.index.place_of(entry.oid, each) for each in (path, path.resolve()))
+            ]
             if held is not None:
                 chosen[entry.oid] = held
     return list(chosen.values()), lost

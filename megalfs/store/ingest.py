@@ -212,7 +212,8 @@ def _record(
 
 
 def _known(store: Store, path: Path, profile: Profile | None, *, has_sidecars: bool) -> Published | None:
-    blob = store.at(path)
+    oid = store.oid_at(path)
+    blob = None if oid is None else store.index.blob(oid, only=path)
     if blob is None or not blob.is_held:
         return None
     for manifest_id in blob.manifests if profile is not None else blob.manifests[:1]:

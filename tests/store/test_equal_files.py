@@ -149,3 +149,20 @@ def test_a_pull_does_the_same_work_for_each_file(
         pull(link)
     assert len(rows) < ROWS_MAX
     assert [path.read_bytes() for path in out.glob("*/*")] == [b"cat\n"] * COUNT
+
+
+def test_symlinks_are_published_again(store: Store, tmp_path: Path, rows: list[object]) -> None:
+    (tmp_path / "links").mkdir()
+    for path in make_labels(tmp_path / "data"):
+        (tmp_path / "links" / path.name).symlink_to(path)
+    assert publish_path(store, tmp_path / "links").oid == publish_path(store, tmp_path / "links").oid
+    assert len(rows) < ROWS_MAX
+
+
+def test_a_directory_is_verified(store: Store, tmp_path: Path, rows: list[object]) -> None:
+    make_labels(tmp_path / "data")
+    publish_path(store, tmp_path / "data")
+    assert (
+        main(["--root", str(store.root.path), "verify", str(tmp_path / "data")], {"HOME": str(tmp_path)}) == 0
+    )
+    assert len(rows) < ROWS_MAX
