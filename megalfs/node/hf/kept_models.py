@@ -1,14 +1,14 @@
 """Subscriptions to Hub models. The name `hf/org/model` means the newest commit of the model's branch `main`.
 
 A commit is stored as a tree, which this node signs for itself. So the machine treats it like any other name: it
-switches whole versions, and removes old ones. This module also records the Hub's URLs of the large files.
+switches whole versions, and removes old ones. This module also records the Hub's URLs of the files.
 """
 
 from __future__ import annotations
 
 import hashlib
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -36,12 +36,20 @@ READ_AT_ONCE = 8
 VALID_S = 365 * 86400
 
 
+class _Resolved(NamedTuple):
+    commit: Commit
+    signed: SignedName
+    stored: list[
+        Oid
+    ]  # the tree and the small files; the store forgets them when a version with them is removed
+
+
 class HubNames:
     """One for each node. Methods block."""
 
     def __init__(self, node: PeerNode, access: HfAccess) -> None:
         self.located: dict[Oid, Located] = {}
-        """The Hub's URL of each large file of the resolved commits."""
+        """The Hub's URL of each file of the resolved commits."""
         self._node = node
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
@@ -50,7 +58,7 @@ class HubNames:
         self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=self._answers))
         self.last_answers = LastAnswers([hub.url])
         """When the Hub last answered. An answer from a cache does not count."""
-        self._newest: dict[str, tuple[Commit, SignedName]] = {}
+        self._newest: dict[str, _Resolved] = {}
         if hub.url:
             reach.guide(hub.url)
 
@@ -71,8 +79,12 @@ class HubNames:
     def _resolve(self, name: str) -> SignedName:
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
         known = self._newest.get(name)
-        if known is not None and known[0] == self._access.hub.commit(target.repo, target.revision):
-            return known[1]
+        if (
+            known is not None
+            and known.commit == self._access.hub.commit(target.repo, target.revision)
+            and all(map(self._node.store.holds, known.stored))
+        ):
+            return known.signed
         listing = self._access.files(target)
         target, commit, files = listing.target, listing.commit, listing.files
         if not commit.is_current and self._others.is_closed(target.repo):
@@ -96,7 +108,9 @@ class HubNames:
             name=name, oid=oid, size=len(content), manifest=None, kind="tree", seq=now, expires=now + VALID_S
         )
         signed = SignedName.sign(self._node.key, record)
-        self._newest[name] = commit, signed
+        large = {file.oid for file in files}
+        small = [entry.oid for entry in entries if entry.oid not in large]
+        self._newest[name] = _Resolved(commit, signed, [oid, *small])
         return signed
 
     def _entry(self, target: HfTarget, commit: Commit, file: HfFile) -> TreeEntry:
@@ -111,6 +125,6 @@ class HubNames:
             publish_bytes(self._node.store, content)
         else:
             self._found.look_for(target.repo, commit.id, file)
-            url = hub.url_of(target.repo, commit.id, file.path)
-            self.located[oid] = Located(origins={url: hub.headers})
+        url = hub.url_of(target.repo, commit.id, file.path)
+        self.located[oid] = Located(origins={url: hub.headers})
         return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size)
