@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -183,8 +184,10 @@ def _line(held: Holding, tags: list[str], *, is_served: bool) -> str:
         state = "served" if is_served else "here"
     if held.is_directory and held.files_held < held.files:
         state = f"{held.files_held} of {held.files} files, {state}"
-    where = f"{held.paths[0]}{'/' if held.is_directory else ''}" if held.paths else ""
-    more = [f"and {count_text(len(held.paths) - 1, 'other place')}"] if len(held.paths) > 1 else []
+    # The state is that of the best path, so a removed path is shown only if all are gone.
+    paths = tuple(filter(os.path.lexists, held.paths)) or held.paths
+    where = f"{paths[0]}{'/' if held.is_directory else ''}" if paths else ""
+    more = [f"and {count_text(len(paths) - 1, 'other place')}"] if len(paths) > 1 else []
     tags += ["pinned"] if held.is_pinned else []
     where += f" ({', '.join([*more, *tags])})" if more or tags else ""
     return _columns(held.oid, held.size, held.added_s, state, where)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import shutil
+from contextlib import closing
 from pathlib import Path
 
+from hub_nodes import fill_cache, state_of
 from processes import Megalfs, wait_until
 from stand_in_hub import READER, StandInHub, example
 
@@ -47,3 +50,27 @@ def test_a_model_of_the_hub_is_kept(tmp_path: Path) -> None:
             assert hub.bytes_sent - sent < 1000, "the weights are the same"
         finally:
             machine.close()
+
+
+def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
+    """A removed version takes its tree and its small files with it. Another model may need the same small file."""
+    models, cache = tmp_path / "models", tmp_path / "hub"
+    with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
+        for name in ("a", "b"):
+            files = {"config.json": b"{}", "model.safetensors": name.encode() * 600_000}
+            fill_cache(cache, f"acme/{name}", hub.add(f"acme/{name}", files))
+        found = state_of(cache)
+        settings = {"HUB_UPSTREAM": hub.url, "KEEP_DIR": models, "KEEP_GRACE": "0s", "KEEP_QUOTA": "1MB"}
+        machine.environ |= {f"MEGALFS_{name}": str(value) for name, value in settings.items()}
+        machine.environ["HF_HUB_CACHE"] = str(cache)
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        place = Path(machine.ok("keep", "hf://acme/a").out.strip()).resolve()
+        assert "keep_quota" in machine.run("keep", "hf://acme/b").err
+        for dropped, kept in ("ab", "ba"):
+            machine.ok("drop", f"hf://acme/{dropped}")
+            wait_until(lambda gone=place: not gone.exists(), "the version is removed")
+            place = Path(machine.ok("keep", f"hf://acme/{kept}").out.strip()).resolve()
+            assert (place / "config.json").read_bytes() == b"{}"
+        assert state_of(cache) == found
+        shutil.rmtree(cache / "models--acme--a")
+        assert "models--acme--a" not in machine.ok("ls").out
