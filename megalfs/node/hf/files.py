@@ -19,7 +19,15 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from megalfs.core.topology import Tier
-from megalfs.errors import IntegrityError, MegalfsError, PolicyError, SpaceError, TemporaryError, UsageError
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    OriginRefusedError,
+    PolicyError,
+    SpaceError,
+    TemporaryError,
+    UsageError,
+)
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import HubRefusalError
 from megalfs.net.tasks import Tasks
@@ -212,7 +220,10 @@ class HubFiles:
             raise
         except (MegalfsError, OSError) as error:
             why = error.line if isinstance(error, MegalfsError) else error
-            log.warning("cannot store %s, so it is passed to its client only: %s", wanted.file.path, why)
+            if isinstance(error, OriginRefusedError):  # the download may have had another client's token
+                log.info("%s; asking again with this client's token", why)
+            else:
+                log.warning("cannot store %s, so it is passed to its client only: %s", wanted.file.path, why)
             try:
                 async with aclosing(self._passing.blocks(wanted, offset, stop, is_ahead=is_ahead)) as passed:
                     async for block in passed:

@@ -24,7 +24,14 @@ from msgspec.structs import replace
 
 from megalfs.core.hf import MASK, CachedCommit, HfRepo, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal
-from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, SpaceError, TemporaryError
+from megalfs.errors import (
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    OriginRefusedError,
+    SpaceError,
+    TemporaryError,
+)
 from megalfs.net import reach
 from megalfs.net.hf import HubAbsentError, HubRefusalError
 from megalfs.node.events import tell
@@ -83,6 +90,7 @@ class HubGateway:
         self._loaded = LoadedModels(node, found, self._others)
         # by token's SHA-256, repository and path
         self._admitted_at: dict[tuple[bytes, HfRepo, str], float] = {}
+        self._refused: set[str] = set()  # the ETags of files whose download the Hub has refused
         reach.guide(self._url)
         node.guard.logins.append(self._is_client)
 
@@ -311,7 +319,7 @@ class HubGateway:
                     )
         async with aclosing(self._files.blocks(wanted, start, stop)) as blocks:
             async with _signs_of_life(request):
-                first = await anext(blocks, b"")  # an error before the first byte still gets a status
+                first = await self._first_block(wanted, blocks)
             response = web.StreamResponse(status=status_code, headers=headers)
             response.content_length = stop - start
             await response.prepare(request)
@@ -321,12 +329,32 @@ class HubGateway:
                     await _write(request, response, block)
             except ConnectionError:  # the client has left
                 return response
-            except MegalfsError:
+            except MegalfsError as error:
+                if isinstance(error, OriginRefusedError):
+                    self._refused.add(file.etag)
                 if request.transport is not None:
                     request.transport.abort()  # the client asks for the rest again
                 raise
             await response.write_eof()
             return response
+
+    async def _first_block(
+        self, wanted: WantedFile, blocks: AsyncIterator[bytes | FileBlock]
+    ) -> bytes | FileBlock:
+        """The start of a body. An error before the first byte still gets a status.
+
+        A download keeps only the text of a refusal. So the Hub is asked again: its 429 says how long to wait.
+        """
+        check = partial(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
+        if wanted.file.etag in self._refused:  # the stored bytes would only lead to the same break
+            with suppress(TemporaryError):
+                await in_daemon_thread(check)
+            self._refused.discard(wanted.file.etag)
+        try:
+            return await anext(blocks, b"")
+        except OriginRefusedError:
+            await in_daemon_thread(check)
+            raise
 
     def _read_small(self, wanted: WantedFile) -> bytes:
         """Reads a small file, and stores it in the cache for later clients. Blocks.

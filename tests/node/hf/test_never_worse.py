@@ -7,10 +7,13 @@ import json
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import count
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
+from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -21,6 +24,8 @@ from megalfs.core.node_key import NodeKey
 from megalfs.errors import SpaceError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.limiter import RateLimiter
+from megalfs.net.sinks import Fill
+from megalfs.net.webseed import Origin
 from megalfs.node.hf import gateway, xet
 from megalfs.node.hf.answers import KnownHub
 from megalfs.node.hf.stream import HubStream
@@ -330,6 +335,65 @@ def test_bytes_keep_coming_while_a_piece_is_late_and_the_hub_is_away(
     async def scene(node: PeerNode) -> None:
         assert (await get(node, FILE, method="HEAD")).status == 200
         monkeypatch.setattr(KnownHub, "check_here", away)
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(tmp_path, upstream, scene)
+
+
+@pytest.mark.parametrize("can_store", [True, False])
+def test_a_rate_limit_on_a_large_file_reaches_the_client(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, *, can_store: bool
+) -> None:
+    """Clients wait after a 429 for as long as its header says, and give up after a 500."""
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    if not can_store:
+        (tmp_path / "ann").mkdir()
+        (tmp_path / "ann" / "hub").write_text("a file")
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, FILE, method="HEAD")
+        upstream.refuses = 100
+        limited = await get(node, FILE)
+        assert (limited.status, limited.headers.get("ratelimit")) == (429, '"api";r=0;t=2')
+        upstream.refuses = 0
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(tmp_path, upstream, scene)
+
+
+def test_a_rate_limit_in_the_middle_reaches_the_next_request(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client drops its last megabytes after a break. If it got them again, it would use up its retries."""
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    has_begun, write, fill_from = Event(), gateway._write, Origin.fill_from
+
+    async def noted(*args: Any) -> None:
+        await write(*args)
+        has_begun.set()
+
+    def breaking(self: Origin, response: HTTPResponse) -> Fill:
+        fill, calls = fill_from(self, response), count()
+
+        def once(view: memoryview, progressed: Callable[[int], None]) -> None:
+            if next(calls):
+                has_begun.wait(10)
+                upstream.refuses = 100
+                raise TemporaryError("the connection broke")
+            fill(view, progressed)
+
+        return once
+
+    async def scene(node: PeerNode) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(gateway, "_write", noted)
+            patch.setattr(Origin, "fill_from", breaking)
+            with pytest.raises(Exception, match="IncompleteRead"):
+                await get(node, FILE)
+        asked = len(upstream.requests)
+        assert (await get(node, FILE)).status == 429
+        assert [method for method, _, _ in upstream.requests[asked:]] == ["HEAD"]
+        upstream.refuses = 0
         assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)
