@@ -34,14 +34,16 @@ from megalfs.net.hf import (
     HubRefusalError,
     list_path,
 )
-from megalfs.net.http import Reply, shown_url
+from megalfs.net.http import HttpClient, Reply, shown_url
 from megalfs.store.files import write_atomic
 
 log = logging.getLogger(__name__)
 
 FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
-AWAY_S = 30.0  # a silent Hub is not asked again for this long
+AWAY_S = 30.0  # a silent Hub is not asked again for this long, unless a client would be refused
+PROBE_S = 1.0  # the pause between such requests
+PROBE_TIMEOUT_S = 1.5
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
 _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
@@ -98,6 +100,9 @@ class HubAnswers:
         self._asking: WeakValueDictionary[tuple[str, str], _WeakLock] = WeakValueDictionary()
         self._lock = threading.Lock()
         self._away_until = 0.0
+        self._unanswered = ""  # the path that began the backoff
+        self._probe_at = self._back_at = 0.0
+        self._probing = threading.Lock()
         self.failure: TemporaryError | None = None  # why the Hub did not answer the latest request
 
     def get(self, hub: Hub, path: str) -> Reply:
@@ -117,6 +122,17 @@ class HubAnswers:
         """Raises TemporaryError during the backoff after the Hub failed to answer."""
         if time.monotonic() < self._away_until:
             raise TemporaryError(f"{hub.url} did not answer a moment ago")
+
+    def is_back(self, hub: Hub, *, since: float) -> bool:
+        """Whether the Hub has ended a backoff after `since`. Repeats the failed request without a token. Blocks."""
+        with self._probing:  # a client asks for several files at once, and they all need the answer
+            if self._probe_at <= time.monotonic() < self._away_until:
+                with suppress(MegalfsError):
+                    client = HttpClient(proxies=hub.proxies, timeout_s=PROBE_TIMEOUT_S)
+                    if client.head(hub.url + self._unanswered).status < 500:
+                        self._away_until, self._back_at = 0.0, time.monotonic()
+                self._probe_at = time.monotonic() + PROBE_S
+            return self._back_at > since
 
     def _known(self, hub: Hub, path: str) -> Reply:
         """Identical requests go to the Hub one at a time. The others wait for the answer."""
@@ -141,6 +157,7 @@ class HubAnswers:
             self.failure = TemporaryError(str(error))
             if not isinstance(error, HubLimitError) and now >= self._away_until:
                 self._away_until = time.monotonic() + AWAY_S  # a timeout may have taken as long
+                self._unanswered, self._probe_at = path, time.monotonic() + PROBE_S
                 log.warning("%s; until the Hub is back, this node uses its cached answers", error)
             kept = last.answer if last is not None else None
             if kept is None and is_public:

@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import re
+import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -144,7 +145,7 @@ class HubGateway:
                     403, "only clients on the node's machine or in hub_clients may request models"
                 )
             try:
-                return await handler(request)
+                return await self._with_second_try(handler, request)
             except HubRefusalError as error:
                 reply = error.reply
                 return _refusal(
@@ -159,6 +160,19 @@ class HubGateway:
                 return _refusal(_status_of(error), error.line)
 
         return answer
+
+    async def _with_second_try(self, handler: Handler, request: web.Request) -> web.StreamResponse:
+        """Runs a handler again if it has failed during the backoff, and the Hub is back."""
+        is_back = partial(self._answers.is_back, self._hub(request), since=time.monotonic())
+        try:
+            return await handler(request)
+        except TemporaryError:
+            if request.transport is None or request.transport.is_closing():  # a body had begun
+                raise
+            async with _signs_of_life(request):
+                if not await in_daemon_thread(is_back):
+                    raise
+        return await handler(request)
 
     def _hub(self, request: web.Request) -> KnownHub:
         """The Hub, as this client sees it."""

@@ -397,3 +397,21 @@ def test_a_rate_limit_in_the_middle_reaches_the_next_request(
         assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)
+
+
+def test_a_hub_that_is_back_is_asked_before_a_client_is_refused(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.0)
+
+    async def scene(node: PeerNode) -> None:
+        upstream.is_down = True
+        assert (await get(node, FILE)).status == 523
+        upstream.is_down, upstream.refuses, upstream.refusal = False, 100, 500
+        assert (await get(node, FILE)).status == 523
+        upstream.refuses = 0
+        replies = await asyncio.gather(*(get(node, FILE) for _ in range(4)))
+        assert [reply.body for reply in replies] == [WEIGHTS] * 4
+
+    play(tmp_path, upstream, scene)
