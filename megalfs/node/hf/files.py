@@ -242,9 +242,8 @@ class HubFiles:
                 with contextlib.suppress(MegalfsError):  # other nodes may have it
                     yield await in_daemon_thread(upstream.range, start, stop - start)
                     return
-            unstored: list[
-                tuple[int, int, bytes]
-            ] = []  # offset, size and SHA-256 of sent bytes that bypassed the disk
+            # The offset, size and SHA-256 of sent bytes that bypassed the disk.
+            unstored: list[tuple[int, int, bytes]] = []
             began_at, stored_to, is_away = self._node.now(), 0, False
             tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
             async with self._reading(wanted) as reading:

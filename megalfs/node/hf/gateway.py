@@ -162,12 +162,15 @@ class HubGateway:
         return answer
 
     async def _with_second_try(self, handler: Handler, request: web.Request) -> web.StreamResponse:
-        """Runs a handler again if it has failed during the backoff, and the Hub is back."""
+        """Runs a handler again if it has failed during the backoff, and the Hub is back.
+
+        A response that has begun cannot be repeated.
+        """
         is_back = partial(self._answers.is_back, self._hub(request), since=time.monotonic())
         try:
             return await handler(request)
         except TemporaryError:
-            if request.transport is None or request.transport.is_closing():  # a body had begun
+            if request.writer.output_size or request.transport is None or request.transport.is_closing():
                 raise
             async with _signs_of_life(request):
                 if not await in_daemon_thread(is_back):

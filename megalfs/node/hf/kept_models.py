@@ -39,9 +39,8 @@ VALID_S = 365 * 86400
 class _Resolved(NamedTuple):
     commit: Commit
     signed: SignedName
-    stored: list[
-        Oid
-    ]  # the tree and the small files; the store forgets them when a version with them is removed
+    # The tree and the small files. The store forgets them when a version with them is removed.
+    stored: list[Oid]
 
 
 class HubNames:

@@ -349,9 +349,8 @@ class Others:
         announcer = self._node.announcer
         missed = {file.oid for file in commit.files if file.oid is not None} - announcer.found
         if fresh := set(filter(self._found.has, missed)):
-            announcer.found = (
-                announcer.found | fresh
-            )  # a new set, since the announcer may be reading the old one
+            # The announcer may be reading the old set, so it gets a new one.
+            announcer.found = announcer.found | fresh
             announcer.wake()
 
     def keep_small(self, wanted: WantedFile, content: bytes) -> None:
