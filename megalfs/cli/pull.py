@@ -182,8 +182,8 @@ def show_summary(context: Context, summary: PullSummary) -> None:
     if ui.is_json:
         ui.record(_done(summary))
         return
-    for file in summary.files if context.args.output != "-" else ():
-        ui.result(str(file.path))
+    if context.args.output != "-":
+        ui.result(*(str(file.path) for file in summary.files))
     ui.note(_totals(summary))
 
 

@@ -79,9 +79,10 @@ class Ui:
             self._draw(text, over=self._below)
             self._below = text
 
-    def result(self, line: str) -> None:
-        """One line of the answer, on stdout."""
-        self._write(self.out, plain(line))
+    def result(self, *lines: str) -> None:
+        """Lines of the answer, on stdout."""
+        if lines:
+            self._write(self.out, "\n".join(map(plain, lines)))
 
     def record(self, document: Mapping[str, object]) -> None:
         """One line of JSON on stdout, flushed, so that a program sees it at once."""

@@ -79,7 +79,8 @@ def state_name_of(part: str) -> str:
 
 
 def _stem(target: Path, oid: Oid) -> str:
-    name = os.fsdecode(os.fsencode(target.name)[:NAME_BYTES_MAX])
+    name = target.name
+    name = name[:NAME_BYTES_MAX] if name.isascii() else os.fsdecode(os.fsencode(name)[:NAME_BYTES_MAX])
     return f".{name}.{str(oid)[:8]}."
 
 

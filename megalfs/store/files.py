@@ -27,7 +27,7 @@ from megalfs.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    pass
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
@@ -53,17 +53,24 @@ NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
 _NO_LINK = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV, errno.EINVAL})
 
 
-@contextlib.contextmanager
-def map_os_errors(what: str) -> Iterator[None]:
+class map_os_errors:  # noqa: N801 - used like a function; a generator would take four times as long for each file
     """Converts an `OSError` to a `MegalfsError`, once, at the boundary.
 
     The exit code is 6 for a full disk, 7 for denied access, 3 for a missing file and 2 for an impossible request. Other
     errors count as disk failures.
     """
-    try:
-        yield
-    except OSError as error:
-        raise _mapped(error, what) from error
+
+    __slots__ = ("_what",)
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, OSError):
+            raise _mapped(error, self._what) from error
 
 
 def _mapped(error: OSError, what: str) -> MegalfsError:

@@ -32,7 +32,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.database import ask_for_locks
 from megalfs.store.files import map_os_errors, nonce
 from megalfs.store.record_log import RecordLog
-from megalfs.store.small_tables import add_small_tables, take_records
+from megalfs.store.small_tables import add_small_tables, select_in, take_records
 from megalfs.store.stamp import Stamp
 from megalfs.store.turns import Turns
 
@@ -305,6 +305,14 @@ class Index:
         rows = self._ask(query + " ORDER BY is_computed DESC, id", (oid.raw,))
         return [_known(row) for row in rows]
 
+    def unknown(self, oids: Iterable[Oid]) -> set[Oid]:
+        """Those of the blobs that have no record."""
+        by_raw = {oid.raw: oid for oid in oids}
+        query = "SELECT oid FROM blobs WHERE oid IN ({})"
+        with self._lock:
+            known = self._guarded(lambda connection: select_in(connection, query, list(by_raw)))
+        return {by_raw[raw] for raw in by_raw.keys() - {raw for (raw,) in known}}
+
     def held_manifests(self, *, bytes_min: int = 0) -> list[tuple[ManifestId, Oid]]:
         """The stored, unrefuted manifests of all held blobs of at least `bytes_min` bytes."""
         held = "SELECT oid FROM places WHERE NOT suspect AND size >= ?"
@@ -440,9 +448,10 @@ class Index:
         now_s = time.time_ns() // 10**9
 
         def put(connection: sqlite3.Connection) -> None:
-            for path, _, oid, _ in files:
-                before = connection.execute("SELECT oid FROM places WHERE path = ?", (path,)).fetchone()
-                self._changed.update((oid.raw, *(before or ())))
+            before = select_in(
+                connection, "SELECT oid FROM places WHERE path IN ({})", [each[0] for each in files]
+            )
+            self._changed.update((oid for (oid,) in before), (oid.raw for _, _, oid, _ in files))
             connection.executemany(
                 "INSERT OR IGNORE INTO blobs VALUES (?, ?, 0, ?)",
                 ((oid.raw, stamp.size, now_s) for _, stamp, oid, _ in files),

@@ -109,7 +109,7 @@ def _covers(note: Path, path: Path) -> bool:
 
 def _notes_of(root: Root, path: Path) -> list[Path]:
     """The possible notes of a path. Its directory may have been moved and linked back since it was noted."""
-    if not os.path.lexists(root.host / _FOUND):
+    if not os.access(f"{root.host}/{_FOUND}", os.F_OK):  # this runs for each of many files
         return []
     return [_mark(root, _FOUND, each) for each in {path.absolute(), Path(os.path.realpath(path))}]
 

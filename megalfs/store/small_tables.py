@@ -7,12 +7,12 @@ blobs and their files, and serves them without manifests. The trigger notes the 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from megalfs.store.record_log import BlobRecord
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Sequence
     from sqlite3 import Connection
 
     from megalfs.store.record_log import RecordLog
@@ -77,12 +77,18 @@ def take_records(connection: Connection, changed: Collection[bytes]) -> dict[byt
         connection.execute("DELETE FROM forgotten")
     records: dict[bytes, BlobRecord] = {}
     oids = sorted(changed)
-    for start in range(0, len(oids), _VALUES_MAX):
-        some = oids[start : start + _VALUES_MAX]
-        marks = ",".join("?" * len(some))
-        for row in connection.execute(_MANIFESTS.format(marks), some):
-            records.setdefault(row[0], BlobRecord(row[1], row[2], row[3], [], [])).manifests.append(row[4:])
-        for row in connection.execute(_PLACES.format(marks), some):
-            if row[0] in records:
-                records[row[0]].places.append(row[1:])
+    for row in select_in(connection, _MANIFESTS, oids):
+        records.setdefault(row[0], BlobRecord(row[1], row[2], row[3], [], [])).manifests.append(row[4:])
+    for row in select_in(connection, _PLACES, oids):
+        if row[0] in records:
+            records[row[0]].places.append(row[1:])
     return {**forgotten, **records}
+
+
+def select_in(connection: Connection, query: str, values: Sequence[bytes]) -> list[tuple[Any, ...]]:
+    """The rows of a query whose `{}` stands for any number of values."""
+    rows = []
+    for start in range(0, len(values), _VALUES_MAX):
+        some = values[start : start + _VALUES_MAX]
+        rows += connection.execute(query.format(",".join("?" * len(some))), some).fetchall()
+    return rows

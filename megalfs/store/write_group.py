@@ -234,10 +234,10 @@ def _sync(files: Iterable[tuple[int, str, int | None]]) -> None:
 
 def _name(part: _TemporaryFile, manifest: EncodedManifest, written: Stamp) -> HashedFile:
     """Renames a temporary file to its target."""
-    target = part.file.target
+    target, name = part.file.target, part.file.target.name
     with map_os_errors(f"cannot finish {str(target)!r}"):
         give_name(part.name, target, replace=part.file.may_replace, dir_fd=part.dir_fd)
-        stamp = Stamp.of(os.lstat(target.name, dir_fd=part.dir_fd))
+        stamp = Stamp.of(os.lstat(name, dir_fd=part.dir_fd))
     if not written.is_untouched(stamp):  # a rename changes ctime
         raise ChangedError(f"{str(target)!r} was written to right after it was created")
-    return HashedFile(f"{part.directory}/{target.name}", manifest, stamp)
+    return HashedFile(f"{part.directory}/{name}", manifest, stamp)

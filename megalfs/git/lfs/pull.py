@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
@@ -58,7 +59,7 @@ async def pull_targets(
     if options.hf is not None:
         reach.guide(options.hf.hub.url)
     plan: WorkTreePull | None = None
-    if options.dest is None:
+    if options.dest is None and all(map(os.path.exists, targets)):
         from megalfs.git.lfs.worktree import WorkTreePull
 
         plan = await asyncio.to_thread(

@@ -443,9 +443,8 @@ class PullSet:
         store, target, oid = self._node.store, job.target, job.wanted.oid
         if group is not None and oid in group.absent:
             return False
-        if not store.manifests(oid) or not (
-            store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)
-        ):
+        is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
+        if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)):
             models = self._node.found
             if models is None or not models.take_up(oid, self._stop.go_on):
                 if group is not None:

@@ -88,15 +88,7 @@ class Job(Struct, eq=False):
             return (
                 self.pull.snapshot() if self.pull is not None else Snapshot(bytes_total=self.wanted.size or 0)
             )
-        return Snapshot(
-            phase="done",
-            bytes_total=self.size,
-            bytes_verified=self.size,
-            bytes_fetched=self.final.bytes_fetched,
-            bytes_wire=self.final.bytes_wire,
-            bytes_reused=self.final.bytes_reused,
-            bytes_origin=self.final.bytes_origin,
-        )
+        return _finished(self.size, self.final)
 
     @property
     def bytes_kept(self) -> int:
@@ -154,7 +146,11 @@ class Jobs:
             ended = [job for job in self._watched if job.is_settled]
             for job in ended:
                 del self._watched[job]
-            self._ended = _sum([self._ended, *(job.snapshot() for job in ended)])
+            done = _finished(
+                sum(job.size for job in ended if job.final is not None),
+                Tally.sum(job.final for job in ended if job.final is not None),
+            )
+            self._ended = _sum([self._ended, done, *(job.snapshot() for job in ended if job.final is None)])
             running = [job.snapshot() for job in self._watched]
             while self._first_open < len(self._all) and self._all[self._first_open].is_settled:
                 self._first_open += 1
@@ -170,6 +166,18 @@ class Jobs:
                 phase=phase,
                 peer_count=max((each.peer_count for each in running), default=0),
             )
+
+
+def _finished(size: int, tally: Tally) -> Snapshot:
+    return Snapshot(
+        phase="done",
+        bytes_total=size,
+        bytes_verified=size,
+        bytes_fetched=tally.bytes_fetched,
+        bytes_wire=tally.bytes_wire,
+        bytes_reused=tally.bytes_reused,
+        bytes_origin=tally.bytes_origin,
+    )
 
 
 def _sum(snapshots: list[Snapshot]) -> Snapshot:

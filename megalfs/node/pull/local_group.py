@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
@@ -30,6 +30,7 @@ class LocalGroup:
     def __init__(self, store: Store, *, durable: bool) -> None:
         self.linked_into: set[Path] = set()  # directories with names that are not synced yet
         self.absent: set[Oid] = set()  # blobs that were looked for on this disk in vain
+        self.unknown: set[Oid] = set()  # blobs of a single job that the index lacks
         self._contents: dict[Oid, bytes] = {}
         self._store = store
         self._durable = durable
@@ -38,6 +39,8 @@ class LocalGroup:
     def run(self, jobs: Sequence[Job], settle: Callable[[Job, LocalGroup | None], bool]) -> list[Job]:
         """Calls `settle` for each job in few transactions, then writes the copies. Returns the jobs that are left."""
         waiting, left = deque(jobs), []
+        counts = Counter(job.wanted.oid for job in jobs)
+        self.unknown = self._store.index.unknown(oid for oid, count in counts.items() if count == 1)
         while waiting:
             with self._store.index.change():
                 commit_at = time.monotonic() + TRANSACTION_S_MAX

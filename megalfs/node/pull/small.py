@@ -261,11 +261,13 @@ class BulkPull:
             if content is None or len(content) != self.sizes[oid]:
                 self._plan.refused(peer, oid)
                 return
-            self._changed.wait_for(lambda: self._ready_bytes < READY_BYTES_MAX or self._stop.is_set())
+            while self._ready_bytes >= READY_BYTES_MAX and not self._stop.is_set():
+                self._changed.wait()
             self._plan.came(oid)
+            was_worth_writing = self._is_worth_writing()
             self._ready.append((oid, content, peer))
             self._ready_bytes += len(content)
-            if self._is_worth_writing():
+            if not was_worth_writing and self._is_worth_writing():
                 self._changed.notify_all()
 
     def _rest(self, seconds: float) -> None:
