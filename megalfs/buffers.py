@@ -3,7 +3,7 @@
 import mmap
 
 MAPPED_BYTES_MIN = 128 << 10  # from this size on, glibc's malloc may map an allocation too
-_ZEROS = bytes(1 << 20)
+_ZEROS = bytes(4 << 20)
 
 
 def read_buffer(size: int) -> memoryview:
@@ -18,5 +18,5 @@ def read_buffer(size: int) -> memoryview:
 
 
 def is_hole(block: bytes | bytearray | memoryview) -> bool:
-    """Whether a block of up to 1 MiB has only zeros. A sparse file need not store it."""
+    """Whether a block of up to 4 MiB has only zeros. A sparse file need not store it."""
     return _ZEROS.startswith(block)

@@ -20,7 +20,7 @@ def test_a_large_buffer_starts_at_a_page_boundary():
 
 
 def test_one_byte_that_is_not_zero_fills_a_hole():
-    block = read_buffer(1 << 20)
+    block = read_buffer(4 << 20)
     assert is_hole(block)
     block[-1] = 1
     assert not is_hole(block)

@@ -222,9 +222,8 @@ class Origin:
                     began_at, size = time.monotonic(), self._read_bytes
                     count = response.readinto(view[got : got + size])
                     is_slow = time.monotonic() - began_at > SIGN_S
-                    self._read_bytes = (
-                        max(size // 2, READ_BYTES_FIRST) if is_slow else min(2 * size, READ_BYTES)
-                    )
+                    size = size // 2 if is_slow else min(2 * size, max(READ_BYTES, len(view)))
+                    self._read_bytes = max(size, READ_BYTES_FIRST)
                     if not count:
                         raise TemporaryError(f"{self.name} closed the connection in the middle of an answer")
                     got += count

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from megalfs.formats.manifest_fields import EncodedManifest
     from megalfs.node.node import PeerNode
 
+# Larger than the blocks that are passed straight to a client, which would time out if the link slowed down.
+BLOCK_BYTES_MAX = 4 << 20
+
 
 class HubStream:
     """Implements `files.Coming`. Owned by the event loop."""
@@ -102,7 +105,7 @@ class HubStream:
     def _write(self, partial: Partial) -> None:
         offset = self._file.arrived
         try:
-            for block in self._upstream.blocks(offset, self._size):
+            for block in self._upstream.blocks(offset, self._size, BLOCK_BYTES_MAX):
                 if is_hole(block):
                     os.ftruncate(partial.fd, offset + len(block))  # keeps a sparse file sparse
                 else:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 
+from megalfs.buffers import read_buffer
 from megalfs.errors import TemporaryError
 from megalfs.net.limiter import Limiter
 from megalfs.net.webseed import Origin
@@ -38,12 +39,12 @@ class Upstream:
             self._origin.fill_range(offset, size, self.size)(memoryview(content), lambda _: None)
         return bytes(content)
 
-    def blocks(self, offset: int, stop: int) -> Iterator[memoryview]:
+    def blocks(self, offset: int, stop: int, bytes_max: int = BLOCK_BYTES_MAX) -> Iterator[memoryview]:
         """Reads a range, and reconnects after a break. Each block is overwritten by the next."""
         failures = 0
         while offset < stop:
             try:
-                for block in self._one_request(offset, stop):
+                for block in self._one_request(offset, stop, bytes_max):
                     offset, failures = offset + len(block), 0
                     yield block
             except TemporaryError:
@@ -53,17 +54,17 @@ class Upstream:
             finally:
                 self._origin.close()
 
-    def _one_request(self, offset: int, stop: int) -> Iterator[memoryview]:
+    def _one_request(self, offset: int, stop: int, bytes_max: int) -> Iterator[memoryview]:
         response, at = self._origin.fetch_from(offset, total=self.size)  # at 0 if the server ignores Range
-        fill, buffer, size = self._origin.fill_from(response), bytearray(BLOCK_BYTES_MAX), BLOCK_BYTES_MIN
+        fill, buffer, size = self._origin.fill_from(response), read_buffer(bytes_max), BLOCK_BYTES_MIN
         while at < stop:
-            block, began = memoryview(buffer)[: min(size, stop - at)], time.monotonic()
+            block, began = buffer[: min(size, stop - at)], time.monotonic()
             self._limiter.wait(len(block), self._stop)
             if self._stop.is_set():
                 raise TemporaryError("stopped")
             fill(block, lambda _: None)
             is_slow = time.monotonic() - began > BLOCK_S
-            size = max(size // 2, BLOCK_BYTES_MIN) if is_slow else min(2 * size, BLOCK_BYTES_MAX)
+            size = max(size // 2, BLOCK_BYTES_MIN) if is_slow else min(2 * size, bytes_max)
             if at + len(block) > offset:
                 yield block[max(0, offset - at) :]
             at += len(block)
