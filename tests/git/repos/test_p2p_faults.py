@@ -243,6 +243,7 @@ def test_equivocation_is_kept_shown_and_ended_by_a_state_that_names_both(
     owner.say(announce_state(right))
     wait_until(lambda: len(victim.repos()["theirs"]["equivocation"]) == 2, "the proof is shown")  # type: ignore[arg-type]
     assert victim.repos()["theirs"]["equivocation"] == sorted([left.hash, right.hash])
+    wait_until(lambda: str(owner.key) in faults(victim), "the fault is recorded, after the proof")
     assert faults(victim)[str(owner.key)] == "signed two states that contradict each other"
     assert "EQUIVOCATION" in victim.megalfs.ok("repo", "list").out
     # Neither state is followed, nor a successor of only one of them. The proof survives a restart.
