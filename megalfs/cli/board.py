@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command, add_group
 from megalfs.cli.ui import count_text
-from megalfs.errors import NotAuthorisedError, UsageError
+from megalfs.errors import NotAuthorisedError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
@@ -81,9 +81,17 @@ class Workspace:
 
         return fold(self.notes.all(), self.notes.maintainers)
 
+    def find(self, text: str) -> Item:
+        """The item with an id. Raises NotFoundError, after requesting the notes as `look` does."""
+        try:
+            return self.board.find(text)
+        except NotFoundError:
+            self._request_notes()
+            raise
+
     def patch(self, text: str) -> Item:
         """The patch with an id; raises UsageError for an issue."""
-        item = self.board.find(text)
+        item = self.find(text)
         if not item.is_patch:
             raise UsageError(f"{item.short} is an issue, not a patch")
         return item
@@ -106,20 +114,23 @@ class Workspace:
 
     def look(self) -> Board:
         """The board, for read-only commands. The first use of an external repository requests its notes."""
-        if self._is_new:
-            self.wake()
+        self._request_notes()
         return self.board
 
-    def wake(self) -> None:
-        """Asks the node of this root to exchange notes with its peers."""
-        from megalfs.node.local_node import wake_node
-
-        if not wake_node(self._context.root(create=True), timeout_s=WAKE_S_MAX):
-            self.ui.note("issues and patches are not synced until a node runs here: megalfs node start")
-        elif self._is_new:
+    def _request_notes(self) -> None:
+        if self._is_new and self.wake():
             self.ui.note(
                 f"the issues and patches of {self.repo.name} are being fetched: try again in a moment"
             )
+
+    def wake(self) -> bool:
+        """Asks the node of this root to exchange notes with its peers. Returns whether a node runs."""
+        from megalfs.node.local_node import wake_node
+
+        is_running = wake_node(self._context.root(create=True), timeout_s=WAKE_S_MAX)
+        if not is_running:
+            self.ui.note("issues and patches are not synced until a node runs here: megalfs node start")
+        return is_running
 
     def check(self, author: Author | None) -> None:
         """Raises NotAuthorisedError unless the user may push to the repository, or is `author`."""
@@ -341,7 +352,7 @@ def _write_note(context: Context, make: Callable[[Item], Draft], *, author_may: 
         NotAuthorisedError: the user lacks the right, so all nodes would ignore the note.
     """
     with Workspace.opened(context) as workspace:
-        item = workspace.board.find(context.args.id)
+        item = workspace.find(context.args.id)
         workspace.check(item.author if author_may else None)
         workspace.write(make(item))
         show_line(context, workspace, item.id)
@@ -358,7 +369,7 @@ def _comment(context: Context) -> int:
     from megalfs.core.repos.drafts import comment
 
     with Workspace.opened(context) as workspace:
-        item = workspace.board.find(context.args.id)
+        item = workspace.find(context.args.id)
         workspace.write(comment(item, message_of(context)))
         show_line(context, workspace, item.id)
     return 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 from helpers_p2p import P2pNode
@@ -175,3 +176,17 @@ def test_names_and_forks(people: dict[str, P2pNode]) -> None:
     assert bob.megalfs.ok("name").out == f"ann {bob.key}\n"
     bob.megalfs.ok("name", "remove", "ann")
     assert "megalfs name set" in bob.megalfs.run("issue", cwd=work).err
+
+
+@pytest.mark.parametrize(
+    ("argv", "is_repeated"),
+    [(["new", "-m", "Crashes"], False), ([], True), (["comment", "0123456", "-m", "Here too"], True)],
+)
+def test_only_a_command_that_lacks_notes_says_to_try_again(tmp_path, people, argv, is_repeated) -> None:
+    """A user who repeats `issue new` files the issue twice."""
+    with closing(P2pNode(tmp_path).start()) as carol:
+        carol.git("clone", "-q", people["ann"].directory / "tiny", "tiny")
+        carol.git("remote", "set-url", "origin", f"p2p://{people['ann'].key}/tiny.git", cwd=tmp_path / "tiny")
+        done = carol.megalfs.run("issue", *argv, cwd=tmp_path / "tiny")
+    assert done.code == (NotFoundError.exit_code if "comment" in argv else 0), done.err
+    assert ("try again in a moment" in done.err) == is_repeated
