@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.cli.progress import HashProgress
     from megalfs.core.manifest import Manifest
     from megalfs.formats.ids import Oid
     from megalfs.store.blobs import Store
@@ -301,11 +302,9 @@ def _verify(context: Context) -> int:
         with HashProgress(
             context.ui, "verify", total=sum(blob.size * len(blob.places) for blob in blobs)
         ) as progress:
-            for blob in blobs:
-                progress.set_name(_file_name(blob))
-                for path, is_good in store.verify(blob.oid, progress=progress.add).items():
-                    _report(context, blob.oid, str(path), is_good=is_good)
-                    bad += [] if is_good else [str(path)]
+            for oid, path, is_good in store.verify_all(_named(blobs, progress), progress=progress.add):
+                _report(context, oid, str(path), is_good=is_good)
+                bad += [] if is_good else [str(path)]
             for oid, path in lost:
                 _report(context, oid, str(path), is_good=False)
                 bad.append(str(path))
@@ -318,8 +317,11 @@ def _verify(context: Context) -> int:
     return 0
 
 
-def _file_name(blob: Blob) -> str:
-    return next((place.path.name for place in blob.places), "")
+def _named(blobs: Iterable[Blob], progress: HashProgress) -> Iterator[Blob]:
+    """Yields the blobs, and shows the file name of each while it is hashed."""
+    for blob in blobs:
+        progress.set_name(next((place.path.name for place in blob.places), ""))
+        yield blob
 
 
 def _report(context: Context, oid: Oid, path: str, *, is_good: bool) -> None:
@@ -336,10 +338,8 @@ def _repair(context: Context) -> int:
         count = store.repair()
         suspects = [blob for blob in store.blobs() if any(place.is_suspect for place in blob.places)]
         with HashProgress(context.ui, "repair", total=sum(blob.size for blob in suspects)) as progress:
-            restored = 0
-            for blob in suspects:
-                progress.set_name(_file_name(blob))
-                restored += store.recheck(blob.oid, progress=progress.add)
+            store.recheck_all(_named(suspects, progress), progress=progress.add)
+        restored = sum(store.holds(blob.oid) for blob in suspects)
         if context.args.downgrade:
             store.write_all_sidecars()
     context.ui.answer(

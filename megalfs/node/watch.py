@@ -2,7 +2,7 @@
 
 All files recover in the same way. Any process that finds a changed file marks it suspect in the index. The next scan
 hashes it once, and the file is then served again or recorded as changed. A missing file needs no mark: it is served
-again as soon as it is back.
+again as soon as it is back. A small file does not wait for the scan, since `Store.open` hashes it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -20,7 +20,8 @@ from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.net.tasks import wait_at_most
 from megalfs.node.threads import StopSignal
-from megalfs.store.blobs import Store
+from megalfs.store.batches import FILES_MAX
+from megalfs.store.blobs import LOGGED_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
 from megalfs.store.index import Blob
 from megalfs.store.root import Root
@@ -123,40 +124,61 @@ class Watch:
         states = await asyncio.to_thread(self._store.states)
         took_s = self._loop.time() - started
         before, self._states = self._states, states
-        self._tell(
+        await self._tell(
             {oid: state for oid, state in states.items() if state is not before.get(oid, FileState.WHOLE)}
         )
         suspects, hashed = [oid for oid, state in states.items() if state is FileState.SUSPECT], {}
-        for oid in suspects:
-            hashed[oid] = states[oid] = await self._hash(oid)
-            if len(suspects) <= LOGGED_FILES_MAX:
-                self._tell({oid: states[oid]})
+        for start in range(0, len(suspects), FILES_MAX):
+            for blobs in await asyncio.to_thread(self._groups, suspects[start : start + FILES_MAX]):
+                hashed |= await self._hash(blobs)
+                if len(suspects) <= LOGGED_FILES_MAX:
+                    await self._tell({blob.oid: hashed[blob.oid] for blob in blobs})
         if len(suspects) > LOGGED_FILES_MAX:
-            self._tell(hashed)
+            await self._tell(hashed)
         return took_s
 
-    async def _hash(self, oid: Oid) -> FileState:
-        blob = self._store.find(oid)
-        if blob is None:
-            return FileState.MISSING
-        self.hashing = Rehashing(oid, blob.size)
+    def _groups(self, oids: Sequence[Oid]) -> list[list[Blob]]:
+        """The small blobs together, since a transaction costs more than hashing one; then each large blob. Blocks."""
+        blobs = list(filter(None, map(self._store.find, oids)))
+        small = [blob for blob in blobs if blob.size <= LOGGED_BYTES_MAX]
+        return [small, *([blob] for blob in blobs if blob.size > LOGGED_BYTES_MAX)]
+
+    async def _hash(self, blobs: Sequence[Blob]) -> dict[Oid, FileState]:
+        """Hashes the changed files of these blobs, and returns their new states."""
+
+        def in_turn() -> Iterator[Blob]:
+            for blob in blobs:
+                self._stop.go_on()
+                self.hashing = Rehashing(blob.oid, blob.size)
+                yield blob
+
+        def recheck() -> dict[Oid, FileState]:
+            self._store.recheck_all(in_turn(), progress=self._hashed)
+            return {blob.oid: self._state_of(blob) for blob in blobs}
+
         try:
-            is_held = await asyncio.to_thread(self._store.recheck, oid, progress=self._hashed)
+            states = await asyncio.to_thread(recheck)
         finally:
             self.hashing = None
-        return FileState.WHOLE if is_held else state_of(self._store.find(oid) or blob)
+        self._states |= states
+        return states
+
+    def _state_of(self, blob: Blob) -> FileState:
+        return (
+            FileState.WHOLE if self._store.holds(blob.oid) else state_of(self._store.find(blob.oid) or blob)
+        )
 
     def _hashed(self, size: int) -> None:
         self._stop.go_on()
         if self.hashing is not None:
             self.hashing.done += size
 
-    def _tell(self, news: Mapping[Oid, FileState]) -> None:
+    async def _tell(self, news: Mapping[Oid, FileState]) -> None:
         """Logs the files that changed state, and offers recovered files again.
 
         A blob that a newer version has replaced has no path, and is not reported as missing.
         """
-        paths = {oid: blob.places[0].path for oid in news if (blob := self._store.find(oid)) and blob.places}
+        paths = await asyncio.to_thread(self._paths, news)
         for state, text in _NEWS.items():
             these = [oid for oid in paths if news[oid] is state]
             for oid in these if len(these) <= LOGGED_FILES_MAX else ():
@@ -167,6 +189,9 @@ class Watch:
             if news[oid] is FileState.WHOLE:
                 self._away.pop(oid, None)
                 self._returned(oid)
+
+    def _paths(self, oids: Iterable[Oid]) -> dict[Oid, Path]:
+        return {oid: places[0].path for oid in oids if (places := self._store.index.places(oid))}
 
 
 def _sweep(root: Root) -> None:

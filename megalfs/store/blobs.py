@@ -1,8 +1,8 @@
 """The store records which blobs this host holds, in which files, and under which manifests.
 
 The store copies nothing: a blob is in one or more of the user's files. A file is trusted only while it has the stamp
-that it had when it was hashed. A modified file is suspect, and is not served until `recheck` has hashed it again. The
-index and the sidecars are changed together.
+that it had when it was hashed. A modified file is suspect, and is not served until it is hashed again: by `recheck`,
+or by `open` if it is small. The index and the sidecars are changed together.
 
 A blob of up to 1 MiB is recorded as a line of the record log. Larger blobs, trees, and files that were published
 individually have sidecars: links name their manifests, and every version of megalfs reads sidecars.
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signatures, sign_manifest
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
@@ -30,7 +31,7 @@ from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Plac
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found
 from megalfs.store.sidecars import Sidecars
-from megalfs.store.stamp import ChangedError, Stamp, open_regular
+from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 from megalfs.store.state import FileState, best_states, place_state
 from megalfs.store.target import check_target
 
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
     from megalfs.store.known_chunks import KnownChunks
     from megalfs.store.root import Root
 
-SMALL_BYTES = 256 << 10
 LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
 UNRECORDED_BYTES_MAX = 32 << 20  # `verify` and `recheck` record their results after hashing this much
@@ -96,6 +96,14 @@ class HashedFile(Struct, frozen=True, gc=False):
     signatures: str = ""
 
 
+class _Check(Struct):
+    """A file that was hashed again, with its new record. That is None if the file could not be read."""
+
+    oid: Oid
+    path: Path
+    found: Place | None
+
+
 class Store:
     """The blobs of one root. Methods may be called from any thread; several processes may use one root."""
 
@@ -107,7 +115,7 @@ class Store:
         self._lock = threading.RLock()
         self._manifests: OrderedDict[ManifestId, Manifest] = OrderedDict()
         self._needs_sidecar: set[Oid] = set()  # in the running transaction, even if the record log has them
-        # the stamps of touched files when their chunks were last sampled
+        # the stamps of touched files when they were last sampled or hashed
         self._sampled: dict[Path, Stamp] = {}
         self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
         self.known_tensors: dict[Oid, NDArray[np.int64]] = {}
@@ -198,31 +206,40 @@ class Store:
             return None
         return self.index.oid_at(path.absolute(), stamp)
 
-    def open(self, oid: Oid) -> OpenBlob:
+    def open(self, oid: Oid, *, changed: list[tuple[Oid, Path]] | None = None) -> OpenBlob:
         """Opens the first file that holds a blob. Files that turn out to have changed are withdrawn.
+
+        A small file with a new stamp is hashed at once. `recheck_all` records such stamps later, many together.
+
+        Args:
+            changed: gets the changed files instead. A caller that opens many blobs passes them to `withdraw_all`.
 
         Raises:
             NotFoundError: the blob is not known here.
             ChangedError: the blob is known, but no file holds it now.
         """
-        changed: list[Path] = []
+        own: list[tuple[Oid, Path]] = []
         for tried, place in enumerate(self._candidates(oid)):
-            opened = None if place.is_suspect else self._open_place(oid, place, changed)
+            opened = (
+                None
+                if place.is_suspect
+                else self._open_place(oid, place, own if changed is None else changed)
+            )
             if opened is not None:
                 self._prefer(oid, place.path, tried)
                 with ExitStack() as closing:
                     closing.enter_context(opened)
-                    self._withdraw(oid, changed)
+                    self.withdraw_all(own)
                     closing.pop_all()
                 return opened
-        self._withdraw(oid, changed)
+        self.withdraw_all(own)
         if self.index.blob(oid) is None:
             raise NotFoundError(f"no blob {oid} here")
         raise ChangedError(
             f"the files of {oid} changed or are gone", hint="run megalfs publish on them again"
         )
 
-    def _open_place(self, oid: Oid, place: Place, changed: list[Path]) -> OpenBlob | None:
+    def _open_place(self, oid: Oid, place: Place, changed: list[tuple[Oid, Path]]) -> OpenBlob | None:
         """Opens one file of a blob. A file that has changed is added to `changed`."""
 
         def withdraw() -> None:
@@ -236,24 +253,27 @@ class Store:
         except (OSError, ChangedError):
             return None  # moved or unmounted: not withdrawn, since it may return unchanged
         stamp = Stamp.of_fd(fd)
-        if stamp != place.stamp and not (place.stamp.is_untouched(stamp) and is_same(stamp)):
+        is_small = stamp.size == place.stamp.size <= LOGGED_BYTES_MAX
+        if stamp != place.stamp and not ((is_small or place.stamp.is_untouched(stamp)) and is_same(stamp)):
             os.close(fd)
-            changed.append(place.path)
+            changed.append((oid, place.path))
             return None
-        if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns:  # only the device changed
+        # Only the device changed. For a small file, a transaction would cost more than hashing it after each start.
+        if stamp != place.stamp and stamp.ctime_ns == place.stamp.ctime_ns and not is_small:
             with self._noting(oid):
                 if self._is_still(oid, place.path):
                     self.index.put_place(oid, Place(place.path, stamp))
         return OpenBlob(fd, oid, place.path, stamp, withdraw, is_same)
 
     def _is_same(self, oid: Oid, path: Path, fd: int, found: Stamp) -> bool:
-        """Whether a file that was touched still holds the blob, as far as a few of its chunks tell."""
+        """Whether a file that was touched still holds the blob. Of a large file, only a few chunks are checked."""
         if self._sampled.get(path) == found:
             return True
         from megalfs.store.verify import ChunkReader, sample_runs, sha256_of_fd
 
         try:
-            if found.size <= SMALL_BYTES:  # hashing the file is cheaper than loading its manifest
+            if found.size <= LOGGED_BYTES_MAX:
+                settle(os.fstat(fd))
                 is_same = sha256_of_fd(fd)[0] == oid.raw
             elif manifests := self.manifests(oid):
                 manifest = self.load_manifest(manifests[0], oid)
@@ -392,7 +412,7 @@ class Store:
             return True
         found = self.index.place_at(path.absolute())
         blob = self.index.blob(found[0], only=path.absolute()) if found is not None else None
-        return blob is not None and any(self._recheck_places(blob, blob.places, None).values())
+        return blob is not None and any(is_good for _, _, is_good in self.verify_all([blob]))
 
     @contextmanager
     def _changing(self, *oids: Oid) -> Iterator[None]:
@@ -402,9 +422,9 @@ class Store:
             yield
 
     @contextmanager
-    def _noting(self, oid: Oid) -> Iterator[None]:
+    def _noting(self, *oids: Oid) -> Iterator[None]:
         """As `_changing`, for incidental observations. A read-only root does not persist them."""
-        with nullcontext() if self.root.is_read_only else self._changing(oid):
+        with nullcontext() if self.root.is_read_only else self._changing(*oids):
             yield
 
     def _on_changed(self, oid: Oid, is_logged: bool) -> None:
@@ -421,12 +441,15 @@ class Store:
 
     def withdraw(self, oid: Oid, path: Path | None = None) -> None:
         """Stops offering a blob, or one file of it, until `recheck` hashed it again."""
-        self._withdraw(oid, [each.path for each in self.index.places(oid)] if path is None else [path])
+        paths = [each.path for each in self.index.places(oid)] if path is None else [path]
+        self.withdraw_all([(oid, each) for each in paths])
 
-    def _withdraw(self, oid: Oid, paths: Sequence[Path]) -> None:
-        with self._noting(oid) if paths else nullcontext():
-            for place in filter(None, (self.index.place_of(oid, path) for path in paths)):
-                self.index.put_place(oid, Place(place.path, place.stamp, is_suspect=True))
+    def withdraw_all(self, files: Sequence[tuple[Oid, Path]]) -> None:
+        """As `withdraw`, for many files in one transaction."""
+        with self._noting(*(oid for oid, _ in files)) if files else nullcontext():
+            for oid, path in files:
+                if (place := self.index.place_of(oid, path)) is not None:
+                    self.index.put_place(oid, Place(path, place.stamp, is_suspect=True))
 
     def _is_still(self, oid: Oid, path: Path) -> bool:
         """Whether the index still maps a file to this blob. It may have been republished during a check."""
@@ -448,11 +471,13 @@ class Store:
         Returns:
             Whether the blob is held now.
         """
-        blob = self.index.blob(oid)
-        if blob is not None:
-            suspects = [place for place in blob.places if place_state(place, blob.size) is FileState.SUSPECT]
-            self._recheck_places(blob, suspects, progress)
+        if (blob := self.index.blob(oid)) is not None:
+            self.recheck_all([blob], progress=progress)
         return self.holds(oid)
+
+    def recheck_all(self, blobs: Iterable[Blob], *, progress: Callable[[int], None] | None = None) -> None:
+        """As `recheck`, for many blobs in few transactions."""
+        list(self.verify_all(map(_with_suspects, blobs), progress=progress))
 
     def verify(self, oid: Oid, *, progress: Callable[[int], None] | None = None) -> dict[Path, bool]:
         """Hashes every file of a blob again; one that does not hold it is withdrawn.
@@ -463,27 +488,23 @@ class Store:
         blob = self.index.blob(oid)
         if blob is None:
             raise NotFoundError(f"no blob {oid} here")
-        return self._recheck_places(blob, blob.places, progress)
+        return {path: is_good for _, path, is_good in self.verify_all([blob], progress=progress)}
 
-    def _recheck_places(
-        self, blob: Blob, places: Sequence[Place], progress: Callable[[int], None] | None
-    ) -> dict[Path, bool]:
-        """Checks by manifest or SHA-256 which of these files hold the blob, and records what has changed."""
-        from megalfs.store.verify import holds_blob
-
-        manifest = self._manifest_for_checks(blob) if places else None
-        results = dict.fromkeys((place.path for place in places), False)
-        step = max(1, min(FILES_MAX, UNRECORDED_BYTES_MAX // max(1, blob.size)))
-        for start in range(0, len(places), step):
-            found: dict[Path, Place] = {}
-            for path in (place.path for place in places[start : start + step]):
-                with suppress(OSError):
-                    real = path.resolve(strict=True) if path.is_symlink() else path
-                    if (read := holds_blob(real, blob, manifest, progress)) is not None:
-                        stamp, is_right = read
-                        found[path] = Place(real if is_right else path, stamp, not is_right, not is_right)
-            results |= self._record_checks(blob.oid, found)
-        return results
+    def verify_all(
+        self, blobs: Iterable[Blob], *, progress: Callable[[int], None] | None = None
+    ) -> Iterator[tuple[Oid, Path, bool]]:
+        """As `verify`, for the `places` of many blobs in few transactions. Yields each result once it is recorded."""
+        checks: list[_Check] = []
+        size = 0
+        for blob in blobs:
+            manifest = self._manifest_for_checks(blob) if blob.places else None
+            for place in blob.places:
+                if size + blob.size > UNRECORDED_BYTES_MAX or len(checks) == FILES_MAX:
+                    yield from self._record_checks(checks)
+                    checks, size = [], 0
+                checks.append(_Check(blob.oid, place.path, _hashed(place.path, blob, manifest, progress)))
+                size += blob.size
+        yield from self._record_checks(checks)
 
     def _manifest_for_checks(self, blob: Blob) -> Manifest | None:
         """A stored manifest of a blob. Deriving one costs more than the SHA-256 of the file."""
@@ -494,19 +515,22 @@ class Store:
                     return self.load_manifest(manifest_id, blob.oid)
         return None
 
-    def _record_checks(self, oid: Oid, found: dict[Path, Place]) -> dict[Path, bool]:
-        """Records the hashed files that differ from their records. Returns whether each holds the blob."""
-        news = {path: place for path, place in found.items() if self.index.place_of(oid, path) != place}
-        results = {path: not place.is_suspect for path, place in found.items()}
-        with self._noting(oid) if news else nullcontext():
-            for path, place in news.items():
-                if not self._is_still(oid, path):
-                    results[path] = False
+    def _record_checks(self, checks: Sequence[_Check]) -> list[tuple[Oid, Path, bool]]:
+        """Records the hashed files that differ from their records. Returns whether each holds its blob."""
+        news = [
+            each for each in checks if each.found and self.index.place_of(each.oid, each.path) != each.found
+        ]
+        with self._noting(*(each.oid for each in news)) if news else nullcontext():
+            for each in news:
+                if each.found is None or not self._is_still(each.oid, each.path):
+                    each.found = None
                     continue
-                if place.path != path:
-                    self.index.drop_place(path)
-                self.index.put_place(oid, place)
-        return results
+                if each.found.path != each.path:
+                    self.index.drop_place(each.path)
+                self.index.put_place(each.oid, each.found)
+        return [
+            (each.oid, each.path, each.found is not None and not each.found.is_suspect) for each in checks
+        ]
 
     def pin(self, oid: Oid) -> None:
         """Protects a blob's record from `gc`."""
@@ -664,14 +688,14 @@ class Store:
         records = self.index.names() if name is None else self.index.records_of(name)
         return [_read_name(record) for record in records]
 
-    def read_bytes(self, oid: Oid, *, bytes_max: int) -> bytes:
-        """A small blob as a whole.
+    def read_bytes(self, oid: Oid, *, bytes_max: int, changed: list[tuple[Oid, Path]] | None = None) -> bytes:
+        """A small blob as a whole. `changed` is as for `open`.
 
         Raises:
             NotFoundError, ChangedError: as `open`.
             PolicyError: it is larger than `bytes_max`.
         """
-        with self.open(oid) as opened:
+        with self.open(oid, changed=changed) as opened:
             if opened.size > bytes_max:
                 raise PolicyError(f"{oid} has {opened.size} bytes; the limit is {bytes_max}")
             buffer = bytearray(opened.size)
@@ -716,6 +740,26 @@ class Store:
         from megalfs.store.sidecars import fill_index
 
         fill_index(index, self.sidecars)
+
+
+def _with_suspects(blob: Blob) -> Blob:
+    """The blob with only those of its files that need hashing."""
+    suspects = (place for place in blob.places if place_state(place, blob.size) is FileState.SUSPECT)
+    return replace(blob, places=tuple(suspects))
+
+
+def _hashed(
+    path: Path, blob: Blob, manifest: Manifest | None, progress: Callable[[int], None] | None
+) -> Place | None:
+    """Checks a file by manifest or SHA-256, and returns its new record. None if it cannot be read."""
+    from megalfs.store.verify import holds_blob
+
+    with suppress(OSError):
+        real = path.resolve(strict=True) if path.is_symlink() else path
+        if (read := holds_blob(real, blob, manifest, progress)) is not None:
+            stamp, is_right = read
+            return Place(real if is_right else path, stamp, not is_right, not is_right)
+    return None
 
 
 def _one_per_key(*signatures: ManifestSignature) -> tuple[ManifestSignature, ...]:

@@ -79,10 +79,12 @@ def test_touched_files_are_withdrawn_and_hashed_together(
 ) -> None:
     paths = make_labels(tmp_path / "data")
     publish_path(store, tmp_path / "data")
-    touch(paths)
-    paths[7].write_bytes(b"dog\n")
+    for path in paths:
+        path.write_bytes(b"dog\n")
     with pytest.raises(ChangedError):
         store.open(OID)
+    for path in paths[:7] + paths[8:]:
+        path.write_bytes(b"cat\n")
     assert store.recheck(OID)
     assert len(rows) < ROWS_MAX
     assert [path for path in paths if not store.holds(OID, at=path)] == [paths[7]]

@@ -38,6 +38,8 @@ from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aiohttp.typedefs import Middleware
 
     from megalfs.node.node import PeerNode
@@ -49,10 +51,13 @@ SEND_BYTES = 256 << 10
 def read_blobs(store: Store, oids: Sequence[Oid], may_read: Callable[[Oid], bool]) -> Iterator[bytes]:
     """Yields the bulk response for these oids, up to `ANSWER_BYTES_MAX`, in blocks of about `SEND_BYTES`."""
     block, size = bytearray(), 0
+    changed: list[tuple[Oid, Path]] = []
     for oid in oids:
         content = None
         with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
-            content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX) if may_read(oid) else None
+            content = (
+                store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed) if may_read(oid) else None
+            )
         block += encode_size(None if content is None else len(content))
         block += content or b""
         if size + len(block) >= ANSWER_BYTES_MAX:
@@ -61,6 +66,8 @@ def read_blobs(store: Store, oids: Sequence[Oid], may_read: Callable[[Oid], bool
             yield bytes(block)
             size += len(block)
             block.clear()
+    with suppress(MegalfsError):
+        store.withdraw_all(changed)
     yield bytes(block)
 
 

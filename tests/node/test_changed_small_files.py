@@ -1,0 +1,98 @@
+"""Many small files change under a node. It must not spend a transaction or a wait on each."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from helpers_store import make_store
+from nodes import until
+
+from megalfs.cli.main import main
+from megalfs.core.bulk import encode_size
+from megalfs.formats.ids import Oid
+from megalfs.node.http.routes import read_blobs
+from megalfs.node.watch import Watch
+from megalfs.store.blobs import Store
+from megalfs.store.publishing import publish_path
+from megalfs.store.record_log import RecordLog
+
+CONTENTS = [b"file %03d" % number for number in range(40)]
+OIDS = [Oid(hashlib.sha256(content).digest()) for content in CONTENTS]
+
+
+def write(directory: Path, contents: list[bytes], *, mtime_s: int = 1) -> None:
+    (directory / "data").mkdir(exist_ok=True)
+    for number, content in enumerate(contents):
+        (directory / "data" / str(number)).write_bytes(content)
+        os.utime(directory / "data" / str(number), (mtime_s, mtime_s))
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    write(tmp_path, CONTENTS, mtime_s=0)
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        yield store
+
+
+@pytest.fixture
+def appends(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Gets an item for each transaction that writes records."""
+    seen: list[object] = []
+    append = RecordLog.append
+    monkeypatch.setattr(RecordLog, "append", lambda log, records: seen.append(log) or append(log, records))
+    return seen
+
+
+def answer(store: Store) -> bytes:
+    return b"".join(read_blobs(store, OIDS, lambda _: True))
+
+
+def test_touched_files_are_served_at_once(store: Store, tmp_path: Path, appends: list[object]) -> None:
+    write(tmp_path, CONTENTS)
+    assert answer(store) == b"".join(encode_size(len(content)) + content for content in CONTENTS)
+    assert not appends
+
+
+@pytest.mark.parametrize(("content", "mtime_s"), [(b"the same", 0), (b"the same", 1), (b"another size", 1)])
+def test_edited_files_are_withdrawn_together(
+    store: Store, tmp_path: Path, appends: list[object], content: bytes, mtime_s: int
+) -> None:
+    write(tmp_path, [content] * len(OIDS), mtime_s=mtime_s)
+    assert answer(store) == encode_size(None) * len(OIDS)
+    assert len(appends) == 1
+    assert not any(blob.is_held for blob in store.blobs() if blob.oid in OIDS)
+
+
+def test_a_scan_records_touched_files_together(store: Store, tmp_path: Path, appends: list[object]) -> None:
+    write(tmp_path, [b"the same", *CONTENTS[1:]])
+    returned: set[Oid] = set()
+
+    async def scan() -> None:
+        watch = Watch(store, returned=returned.add)
+        running = asyncio.create_task(watch.run())
+        await until(lambda: returned == set(OIDS[1:]))
+        assert list(watch.odd()) == [str(OIDS[0])]
+        running.cancel()
+
+    asyncio.run(scan())
+    assert len(appends) == 1
+    assert [oid for oid in OIDS if not store.holds(oid)] == OIDS[:1]
+
+
+@pytest.mark.parametrize("command", ["verify", "repair"])
+def test_a_command_records_touched_files_together(
+    store: Store, tmp_path: Path, appends: list[object], command: str
+) -> None:
+    write(tmp_path, CONTENTS)
+    for oid in OIDS:
+        store.withdraw(oid)
+    appends.clear()
+    assert main(["--root", str(store.root.path), command], {"HOME": str(tmp_path)}) == 0
+    assert len(appends) == 1
+    assert all(map(store.holds, OIDS))
