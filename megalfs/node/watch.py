@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -23,7 +23,7 @@ from megalfs.node.threads import StopSignal
 from megalfs.store.batches import FILES_MAX
 from megalfs.store.blobs import LOGGED_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
-from megalfs.store.index import Blob
+from megalfs.store.index import Blob, Place
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp
 from megalfs.store.state import FileState, state_of
@@ -77,18 +77,22 @@ class Watch:
 
     def expects(self, blob: Blob) -> bool:
         """Whether a blob that could not be opened will probably be served soon. Thread-safe."""
-        if not self._is_running:
+        if not self._is_running or not blob.places:  # a newer version has replaced it
             return False
         state = state_of(blob)
         if state in {FileState.WHOLE, FileState.SUSPECT}:
             self._loop.call_soon_threadsafe(self.wake)
             return True
-        seen, now = tuple(_stamp_at(place.path) for place in blob.places), self._loop.time()
-        before, since = self._away.get(blob.oid, (None, now))
+        return self._note_away(blob.oid, blob.places) < AWAY_S
+
+    def _note_away(self, oid: Oid, places: Sequence[Place]) -> float:
+        """Notes that no file holds a blob. Returns the seconds for which its files are known to have been as now."""
+        seen, now = tuple(_stamp_at(place.path) for place in places), self._loop.time()
+        before, since = self._away.get(oid, (None, now))
         if seen != before:  # the file is still being written
             since = now
-        self._away[blob.oid] = seen, since
-        return now - since < AWAY_S
+        self._away[oid] = seen, since
+        return now - since
 
     def counts(self) -> dict[str, int]:
         """The number of blobs in each state at the last scan. Newer blobs count as whole. Thread-safe."""
@@ -178,7 +182,7 @@ class Watch:
 
         A blob that a newer version has replaced has no path, and is not reported as missing.
         """
-        paths = await asyncio.to_thread(self._paths, news)
+        paths = await asyncio.to_thread(self._note, news)
         for state, text in _NEWS.items():
             these = [oid for oid in paths if news[oid] is state]
             for oid in these if len(these) <= LOGGED_FILES_MAX else ():
@@ -190,8 +194,15 @@ class Watch:
                 self._away.pop(oid, None)
                 self._returned(oid)
 
-    def _paths(self, oids: Iterable[Oid]) -> dict[Oid, Path]:
-        return {oid: places[0].path for oid in oids if (places := self._store.index.places(oid))}
+    def _note(self, news: Mapping[Oid, FileState]) -> dict[Oid, Path]:
+        """Starts the wait for all lost files together, and returns a path of each blob. Blocks."""
+        paths = {}
+        for oid, state in news.items():
+            if places := self._store.index.places(oid):
+                paths[oid] = places[0].path
+                if state not in {FileState.WHOLE, FileState.SUSPECT}:
+                    self._note_away(oid, places)
+        return paths
 
 
 def _sweep(root: Root) -> None:

@@ -16,7 +16,7 @@ from megalfs.cli.main import main
 from megalfs.core.bulk import encode_size
 from megalfs.formats.ids import Oid
 from megalfs.node.http.routes import read_blobs
-from megalfs.node.watch import Watch
+from megalfs.node.watch import AWAY_S, Watch
 from megalfs.store.blobs import Store
 from megalfs.store.publishing import publish_path
 from megalfs.store.record_log import RecordLog
@@ -96,3 +96,30 @@ def test_a_command_records_touched_files_together(
     assert main(["--root", str(store.root.path), command], {"HOME": str(tmp_path)}) == 0
     assert len(appends) == 1
     assert all(map(store.holds, OIDS))
+
+
+def test_lost_files_are_awaited_together(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One file is replaced by a new version, one is edited, and one is deleted."""
+    write(tmp_path, [b"a new version"])
+    publish_path(store, tmp_path / "data")
+    (tmp_path / "data" / "1").write_bytes(b"another size")
+    (tmp_path / "data" / "2").unlink()
+    (tmp_path / "data" / "3").touch()  # its return shows that the scan is over
+    returned: list[Oid] = []
+
+    async def scan() -> None:
+        watch = Watch(store, returned=returned.append)
+        running = asyncio.create_task(watch.run())
+        await until(lambda: bool(returned))
+        loop, blobs = asyncio.get_running_loop(), list(filter(None, map(store.find, OIDS[:3])))
+        later_s = loop.time() + AWAY_S + 1
+        with monkeypatch.context() as patch:
+            patch.setattr(loop, "time", lambda: later_s)
+            assert list(map(watch.expects, blobs)) == [False, False, False]
+            (tmp_path / "data" / "1").write_bytes(b"it is still being written")
+            assert watch.expects(blobs[1])
+        running.cancel()
+
+    asyncio.run(scan())
