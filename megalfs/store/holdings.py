@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from binascii import unhexlify
+from binascii import hexlify, unhexlify
 from collections import Counter
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -45,8 +45,8 @@ class Holding(Struct, frozen=True):
 def holdings(store: Store) -> list[Holding]:
     """Every file and directory, oldest first.
 
-    Files that are only part of directories get no entry. Neither do the blobs of git repositories, which `repo list`
-    shows.
+    Files that are only part of directories get no entry, even after a new version has replaced or dropped them. Neither
+    do the blobs of git repositories, which `repo list` shows.
     """
     trees, others = _listed(store)
     states, found = store.states(), []
@@ -61,7 +61,7 @@ def holdings(store: Store) -> list[Holding]:
 
 
 def count_holdings(store: Store) -> int:
-    """The length of `holdings`, without a look at the users' files."""
+    """The length of `holdings`, without checking the files of directories."""
     trees, others = _listed(store)
     return len(trees) + len(others)
 
@@ -77,11 +77,21 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
                 for directory in map(os.fsencode, blob.directories):
                     covered.update(directory + b"/" + path for _, _, path in files)
     repos = os.fsencode(store.root.host / "repos") + b"/"
-    others = {
-        oid
-        for oid, path in store.index.locations()
+    loose = [
+        (oid, path, is_pinned)
+        for oid, path, is_pinned in store.index.locations()
         if path not in covered and not (path or b"").startswith(repos)
-    }
+    ]
+    in_trees = {oid for _, files in trees for oid, _, _ in files}
+    directories = tuple(os.fsencode(path) + b"/" for blob, _ in trees for path in blob.directories)
+
+    def is_outdated(oid: bytes, path: bytes | None) -> bool:
+        if path is not None:
+            return path.startswith(directories) and not os.path.lexists(path)
+        # `seed --watch` forgets old trees. A small file of a directory has no place record.
+        return hexlify(oid) in in_trees or not store.sidecars.has_blob(Oid(oid))
+
+    others = {oid for oid, path, is_pinned in loose if is_pinned or not is_outdated(oid, path)}
     return trees, [Oid(oid) for oid in sorted(others - {blob.oid.raw for blob, _ in trees})]
 
 

@@ -239,8 +239,8 @@ class Index:
         return self._ask(query + " FROM blobs LEFT JOIN places USING (oid)", ())
 
     def locations(self) -> list[tuple[Any, ...]]:
-        """As `files`, with only the oid and the path."""
-        return self._ask("SELECT oid, path FROM blobs LEFT JOIN places USING (oid)", ())
+        """As `files`, with only the oid, the path, and whether the blob is pinned."""
+        return self._ask("SELECT oid, path, pinned FROM blobs LEFT JOIN places USING (oid)", ())
 
     def _blob(self, row: tuple[bytes, int, int, int], only: Path | None = None) -> Blob:
         oid = Oid(row[0])

@@ -197,3 +197,24 @@ def test_a_published_name_is_the_one_that_was_typed(tmp_path: Path) -> None:
         for name in ("model.safetensors", "main"):
             entry = publish_path(store, tmp_path / name)
             assert link_of(store, entry, name=None, peers=()).name == name
+
+
+@pytest.mark.parametrize(("size", "forgets_tree"), [(100, False), (100, True), (MIB + 1, False)])
+def test_the_files_of_an_earlier_version_get_no_entry(tmp_path: Path, size: int, forgets_tree: bool) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    for seed, name in enumerate(("replaced", "deleted", "excluded", "pinned")):
+        (data / name).write_bytes(random_bytes(size, seed))
+    with make_store(tmp_path) as store:
+        old = publish_path(store, data).oid
+        pinned, excluded = store.oid_at(data / "pinned"), store.oid_at(data / "excluded")
+        assert pinned is not None
+        store.pin(pinned)
+        (data / "replaced").write_bytes(b"new")
+        (data / "pinned").write_bytes(b"newer")
+        (data / "deleted").unlink()
+        expected = {old, pinned, excluded, publish_path(store, data, exclude=["excluded"]).oid}
+        if forgets_tree:
+            store.forget(old)
+            expected.remove(old)
+        assert {held.oid for held in holdings(store)} == expected
