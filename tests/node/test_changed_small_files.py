@@ -5,17 +5,24 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from helpers_store import make_store
-from nodes import until
+from nodes import place, running, until
 
 from megalfs.cli.main import main
 from megalfs.core.bulk import encode_size
+from megalfs.core.pull import plan
+from megalfs.core.pull.ranking import PeerAnswer
+from megalfs.core.sources import Sources
+from megalfs.errors import TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.node.http.routes import read_blobs
+from megalfs.node.pull.command import PULLS_AT_ONCE, PullSet
+from megalfs.node.pull.request import PullOptions
 from megalfs.node.watch import AWAY_S, Watch
 from megalfs.store.blobs import Store
 from megalfs.store.publishing import publish_path
@@ -75,10 +82,10 @@ def test_a_scan_records_touched_files_together(store: Store, tmp_path: Path, app
 
     async def scan() -> None:
         watch = Watch(store, returned=returned.add)
-        running = asyncio.create_task(watch.run())
+        task = asyncio.create_task(watch.run())
         await until(lambda: returned == set(OIDS[1:]))
         assert list(watch.odd()) == [str(OIDS[0])]
-        running.cancel()
+        task.cancel()
 
     asyncio.run(scan())
     assert len(appends) == 1
@@ -111,7 +118,7 @@ def test_lost_files_are_awaited_together(
 
     async def scan() -> None:
         watch = Watch(store, returned=returned.append)
-        running = asyncio.create_task(watch.run())
+        task = asyncio.create_task(watch.run())
         await until(lambda: bool(returned))
         loop, blobs = asyncio.get_running_loop(), list(filter(None, map(store.find, OIDS[:3])))
         later_s = loop.time() + AWAY_S + 1
@@ -120,6 +127,35 @@ def test_lost_files_are_awaited_together(
             assert list(map(watch.expects, blobs)) == [False, False, False]
             (tmp_path / "data" / "1").write_bytes(b"it is still being written")
             assert watch.expects(blobs[1])
-        running.cancel()
+        task.cancel()
 
     asyncio.run(scan())
+
+
+def test_a_pull_waits_for_lost_files_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that is not ready answers "not yet" for each file that it lacks."""
+    write(tmp_path, CONTENTS[:12])
+    waited: set[object] = set()
+    next_step = plan.next_step
+
+    def step(view: plan.PullView) -> object:
+        found = next_step(view)
+        if isinstance(found, plan.Wait) and set(view.answers.values()) == {PeerAnswer.NOT_YET}:
+            waited.add(asyncio.current_task())
+            return plan.GiveUp()  # as if the wait were over
+        return found
+
+    monkeypatch.setattr(plan, "next_step", step)
+
+    async def pull() -> None:
+        async with running(tmp_path / "seeder") as seeder:
+            link = f"megalfs:{publish_path(seeder.store, tmp_path / 'data').oid},name=data,kind=tree"
+            shutil.rmtree(tmp_path / "data")
+            seeder.is_ready = False
+            async with running(tmp_path / "leecher") as leecher:
+                options = PullOptions(sources=Sources(peers=(place(seeder),)), wait_peers_s=600)
+                with pytest.raises(TemporaryError):
+                    await PullSet(leecher, options, tmp_path, uses_lan=False).run([link], None)
+
+    asyncio.run(pull())
+    assert 0 < len(waited) <= PULLS_AT_ONCE

@@ -161,7 +161,7 @@ class Pull:
         request, sources, manifests, now = self.request, self._sources, self._manifests, _now()
         ranked = manifests.ranked()
         return plan.PullView(
-            wait_peers_s=request.wait_peers_s,
+            wait_peers_s=request.wait_peers_s if request.waits or sources.may_have_blob else 0.0,
             wait_lost_s=request.wait_lost_s,
             wait_answered_s=request.wait_answered_s,
             switch_s=self._node.settings.manifest_switch_s,

@@ -74,6 +74,7 @@ class PullSet:
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
         self._latest: PullRequest | None = None
+        self._has_waited_in_vain = False  # for a source of some file
 
     # --- running -----------------------------------------------------------------------------------------
 
@@ -365,6 +366,7 @@ class PullSet:
                 job.done(job.target.stat().st_size, job.pull.tally())
             except MegalfsError as error:
                 job.error = error
+                self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)
 
     def _may_replace(self, job: Job) -> bool:
         return job.is_pointer or self._options.force or self._node.store.may_replace(job.target)
@@ -374,7 +376,8 @@ class PullSet:
         request = self._request(
             job.wanted, job.target, is_pointer=job.is_pointer, is_executable=is_executable
         )
-        return request if job.below is None else replace(request, below=job.below)
+        # Thousands of small files may be lost together, and each would wait in turn.
+        return replace(request, below=job.below, waits=not (self._has_waited_in_vain and is_small(job)))
 
     def _request(
         self, wanted: Wanted, target: Path, *, is_pointer: bool, is_executable: bool = False

@@ -99,4 +99,5 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     is_secret: bool = False  # of a gated or private model, so foreign trackers are not asked
     uses_lan: bool = False
     wait_answered_s: float = float("inf")  # replaces `wait_peers_s` once all known sources have answered
+    waits: bool = True  # False: fail as soon as all known sources have answered without an offer
     syncs: bool = True  # sync before the rename, if the `durable` setting is on
