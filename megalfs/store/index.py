@@ -21,7 +21,7 @@ import os
 import sqlite3
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +34,7 @@ from megalfs.store.files import map_os_errors, nonce
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import add_small_tables, select_in, take_records
 from megalfs.store.stamp import Stamp
-from megalfs.store.turns import Turns
+from megalfs.store.turns import Turns, first_in_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -365,7 +365,8 @@ class Index:
         """One IMMEDIATE transaction; nested calls join it. The records of `oids` are written before its commit."""
         with self._lock:
             if self._depth == 0:
-                self._execute("BEGIN IMMEDIATE", ())
+                with nullcontext() if self._filling else first_in_queue(self._lock_path):
+                    self._execute("BEGIN IMMEDIATE", ())
                 self._turns.begin()
                 self._writes += 1
                 self._changed = set()

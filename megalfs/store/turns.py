@@ -1,14 +1,51 @@
-"""Lets other processes write to the index during a long run of transactions.
+"""Lets the writers of the index take turns.
 
 SQLite has no queue. A waiting writer tries again ten times a second, so it misses the short gaps of a busy writer.
+So writers queue with tickets. A ticket is a lock on one byte of a file, at an offset that is the time of arrival; the
+kernel removes it when its process ends. Release 0.1.0 takes no tickets, so a busy writer also pauses now and then.
 """
 
 from __future__ import annotations
 
-from time import monotonic, sleep
+import fcntl
+import os
+import struct
+from contextlib import ExitStack, contextmanager, suppress
+from time import monotonic, monotonic_ns, sleep
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
 
 PAUSE_S = 0.11  # longer than the interval of a waiting writer
 TURN_S_MAX = 2.0
+TICKET_NS_MAX = 10 * 10**9  # an older ticket is ignored, since its process may be stopped
+POLL_S = 0.005
+_FLOCK = struct.Struct("hhqqi0q")  # type, whence, start, length, pid
+
+
+@contextmanager
+def first_in_queue(path: Path) -> Iterator[None]:
+    """Waits until no earlier writer is waiting. Later ones wait until the block, which takes the write lock, ends."""
+    with ExitStack() as closing:
+        with suppress(
+            OSError, AttributeError
+        ):  # the file or such locks are missing; they only decide the order
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            closing.callback(os.close, fd)
+            ticket = monotonic_ns()
+            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, ticket, 1, 0))
+            while _has_ticket(fd, start=max(0, monotonic_ns() - TICKET_NS_MAX), end=ticket):
+                sleep(POLL_S)
+        yield
+
+
+def _has_ticket(fd: int, *, start: int, end: int) -> bool:
+    if start >= end:
+        return False
+    found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, end - start, 0))
+    return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
 
 
 class Turns:
