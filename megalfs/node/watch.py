@@ -23,7 +23,7 @@ from megalfs.node.threads import StopSignal
 from megalfs.store.batches import FILES_MAX
 from megalfs.store.blobs import LOGGED_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
-from megalfs.store.index import Blob, Place
+from megalfs.store.index import Blob
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp
 from megalfs.store.state import FileState, state_of
@@ -83,15 +83,15 @@ class Watch:
         if state in {FileState.WHOLE, FileState.SUSPECT}:
             self._loop.call_soon_threadsafe(self.wake)
             return True
-        return self._note_away(blob.oid, blob.places) < AWAY_S
+        return self._note_away(blob) < AWAY_S
 
-    def _note_away(self, oid: Oid, places: Sequence[Place]) -> float:
+    def _note_away(self, blob: Blob) -> float:
         """Notes that no file holds a blob. Returns the seconds for which its files are known to have been as now."""
-        seen, now = tuple(_stamp_at(place.path) for place in places), self._loop.time()
-        before, since = self._away.get(oid, (None, now))
+        seen, now = tuple(_stamp_at(place.path) for place in blob.places), self._loop.time()
+        before, since = self._away.get(blob.oid, (None, now))
         if seen != before:  # the file is still being written
             since = now
-        self._away[oid] = seen, since
+        self._away[blob.oid] = seen, since
         return now - since
 
     def counts(self) -> dict[str, int]:
@@ -134,16 +134,16 @@ class Watch:
         suspects, hashed = [oid for oid, state in states.items() if state is FileState.SUSPECT], {}
         for start in range(0, len(suspects), FILES_MAX):
             for blobs in await asyncio.to_thread(self._groups, suspects[start : start + FILES_MAX]):
-                hashed |= await self._hash(blobs)
+                hashed |= (news := await self._hash(blobs))
                 if len(suspects) <= LOGGED_FILES_MAX:
-                    await self._tell({blob.oid: hashed[blob.oid] for blob in blobs})
+                    await self._tell(news)
         if len(suspects) > LOGGED_FILES_MAX:
             await self._tell(hashed)
         return took_s
 
     def _groups(self, oids: Sequence[Oid]) -> list[list[Blob]]:
         """The small blobs together, since a transaction costs more than hashing one; then each large blob. Blocks."""
-        blobs = list(filter(None, map(self._store.find, oids)))
+        blobs = self._store.blobs(oids)
         small = [blob for blob in blobs if blob.size <= LOGGED_BYTES_MAX]
         return [small, *([blob] for blob in blobs if blob.size > LOGGED_BYTES_MAX)]
 
@@ -158,7 +158,7 @@ class Watch:
 
         def recheck() -> dict[Oid, FileState]:
             self._store.recheck_all(in_turn(), progress=self._hashed)
-            return {blob.oid: self._state_of(blob) for blob in blobs}
+            return {blob.oid: state_of(blob) for blob in self._store.blobs(each.oid for each in blobs)}
 
         try:
             states = await asyncio.to_thread(recheck)
@@ -166,11 +166,6 @@ class Watch:
             self.hashing = None
         self._states |= states
         return states
-
-    def _state_of(self, blob: Blob) -> FileState:
-        return (
-            FileState.WHOLE if self._store.holds(blob.oid) else state_of(self._store.find(blob.oid) or blob)
-        )
 
     def _hashed(self, size: int) -> None:
         self._stop.go_on()
@@ -196,12 +191,13 @@ class Watch:
 
     def _note(self, news: Mapping[Oid, FileState]) -> dict[Oid, Path]:
         """Starts the wait for all lost files together, and returns a path of each blob. Blocks."""
-        paths = {}
-        for oid, state in news.items():
-            if places := self._store.index.places(oid):
-                paths[oid] = places[0].path
-                if state not in {FileState.WHOLE, FileState.SUSPECT}:
-                    self._note_away(oid, places)
+        paths, oids = {}, list(news)
+        for start in range(0, len(oids), FILES_MAX):
+            for blob in self._store.blobs(oids[start : start + FILES_MAX]):
+                if blob.places:
+                    paths[blob.oid] = blob.places[0].path
+                    if news[blob.oid] not in {FileState.WHOLE, FileState.SUSPECT}:
+                        self._note_away(blob)
         return paths
 
 

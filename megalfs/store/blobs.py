@@ -17,7 +17,7 @@ from collections import OrderedDict
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -96,12 +96,8 @@ class HashedFile(Struct, frozen=True, gc=False):
     signatures: str = ""
 
 
-class _Check(Struct):
-    """A file that was hashed again, with its new record. That is None if the file could not be read."""
-
-    oid: Oid
-    path: Path
-    found: Place | None
+# A file that was hashed again: its blob, its old record, and its new one. That is None if it could not be read.
+_Check: TypeAlias = tuple[Oid, Place, Place | None]
 
 
 class Store:
@@ -152,9 +148,9 @@ class Store:
         """The record of a blob. Its `is_held` says whether the blob can be opened."""
         return self.index.blob(oid)
 
-    def blobs(self) -> list[Blob]:
-        """Every blob, oldest first."""
-        return self.index.blobs()
+    def blobs(self, oids: Iterable[Oid] | None = None) -> list[Blob]:
+        """Every blob, oldest first; or the known ones among `oids`, in any order."""
+        return self.index.blobs(oids)
 
     def count(self) -> int:
         """How many blobs are known."""
@@ -502,34 +498,32 @@ class Store:
                 if size + blob.size > UNRECORDED_BYTES_MAX or len(checks) == FILES_MAX:
                     yield from self._record_checks(checks)
                     checks, size = [], 0
-                checks.append(_Check(blob.oid, place.path, _hashed(place.path, blob, manifest, progress)))
+                checks.append((blob.oid, place, _hashed(place.path, blob, manifest, progress)))
                 size += blob.size
         yield from self._record_checks(checks)
 
     def _manifest_for_checks(self, blob: Blob) -> Manifest | None:
-        """A stored manifest of a blob. Deriving one costs more than the SHA-256 of the file."""
-        for manifest_id in blob.manifests:
-            small = self.index.small_manifest(manifest_id)
-            if small is None or small[2]:
-                with suppress(MegalfsError):
-                    return self.load_manifest(manifest_id, blob.oid)
+        """A manifest of a large blob. Loading that of a small one costs more than the SHA-256 of its file."""
+        for manifest_id in blob.manifests if blob.size > LOGGED_BYTES_MAX else ():
+            with suppress(MegalfsError):
+                return self.load_manifest(manifest_id, blob.oid)
         return None
 
     def _record_checks(self, checks: Sequence[_Check]) -> list[tuple[Oid, Path, bool]]:
         """Records the hashed files that differ from their records. Returns whether each holds its blob."""
-        news = [
-            each for each in checks if each.found and self.index.place_of(each.oid, each.path) != each.found
-        ]
-        with self._noting(*(each.oid for each in news)) if news else nullcontext():
-            for each in news:
-                if each.found is None or not self._is_still(each.oid, each.path):
-                    each.found = None
+        news = [(oid, place.path, found) for oid, place, found in checks if found and found != place]
+        republished = set()
+        with self._noting(*(oid for oid, _, _ in news)) if news else nullcontext():
+            for oid, path, found in news:
+                if not self._is_still(oid, path):
+                    republished.add(path)
                     continue
-                if each.found.path != each.path:
-                    self.index.drop_place(each.path)
-                self.index.put_place(each.oid, each.found)
+                if found.path != path:
+                    self.index.drop_place(path)
+                self.index.put_place(oid, found)
         return [
-            (each.oid, each.path, each.found is not None and not each.found.is_suspect) for each in checks
+            (oid, place.path, found is not None and not found.is_suspect and place.path not in republished)
+            for oid, place, found in checks
         ]
 
     def pin(self, oid: Oid) -> None:

@@ -22,6 +22,7 @@ import sqlite3
 import threading
 import time
 from contextlib import contextmanager, nullcontext, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -187,15 +188,26 @@ class Index:
             rows = self._ask("SELECT oid, size, pinned, added FROM blobs WHERE oid = ?", (oid.raw,))
             return self._blob(rows[0], only) if rows else None
 
-    def blobs(self) -> list[Blob]:
-        """Every blob, oldest first."""
-        with self._lock:  # four queries in total, instead of four per blob
-            rows = self._ask("SELECT oid, size, pinned, added FROM blobs ORDER BY added, oid", ())
-            query = f"SELECT {_PLACE_COLUMNS}, oid FROM places ORDER BY suspect, path"  # noqa: S608 - constant
-            places = _grouped((row[7], row) for row in self._ask(query, ()))
-            query = "SELECT oid, id FROM all_manifests WHERE NOT is_refuted ORDER BY is_computed DESC, id"
-            manifests = _grouped(self._ask(query, ()))
-            directories = _grouped(self._ask("SELECT oid, path FROM directories ORDER BY path", ()))
+    def blobs(self, oids: Iterable[Oid] | None = None) -> list[Blob]:
+        """Every blob, oldest first; or the known ones among `oids`, in any order."""
+        chosen = None if oids is None else [oid.raw for oid in oids]
+
+        def ask(query: str) -> list[tuple[Any, ...]]:
+            if chosen is None:
+                return self._ask(query.format("1"), ())
+            return self._guarded(
+                lambda connection: select_in(connection, query.format("oid IN ({})"), chosen)
+            )
+
+        with self._lock:  # four queries for all blobs, instead of four for each
+            rows = ask("SELECT oid, size, pinned, added FROM blobs WHERE {} ORDER BY added, oid")
+            query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE {{}} ORDER BY suspect, path"  # noqa: S608 - constant
+            places = _grouped((row[7], row) for row in ask(query))
+            query = (
+                "SELECT oid, id FROM all_manifests WHERE {} AND NOT is_refuted ORDER BY is_computed DESC, id"
+            )
+            manifests = _grouped(ask(query))
+            directories = _grouped(ask("SELECT oid, path FROM directories WHERE {} ORDER BY path"))
         return [
             Blob(
                 Oid(oid),
@@ -635,7 +647,7 @@ class Index:
 
     @property
     def _path(self) -> Path:
-        return (self.directory or self._root.local) / "index.sqlite"
+        return _index_in(self.directory or self._root.local)
 
     @property
     def _lock_path(self) -> Path:
@@ -715,6 +727,12 @@ class Index:
         for path in (*directory.glob("index-*.sqlite*"), *directory.glob(".index-*.link")):
             if path.name.removesuffix("-journal") not in keep:
                 path.unlink(missing_ok=True)
+
+
+@lru_cache(maxsize=16)
+def _index_in(directory: Path) -> Path:
+    """Cached, since every query needs it, and a new Path costs as much as the query."""
+    return directory / "index.sqlite"
 
 
 def _connect(path: Path) -> sqlite3.Connection:

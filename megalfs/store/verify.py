@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from mmap import PAGESIZE
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -107,7 +108,7 @@ def sample_runs(manifest: Manifest) -> list[Run]:
 def sha256_of_fd(fd: int, *, progress: Callable[[int], None] | None = None) -> tuple[bytes, int]:
     """SHA-256 and size of everything in a file, serially: for blobs without a manifest."""
     hasher, offset = hashlib.sha256(), 0
-    buffer = read_buffer(WINDOW_BYTES)
+    buffer = read_buffer(min(WINDOW_BYTES, max(os.fstat(fd).st_size, PAGESIZE)))
     while filled := pread_into(fd, buffer, offset):
         hasher.update(buffer[:filled])
         offset += filled

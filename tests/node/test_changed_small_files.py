@@ -76,7 +76,12 @@ def test_edited_files_are_withdrawn_together(
     assert not any(blob.is_held for blob in store.blobs() if blob.oid in OIDS)
 
 
-def test_a_scan_records_touched_files_together(store: Store, tmp_path: Path, appends: list[object]) -> None:
+def test_a_scan_records_touched_files_together(
+    store: Store, tmp_path: Path, appends: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queries: list[object] = []
+    ask = store.index._ask
+    monkeypatch.setattr(store.index, "_ask", lambda *args: queries.append(args) or ask(*args))
     write(tmp_path, [b"the same", *CONTENTS[1:]])
     returned: set[Oid] = set()
 
@@ -89,6 +94,7 @@ def test_a_scan_records_touched_files_together(store: Store, tmp_path: Path, app
 
     asyncio.run(scan())
     assert len(appends) == 1
+    assert len(queries) < 2 * len(OIDS)
     assert [oid for oid in OIDS if not store.holds(oid)] == OIDS[:1]
 
 
