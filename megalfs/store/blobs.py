@@ -53,6 +53,7 @@ LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
 UNRECORDED_BYTES_MAX = 32 << 20  # `verify` and `recheck` record their results after hashing this much
 GOOD_PATHS_MAX = 4096
+SAMPLED_PATHS_MAX = 4096
 CACHED_MANIFESTS_MAX = 256
 CACHED_NAMES_MAX = 8192  # some 2 KB each; checking a signature takes 0.1 ms
 CACHED_CHUNKS_MAX = 256 << 10  # manifests kept decoded: 256 Ki chunks are some 20 MB
@@ -280,6 +281,8 @@ class Store:
         except OSError:
             is_same = False
         if is_same:
+            if len(self._sampled) >= SAMPLED_PATHS_MAX:
+                self._sampled.clear()
             self._sampled[path] = found
         return is_same
 
