@@ -131,7 +131,8 @@ class Watch:
         await self._tell(
             {oid: state for oid, state in states.items() if state is not before.get(oid, FileState.WHOLE)}
         )
-        suspects, hashed = [oid for oid, state in states.items() if state is FileState.SUSPECT], {}
+        suspects = [oid for oid, state in states.items() if state is FileState.SUSPECT]
+        hashed: dict[Oid, FileState] = {}
         for start in range(0, len(suspects), FILES_MAX):
             for blobs in await asyncio.to_thread(self._groups, suspects[start : start + FILES_MAX]):
                 hashed |= (news := await self._hash(blobs))
