@@ -12,8 +12,8 @@ import re
 import socket
 import sys
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -107,6 +107,10 @@ class StandInHub:
     port: int = 0
     refuses: int = 0  # number of requests to refuse
     refusal: int | None = 429  # the status; None closes the connection without a response
+    refuses_below: str = "/"  # only these paths are refused
+    limit_headers: dict[str, str] = field(default_factory=lambda: {"RateLimit": '"api";r=0;t=2'})
+    # Called with the offset of each block of a file. It may block, or raise OSError to break the connection.
+    before_block: Callable[[int], None] = lambda _: None
     flips: int | None = None  # the byte at this offset of large files is corrupted once
     is_down: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -177,12 +181,13 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         with hub.lock:
             hub.requests.append((self.command, self.path, self._token))
-            is_refused, hub.refuses = hub.refuses > 0, max(0, hub.refuses - 1)
+            is_refused = hub.refuses > 0 and parts.path.startswith(hub.refuses_below)
+            hub.refuses -= is_refused
         if hub.is_down or (is_refused and hub.refusal is None):
             self.close_connection = True
             return
         if is_refused:
-            wait = {"RateLimit": '"api";r=0;t=2'} if hub.refusal == 429 else {}
+            wait = hub.limit_headers if hub.refusal == 429 else {}
             self._fail(hub.refusal or 0, "", "too many requests", wait)
         elif parts.path == "/api/models":
             self._json(
@@ -309,8 +314,9 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command == "HEAD":
             return
         pause = threading.Event()
-        with suppress(OSError):
+        try:
             for offset in range(first, last + 1, BLOCK_BYTES):
+                self.owner.before_block(offset)
                 block = self._flipped(
                     file, offset, file.content[offset : min(offset + BLOCK_BYTES, last + 1)]
                 )
@@ -318,6 +324,8 @@ class _Handler(BaseHTTPRequestHandler):
                 with self.owner.lock:  # first, or a client could have the bytes before they are counted
                     self.owner.bytes_sent += len(block)
                 self.wfile.write(block)
+        except OSError:
+            self.close_connection = True
 
     def _flipped(self, file: StoredFile, offset: int, block: bytes) -> bytes:
         with self.owner.lock:
