@@ -478,6 +478,9 @@ class _Handler(BaseHTTPRequestHandler):
             case "once 429":
                 if len(origin.asked) == 1:
                     return self._refuse(429, {"Retry-After": "1"})
+            case "often 429":  # more often than the requests for size and content are repeated
+                if len(origin.asked) <= 8:
+                    return self._refuse(429, {"Retry-After": "0"})
             case "redirect":
                 return self._refuse(302, {"Location": origin.location})
             case "signed":  # redirects to a URL that is good for two requests
@@ -492,7 +495,7 @@ class _Handler(BaseHTTPRequestHandler):
             case "html":
                 return self._send(b"<html><h1>please log in</h1></html>", {"Content-Type": "text/html"})
             case status:
-                return self._refuse(int(status), {"Retry-After": "1"} if status == "429" else {})
+                return self._refuse(int(status), {"Retry-After": "0"} if status == "429" else {})
         if body is None:
             return self._refuse(404)
         return self._send_file(body, asked)

@@ -30,7 +30,8 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.formats.ids import Oid
-from megalfs.net.http import HttpClient, Reply, check_status, retry_after_s, shown_url
+from megalfs.net.http import HttpClient, Reply, check_status, shown_url
+from megalfs.net.webseed import wanted_pause_s
 
 TIMEOUT_S = 8.0  # clients wait 10 s for a node
 BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # retries must fit into those 10 s too
@@ -39,7 +40,6 @@ PAGES_MAX = 1000  # a page lists a thousand files
 INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
 SMALL_BYTES_MAX = 64 << 20  # huggingface.co limits files outside LFS to 10 MB
 FROM_CACHE = "cache"  # the `url` of a reply that was rebuilt from a cache
-_RESET = re.compile(r"\bt=([0-9]{1,6})\b")
 _NEXT = re.compile(r'<([^>]+)>; *rel="next"')
 
 
@@ -170,7 +170,7 @@ class Hub(Struct, frozen=True):
             try:
                 if (reply := ask()).status < 400:
                     return reply
-                pause_s = max(pause_s, _wanted_pause_s(reply))
+                pause_s = max(pause_s, wanted_pause_s(reply) or 0.0)
                 raise _refusal(reply, shown_url(reply.url), has_token=bool(self.token))
             except (HubLimitError, TemporaryError):
                 if not tries_left or time.monotonic() + pause_s > until:
@@ -202,12 +202,6 @@ def _file_of(entry: _Entry) -> HfFile:
     if entry.lfs.oid == MASK:
         return HfFile(entry.path, entry.lfs.size, entry.oid, xet_hash=MASK)
     return HfFile(entry.path, entry.lfs.size, entry.oid, Oid.parse(entry.lfs.oid), entry.xetHash)
-
-
-def _wanted_pause_s(reply: Reply) -> float:
-    """The pause that the Hub requests in `RateLimit` (an IETF draft) or `Retry-After` (RFC 9110)."""
-    found = _RESET.search(reply.header("RateLimit"))
-    return float(found[1]) if found else retry_after_s(reply.header("Retry-After")) or 0.0
 
 
 def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:

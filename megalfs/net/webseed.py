@@ -3,7 +3,7 @@
 An origin is asked for runs like a peer, and its bytes pass the same verification. It has its own threads, each with one
 keep-alive connection. These failures are distinguished, since each needs a different reaction: the file is missing, the
 server refuses, it ignores Range (usable for the whole file only), the file changed during the download, or the server
-is unavailable.
+is unavailable or limits the rate.
 
 Three kinds of recovery cost nothing. A connection that breaks after delivering data is resumed, since some servers
 close every connection after a megabyte. A redirect's target is cached only until it refuses, since signed URLs expire.
@@ -26,12 +26,19 @@ from msgspec import Struct
 from megalfs.core.bitfield import Run
 from megalfs.core.growing import Growing
 from megalfs.core.signing import SigningKey
-from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, TemporaryError
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    OriginRefusedError,
+    RemoteProtocolError,
+    TemporaryError,
+)
 from megalfs.formats.ids import Oid
 from megalfs.net.http import (
     REDIRECTS_MAX,
     RETRY_AFTER_S_MAX,
     HttpConnection,
+    Reply,
     check_status,
     follow,
     parse_url,
@@ -57,6 +64,7 @@ RENEWALS_MAX = 4
 BUSY_MAX = 3  # how often one request obeys Retry-After
 # RFC 9110 section 14.1: range units are case-insensitive.
 _CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+|\*)\s*\Z", re.IGNORECASE)
+_RESET = re.compile(r"\bt=([0-9]{1,6})\b")
 # The registered HTTP content codings that compress. Other values in the header leave the bytes unchanged.
 _COMPRESSING = frozenset({"br", "compress", "deflate", "gzip", "x-compress", "x-gzip", "zstd"})
 
@@ -85,6 +93,23 @@ class GarbledError(TemporaryError):
     """TLS found that bytes were changed between the server and this machine."""
 
 
+class OriginLimitError(TemporaryError, OriginRefusedError):
+    """The server limits the rate of requests. A pull keeps it as a source, unless it asks for too long a pause."""
+
+    exit_code = OriginRefusedError.exit_code
+
+    def __init__(self, reply: Reply) -> None:
+        super().__init__(f"{reply.url} refused ({reply.status})")
+        self.reply = reply
+        self.is_retryable = (wanted_pause_s(reply) or 0.0) <= RETRY_AFTER_S_MAX
+
+
+def wanted_pause_s(reply: Reply) -> float | None:
+    """The pause that a server requests in `RateLimit` (an IETF draft) or `Retry-After` (RFC 9110)."""
+    found = _RESET.search(reply.header("RateLimit")) if reply.status == 429 else None
+    return float(found[1]) if found else retry_after_s(reply.header("Retry-After"))
+
+
 def _broken_answer(url: str, error: Exception) -> TemporaryError:
     if "BAD_RECORD_MAC" in str(error):
         return GarbledError(f"bytes from {url} were changed in transit")
@@ -101,14 +126,17 @@ class Origin:
         proxies: Mapping[str, str],
         headers: Mapping[str, str] | None = None,
         private: SigningKey | None = None,
+        may_pause: bool = True,
     ) -> None:
         """
         Args:
             private: the key to authenticate with, if the server is a node.
+            may_pause: wait for a busy server, if it says how long.
         """
         self.url = url
         self.readers: tuple[str, ...] = ()  # the blob's access list, from the last response
         self._private = private
+        self._may_pause = may_pause
         self._proxies = proxies
         self._link = headers if isinstance(headers, LinkHeaders) else LinkHeaders(headers or {})
         self._at, self._headers = url, dict(self._link)  # replaced when the link expires
@@ -291,18 +319,20 @@ class Origin:
             self._connection = None
 
     def _open(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
-        """Sends the request, and retries if a busy server answers with Retry-After."""
-        for _ in range(BUSY_MAX):
-            response = self._follow(headers)
-            if response.status not in {429, 503}:
-                return response
-            pause_s = retry_after_s(response.headers.get("Retry-After"))
-            if pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
-                return response
+        """Sends the request, and retries if a busy server says how long to wait. Raises OriginLimitError."""
+        pauses_left = BUSY_MAX if self._may_pause else 0
+        while (response := self._follow(headers)).status in {429, 503}:
             self.close()
+            reply = Reply(response.status, dict(response.headers), b"", self.name)
+            pause_s = wanted_pause_s(reply)
+            if not pauses_left or pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
+                if response.status == 429:
+                    raise OriginLimitError(reply)
+                break
             if self._is_cut.wait(pause_s):
                 raise TemporaryError("the pull has ended")
-        return self._follow(headers)
+            pauses_left -= 1
+        return response
 
     def _follow(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
         """Sends the request to the last redirect's target. If that refuses, falls back to the original URL."""

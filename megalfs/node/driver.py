@@ -29,7 +29,7 @@ from megalfs.core.swarm.peer import PeerKind
 from megalfs.core.swarm.swarm import Swarm
 from megalfs.core.tally import Tally
 from megalfs.core.topology import Labels, Tier, tier_between
-from megalfs.errors import MegalfsError, NotFoundError, OriginRefusedError, StoreError
+from megalfs.errors import MegalfsError, StoreError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.http import shown_url
@@ -37,7 +37,7 @@ from megalfs.net.lanes import LaneUpload, UploadFile, proof_of_run
 from megalfs.net.limiter import Limiter
 from megalfs.net.session import Session
 from megalfs.net.sinks import BaseReader, LaneReporter, Sink
-from megalfs.net.webseed import WebSeed, WebSeedReports
+from megalfs.net.webseed import OriginLimitError, WebSeed, WebSeedReports
 from megalfs.node.bases import SwarmBases
 from megalfs.node.events import tell
 from megalfs.node.hub import PeerHub
@@ -110,8 +110,9 @@ class SwarmDriver:
         self.names: dict[PeerId, str] = {}
         self._origin_names: set[str] = set()
         self.is_origin_failing = False
-        """Whether the latest request to an origin failed."""
+        """Whether the latest request to an origin failed. A swarm of several nodes sits out a rate limit."""
         self.origin_failures = 0
+        self._has_origin_warned = False  # since the last piece from an origin
         self._hub = hub
         self._source = source
         self._labels = labels
@@ -359,15 +360,13 @@ class SwarmDriver:
     def _origin_failed(self, peer: PeerId, first: int, count: int, error: MegalfsError) -> None:
         if peer not in self._web_seeds:
             return
-        log.log(logging.INFO if self.is_origin_failing else logging.WARNING, "origin: %s", error)
-        self.is_origin_failing = True
+        log.log(logging.INFO if self._has_origin_warned else logging.WARNING, "origin: %s", error)
+        is_pause = isinstance(error, OriginLimitError) and error.is_retryable
+        self.is_origin_failing = not (is_pause and self._sessions)
+        self._has_origin_warned = True
         self.origin_failures += 1
         self.swarm.failed(peer, first, count, now=self._loop.time())
-        if (
-            isinstance(error, NotFoundError | OriginRefusedError)
-            or error.exit_code == 7
-            or not error.is_retryable
-        ):
+        if not error.is_retryable:
             self._drop_origin(peer)
         self._step()
 
@@ -468,7 +467,8 @@ class SwarmDriver:
             size = self.parts.extent(first, count)[1]
             name = self.names[peer]
             is_origin = name in self._origin_names
-            self.is_origin_failing = self.is_origin_failing and not is_origin
+            if is_origin:
+                self.is_origin_failing = self._has_origin_warned = False
             self.totals.fetched(name, size, is_origin=is_origin)
         self.swarm.verified_many(parts, now=self._loop.time())
         for _, first, count in parts:

@@ -53,8 +53,9 @@ SKIP_BYTES_MAX = 4 << 20
 SAVE_S = 0.2  # the interval for saving progress
 
 
-# Errors that a retry cannot fix.
-_REFUSALS = (
+# Errors that concern one source only.
+_FAILURES = (
+    TemporaryError,
     NotFoundError,
     OriginRefusedError,
     NotAuthorisedError,
@@ -126,13 +127,11 @@ class PlainPull(Struct):
                     self._note_wrong(source, error)
                     errors[source.url] = error
                     hopeful.remove(source)
-                except _REFUSALS as error:
+                except _FAILURES as error:
                     log.info("%s", error)
                     errors[source.url] = _refusal(error, source)
-                    hopeful.remove(source)
-                except TemporaryError as error:  # retried after the other sources
-                    log.info("%s", error)
-                    errors[source.url] = error
+                    if not error.is_retryable:  # else it is retried after the other sources
+                        hopeful.remove(source)
                 else:
                     return
             fruitless = 0 if self.tally.bytes_fetched > before else fruitless + 1

@@ -162,6 +162,14 @@ def test_oddities_alone(scene: Scene, oddity: str, code: int) -> None:
     assert not (leecher.directory / "got.bin").exists()
 
 
+def test_an_origin_that_limits_the_rate_is_asked_again(scene: Scene) -> None:
+    leecher = scene.stage.node("limited")
+    with plain_origin({"/model": scene.content}) as origin:
+        origin.oddity = "often 429"
+        pulled(leecher, scene.oid, "--origin", origin.url("/model"))
+    assert (leecher.directory / "got.bin").read_bytes() == scene.content
+
+
 def test_an_origin_with_wrong_bytes_is_rejected(scene: Scene) -> None:
     leecher = scene.stage.node("other bytes")
     with plain_origin({"/model": scene.content[::-1]}) as origin:
