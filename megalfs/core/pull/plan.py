@@ -202,7 +202,7 @@ def recruits(view: PullView, candidate: Candidate, *, is_growing: bool) -> Seque
 def watch(view: PullView, attempt: AttemptView) -> Stay | GiveUp:
     """The step during an attempt. The attempt ends in four cases:
 
-    1. The blob is growing, and no node reads the origin any more.
+    1. The blob is growing, and no node reads the origin any more. For a reading client, an outage does not count.
     2. Another manifest is on offer, and this one has no source or has been idle for `switch_s`.
     3. No source is left, and the wait for one is over.
     4. Sources are connected or being dialled, but stay silent. A peer that is away still gets its whole wait.
@@ -214,8 +214,10 @@ def watch(view: PullView, attempt: AttemptView) -> Stay | GiveUp:
     is_deserted = is_idle and not has_sources and not attempt.is_dialling
     has_other = any(each.manifest_id != attempt.candidate.manifest_id for each in view.ranked)
     patience_s = _patience_s(view, attempt)
+    # A stream would reach neither a reading client nor other nodes before its end.
+    awaits_origin = view.is_read and attempt.origins > 0 and not has_other
     if (
-        (attempt.is_growing and view.has_origins and _is_origin_lost(view, attempt))
+        (attempt.is_growing and view.has_origins and not awaits_origin and _is_origin_lost(view, attempt))
         or (has_other and (is_deserted or view.idle_s > view.switch_s))
         or (is_deserted and view.idle_s > patience_s and not view.is_asking)
         or view.idle_s > max(STALL_SWITCHES_MAX * view.switch_s, patience_s)

@@ -121,8 +121,7 @@ class Fetching:
         params = self._state.params
         peer.failures += 1
         self._give_up(peer, run)
-        pause = min(params.snub_s_max, params.retry_s_min * 2.0 ** (peer.failures - 1))
-        self._pause(peer, now + pause)
+        self._back_off(peer, params.retry_s_min * 2.0 ** (peer.failures - 1), now)
 
     def interrupted(self, peer: Peer, now: float) -> None:
         """Repeats this peer's requests without a penalty, since they may be lost."""
@@ -327,6 +326,11 @@ class Fetching:
             self._state.effects += [Cancel(peer.id, part.first, part.count) for part in parts]
         self.give_credit(peer)
 
+    def _back_off(self, peer: Peer, pause_s: float, now: float) -> None:
+        params, is_awaited = self._state.params, self._state.is_read and peer.kind is not NODE
+        pause_s_max = params.read_origin_pause_s_max if is_awaited else params.snub_s_max
+        self._pause(peer, now + min(pause_s, pause_s_max))
+
     def _pause(self, peer: Peer, until: float) -> None:
         self._state.pause(peer, until)
         self._look_again(until)
@@ -349,9 +353,8 @@ class Fetching:
             else:  # an origin may be slow to start, so its late data is accepted
                 peer.cancelled.append(flight.run)
                 self._release(peer, flight)
-        pause = min(params.snub_s_max, params.snub_s_min * 2.0**peer.snubs)
+        self._back_off(peer, params.snub_s_min * 2.0**peer.snubs, now)
         peer.snubs += 1
-        self._pause(peer, now + pause)
 
     def _hedge_s(self) -> float:
         params = self._state.params

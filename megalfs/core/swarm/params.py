@@ -137,6 +137,8 @@ class SwarmParams(Struct, frozen=True):
     snub_s_min: float = 2.0
     snub_s_max: float = 60.0
     """The pause of a snubbed peer. It doubles each time, so a silent peer costs a few seconds in all."""
+    read_origin_pause_s_max: float = 4.0
+    """The longest pause of an origin while a client reads the file. Clients give up after 10 s without a byte."""
     retry_s_min: float = 0.1
     """First pause after a failed or rejected fetch, doubling: a broken peer must not become a busy loop."""
     progress_bytes_min: int = 4 * KIB

@@ -127,7 +127,7 @@ class Pull:
         """Whether other nodes take part, offer the blob, or are hashing it."""
         answers = self._sources.offers.answers().values()
         is_offered = PeerAnswer.NOT_YET in answers or PeerAnswer.OFFERS in answers
-        return is_offered if self._attempt is None else self._attempt.driver.session_count > 0
+        return is_offered or (self._attempt is not None and self._attempt.driver.session_count > 0)
 
     def read_from(self) -> tuple[ManifestId, int]:
         """The manifest and the file descriptor of the bytes that `readable` has just counted."""

@@ -158,6 +158,16 @@ def test_a_slow_origin():
     assert first_action(known, replace(reading, origins=0)) == (0, GiveUp())
 
 
+def test_a_growing_blob_that_a_client_reads_sits_out_an_outage():
+    read = view(has_origins=True, is_read=True, ranked=[GROWING])
+    failing = AttemptView(
+        candidate=GROWING, is_growing=True, origins=1, had_origins=True, is_origin_failing=True
+    )
+    assert first_action(read, failing) == (60 + TICK_S, GiveUp())
+    assert first_action(read, replace(failing, sessions=1)) == (60 + TICK_S, GiveUp())
+    assert first_action(read, replace(failing, origins=0)) == (0, GiveUp())
+
+
 def test_a_small_blob_comes_from_the_first_source():
     assert small_step(view(answers={ANN: ASKING, BOB: OFFERS})) == StreamBlob()
     assert small_step(view(is_asking_buckets=True)) == Wait()

@@ -481,6 +481,18 @@ def test_a_peer_that_always_fails_is_asked_less_and_less() -> None:
     assert 4 <= asked <= 60
 
 
+def test_an_origin_is_asked_again_soon_while_a_client_reads() -> None:
+    solo = Solo(" " * 10, **ONE)
+    solo.swarm.read_along(True)
+    origin, asked_at = solo.join(1, origin=True), 0.0
+    while solo.now < 100:
+        for fetch in solo.effects(Fetch):
+            asked_at = solo.now
+            solo.swarm.failed(origin, fetch.first, fetch.count, now=solo.now)
+        assert solo.now - asked_at < 5
+        solo.wait(0.05)
+
+
 def test_the_only_source_is_asked_again_after_its_pause() -> None:
     solo = Solo(" ")
     peer = solo.join(1, "all")
