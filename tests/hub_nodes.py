@@ -46,6 +46,12 @@ async def hub_node(directory: Path, upstream: str = "", **settings: object) -> A
             await node.close()
 
 
+def block_cache(directory: Path) -> None:
+    """Puts a file in the place of a node's cache, so that the node cannot store anything."""
+    directory.mkdir()
+    (directory / "hub").write_text("a file")
+
+
 async def get(node: PeerNode, path: str, *, token: str = "", method: str = "GET", **headers: str) -> Reply:
     """Sends a request as a client on this machine, and returns the reply."""
     more = {"Authorization": f"Bearer {token}"} if token else {}

@@ -46,7 +46,6 @@ from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import note_writing
 
 if TYPE_CHECKING:
-    from megalfs.node.hf.upstream import Upstream
     from megalfs.node.node import PeerNode
     from megalfs.store.hf_cache import HfCache
     from megalfs.store.hf_found import FoundModels
@@ -64,6 +63,7 @@ FIRST_S = 0.3
 SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
 AHEAD_S = 60.0
+RESENT_BYTES_MAX = 16 << 20  # clients write blocks of 10 MiB, and each block renews their retries
 _NOT_OF_THE_DISK = (TemporaryError, IntegrityError, HubRefusalError)
 
 
@@ -123,6 +123,7 @@ class HubFiles:
         self._found = found
         self._coming: dict[Oid, _Download] = {}
         self._spoiled_at: dict[Oid, float] = {}
+        self._stalled: set[Oid] = set()  # files whose next bytes are late, or have failed to come
         self._tasks = Tasks()
         self._passing = Passing(node)
         self._stop = StopSignal()
@@ -237,53 +238,70 @@ class HubFiles:
     ) -> AsyncGenerator[bytes | FileBlock, None]:
         """Yields a range from the download into the cache."""
         oid, size, offset = wanted.oid, wanted.file.size, start
-        with contextlib.closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
-            if stop - start <= PEEK_BYTES_MAX and stop < size and oid not in self._coming and not is_ahead:
-                with contextlib.suppress(MegalfsError):  # other nodes may have it
-                    yield await in_daemon_thread(upstream.range, start, stop - start)
-                    return
-            # The offset, size and SHA-256 of sent bytes that bypassed the disk.
-            unstored: list[tuple[int, int, bytes]] = []
-            began_at, stored_to, is_away = self._node.now(), 0, False
-            tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
-            async with self._reading(wanted) as reading:
-                while offset < stop:
-                    patience_s = AHEAD_S if is_ahead else FIRST_S if offset == start else SILENCE_S
-                    until = tail
-                    if offset >= tail:
-                        until = stop if await _ends_soon(reading) else offset + 1
-                    try:
-                        block = await self._next(reading, wanted, upstream, (offset, until), patience_s)
-                        is_away = is_away or wanted.is_hub_away
-                        if is_away and not is_ahead and isinstance(block, FileBlock):
-                            block = await _without_reserve(reading, block, until)
-                    except (MegalfsError, OSError) as error:
-                        if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
-                            await self._passing.take_over(wanted, reading.fileno(), offset)
-                        raise
-                    if isinstance(block, bytes):
-                        unstored.append((offset, len(block), hashlib.sha256(block).digest()))
-                    else:
-                        stored_to = offset + len(block)
-                    offset += len(block)
-                    if offset == size and not await for_asker(_has_blocks, reading.fileno(), unstored):
-                        self._spoiled_at[oid] = self._node.now()
-                    if self.is_spoiled(oid, since=began_at):
-                        raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
-                    async with self.one_copy(wanted, reading.fileno(), is_last=offset == size):
-                        yield block
-                    if offset < min(tail, stop - 1):
-                        await asyncio.sleep(GATHER_S if len(block) < BLOCK_BYTES else 0)
+        if stop - start <= PEEK_BYTES_MAX and stop < size and oid not in self._coming and not is_ahead:
+            with contextlib.suppress(MegalfsError):  # other nodes may have it
+                yield await self._from_hub(wanted, start, stop - start)
+                return
+        # The offset, size and SHA-256 of sent bytes that bypassed the disk.
+        unstored: list[tuple[int, int, bytes]] = []
+        began_at, stored_to, is_away = self._node.now(), 0, False
+        tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
+        async with self._reading(wanted) as reading:
+            if oid in self._stalled and not is_ahead:
+                await self._look_ahead(reading, wanted, (start, stop))
+            while offset < stop:
+                patience_s = AHEAD_S if is_ahead else FIRST_S if offset == start else SILENCE_S
+                until = tail
+                if offset >= tail:
+                    until = stop if await _ends_soon(reading) else offset + 1
+                try:
+                    block = await self._next(reading, wanted, (offset, until), patience_s)
+                    is_away = is_away or wanted.is_hub_away
+                    if is_away and not is_ahead and isinstance(block, FileBlock):
+                        block = await _without_reserve(reading, block, until)
+                except (MegalfsError, OSError) as error:
+                    if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
+                        await self._passing.take_over(wanted, reading.fileno(), offset)
+                    raise
+                if isinstance(block, bytes):
+                    unstored.append((offset, len(block), hashlib.sha256(block).digest()))
+                else:
+                    stored_to = offset + len(block)
+                offset += len(block)
+                if offset == size and not await for_asker(_has_blocks, reading.fileno(), unstored):
+                    self._spoiled_at[oid] = self._node.now()
+                if self.is_spoiled(oid, since=began_at):
+                    raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
+                async with self.one_copy(wanted, reading.fileno(), is_last=offset == size):
+                    yield block
+                if offset < min(tail, stop - 1):
+                    await asyncio.sleep(GATHER_S if len(block) < BLOCK_BYTES else 0)
+
+    async def _look_ahead(self, reading: Coming, wanted: WantedFile, span: tuple[int, int]) -> None:
+        """Holds back the start of a response until it can go on for a while, or raises the error that would break it.
+
+        A client drops its last megabytes after a break. To get only those again would use up one of its retries.
+        """
+        start, stop = span
+        if start < (ahead := min(start + RESENT_BYTES_MAX, stop - 1, wanted.file.size - 2)):
+            await self._next(reading, wanted, (ahead, ahead + 1), FIRST_S)
 
     async def _next(
-        self,
-        reading: Coming,
-        wanted: WantedFile,
-        upstream: Upstream,
-        span: tuple[int, int],
-        patience_s: float,
+        self, reading: Coming, wanted: WantedFile, span: tuple[int, int], patience_s: float
     ) -> bytes | FileBlock:
-        """The next readable bytes. If they are late, a few bytes from the Hub keep the client from giving up."""
+        """The next readable bytes."""
+        try:
+            block = await self._stored_or_fetched(reading, wanted, span, patience_s)
+        except (TemporaryError, OriginRefusedError):
+            self._stalled.add(wanted.oid)
+            raise
+        self._stalled.discard(wanted.oid)
+        return block
+
+    async def _stored_or_fetched(
+        self, reading: Coming, wanted: WantedFile, span: tuple[int, int], patience_s: float
+    ) -> bytes | FileBlock:
+        """Bytes of the download. If they are late, a few bytes from the Hub keep the client from giving up."""
         (offset, stop), last = span, wanted.file.size - 1  # the last byte waits for the proof
         until_s = PEERS_S if patience_s < SILENCE_S else SILENCE_S
         while True:
@@ -291,16 +309,27 @@ class HubFiles:
                 async with asyncio.timeout(None if offset == last else patience_s):
                     size = min(await reading.wait(offset), stop - offset, BLOCK_BYTES)
                     return FileBlock(reading.fileno(), offset, size)
+            self._stalled.add(wanted.oid)
             try:
                 wanted.hub.check_here()
-                return await in_daemon_thread(
-                    upstream.range, offset, min(LIFE_BYTES, min(stop, last) - offset)
+                fetch = asyncio.create_task(
+                    self._from_hub(wanted, offset, min(LIFE_BYTES, min(stop, last) - offset))
                 )
+                await _first_of(fetch, asyncio.create_task(reading.wait(offset)))  # the Hub may hang
+                if not fetch.cancelled():
+                    return fetch.result()
             except MegalfsError as error:  # the download may succeed without the Hub
                 if patience_s == PEERS_S and reading.is_alone:
                     raise
                 log.info("%s", error)
                 patience_s = max(patience_s, until_s)
+
+    async def _from_hub(self, wanted: WantedFile, offset: int, size: int) -> bytes:
+        """A few bytes that bypass the download."""
+        with contextlib.closing(
+            wanted.upstream(self._node.limits.down(Tier.ORIGIN), may_pause=False)
+        ) as upstream:
+            return await in_daemon_thread(upstream.range, offset, size)
 
     @contextlib.asynccontextmanager
     async def _reading(self, wanted: WantedFile) -> AsyncIterator[Coming]:
@@ -398,6 +427,16 @@ class HubFiles:
             yield
         finally:
             kept.is_sent.set()
+
+
+async def _first_of(*tasks: asyncio.Task[object]) -> None:
+    """Waits until one task has ended, and cancels the others."""
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _without_reserve(reading: Coming, block: FileBlock, stop: int) -> FileBlock:

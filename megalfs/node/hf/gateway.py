@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import json
 import logging
+import math
 import os
 import re
 import time
@@ -35,6 +36,7 @@ from megalfs.errors import (
 )
 from megalfs.net import reach
 from megalfs.net.hf import HubAbsentError, HubRefusalError
+from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, revision_of
 from megalfs.node.hf.files import FileBlock, HubFiles
@@ -64,6 +66,8 @@ LISTS_MAX = 64
 # Cloudflare's "origin is unreachable". After a 503, clients would wait half a minute before they use their cache.
 AWAY = 523
 LIFE_S = 3.0
+OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
+RETRY_S = 1.0
 ADMITTED_S = 600.0  # before a token is shown to the Hub again
 _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
@@ -91,7 +95,7 @@ class HubGateway:
         self._loaded = LoadedModels(node, found, self._others)
         # by token's SHA-256, repository and path
         self._admitted_at: dict[tuple[bytes, HfRepo, str], float] = {}
-        self._refused: set[str] = set()  # the ETags of files whose download the Hub has refused
+        self._sent_at = -math.inf  # when a client last got bytes of a download that the Hub could supply
         reach.guide(self._url)
         node.guard.logins.append(self._is_client)
 
@@ -146,7 +150,7 @@ class HubGateway:
                 )
             try:
                 return await self._with_second_try(handler, request)
-            except HubRefusalError as error:
+            except (HubRefusalError, OriginLimitError) as error:
                 reply = error.reply
                 return _refusal(
                     reply.status, reply.header("X-Error-Message") or str(error), _forwarded_headers(reply)
@@ -162,15 +166,12 @@ class HubGateway:
         return answer
 
     async def _with_second_try(self, handler: Handler, request: web.Request) -> web.StreamResponse:
-        """Runs a handler again if it has failed during the backoff, and the Hub is back.
-
-        A response that has begun cannot be repeated.
-        """
+        """Runs a handler again if it has failed during the backoff, and the Hub is back."""
         is_back = partial(self._answers.is_back, self._hub(request), since=time.monotonic())
         try:
             return await handler(request)
         except TemporaryError:
-            if request.writer.output_size or request.transport is None or request.transport.is_closing():
+            if not _can_repeat(request):
                 raise
             async with _signs_of_life(request):
                 if not await in_daemon_thread(is_back):
@@ -319,8 +320,42 @@ class HubGateway:
         headers: dict[str, str],
         status_code: int,
     ) -> web.StreamResponse:
+        """Tries to send a file until an outage is over. Clients retry after a hang or a reset, but not after a 523."""
+        tell("sent", file=f"{wanted.repo.path}/{wanted.file.path}", bytes=span[1] - span[0], via="hub")
+        until = self._node.now() + OUTAGE_S
+        while True:
+            try:
+                return await self._send_once(request, wanted, span, headers, status_code)
+            except OriginLimitError:
+                raise
+            except TemporaryError:
+                if not _can_repeat(request) or self._node.now() > until:
+                    raise
+                async with _signs_of_life(request):
+                    if not await self._may_be_brief(wanted):
+                        raise
+                    await asyncio.sleep(RETRY_S)
+
+    async def _may_be_brief(self, wanted: WantedFile) -> bool:
+        """Whether an outage has interrupted a download, or concerns only the Hub's storage."""
+        if self._node.now() - self._sent_at < OUTAGE_S:
+            return True
+        if wanted.is_hub_away:
+            return False
+        with suppress(TemporaryError):
+            await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
+            return True
+        return False
+
+    async def _send_once(
+        self,
+        request: web.Request,
+        wanted: WantedFile,
+        span: tuple[int, int],
+        headers: dict[str, str],
+        status_code: int,
+    ) -> web.StreamResponse:
         file, (start, stop) = wanted.file, span
-        tell("sent", file=f"{wanted.repo.path}/{file.path}", bytes=stop - start, via="hub")
         if file.oid is None:
             async with _signs_of_life(request):
                 content = await in_daemon_thread(self._read_small, wanted)
@@ -336,19 +371,19 @@ class HubGateway:
                     )
         async with aclosing(self._files.blocks(wanted, start, stop)) as blocks:
             async with _signs_of_life(request):
-                first = await self._first_block(wanted, blocks)
+                block: bytes | FileBlock | None = await self._first_block(wanted, blocks)
             response = web.StreamResponse(status=status_code, headers=headers)
             response.content_length = stop - start
             await response.prepare(request)
             try:
-                await _write(request, response, first)
-                async for block in blocks:
+                while block is not None:
+                    if not wanted.is_hub_away:
+                        self._sent_at = self._node.now()
                     await _write(request, response, block)
+                    block = await anext(blocks, None)
             except ConnectionError:  # the client has left
                 return response
-            except MegalfsError as error:
-                if isinstance(error, OriginRefusedError):
-                    self._refused.add(file.etag)
+            except MegalfsError:
                 if request.transport is not None:
                     request.transport.abort()  # the client asks for the rest again
                 raise
@@ -358,19 +393,13 @@ class HubGateway:
     async def _first_block(
         self, wanted: WantedFile, blocks: AsyncIterator[bytes | FileBlock]
     ) -> bytes | FileBlock:
-        """The start of a body. An error before the first byte still gets a status.
-
-        A download keeps only the text of a refusal. So the Hub is asked again: its 429 says how long to wait.
-        """
-        check = partial(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
-        if wanted.file.etag in self._refused:  # the stored bytes would only lead to the same break
-            with suppress(TemporaryError):
-                await in_daemon_thread(check)
-            self._refused.discard(wanted.file.etag)
+        """The start of a body. An error before the first byte still gets a status."""
         try:
             return await anext(blocks, b"")
-        except OriginRefusedError:
-            await in_daemon_thread(check)
+        except OriginLimitError:
+            raise
+        except OriginRefusedError:  # a download keeps only its text, but clients need the Hub's headers
+            await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
             raise
 
     def _read_small(self, wanted: WantedFile) -> bytes:
@@ -385,6 +414,11 @@ class HubGateway:
                 write_atomic(cache.make_blob(repo, file), content, mode=0o644)
                 cache.show(repo, commit, file)
         return content
+
+
+def _can_repeat(request: web.Request) -> bool:
+    """Whether the client still waits, and its response has not begun."""
+    return not (request.writer.output_size or request.transport is None or request.transport.is_closing())
 
 
 async def _write(request: web.Request, response: web.StreamResponse, block: bytes | FileBlock) -> None:

@@ -10,7 +10,7 @@ from contextlib import closing
 from megalfs.buffers import read_buffer
 from megalfs.errors import TemporaryError
 from megalfs.net.limiter import Limiter
-from megalfs.net.webseed import Origin
+from megalfs.net.webseed import Origin, OriginLimitError
 
 # Each block wakes other threads, so blocks grow until one takes about `BLOCK_S`.
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 8 << 10, 1 << 20
@@ -23,9 +23,16 @@ class Upstream:
     """One file at the Hub. Methods block, and only `close` may be called from a second thread."""
 
     def __init__(
-        self, url: str, *, headers: Mapping[str, str], proxies: Mapping[str, str], size: int, limiter: Limiter
+        self,
+        url: str,
+        *,
+        headers: Mapping[str, str],
+        proxies: Mapping[str, str],
+        size: int,
+        limiter: Limiter,
+        may_pause: bool,
     ) -> None:
-        self._origin = Origin(url, proxies=proxies, headers=headers)
+        self._origin = Origin(url, proxies=proxies, headers=headers, may_pause=may_pause)
         self._limiter = limiter
         self._stop = threading.Event()
         self.name = self._origin.name
@@ -47,6 +54,8 @@ class Upstream:
                 for block in self._one_request(offset, stop, bytes_max):
                     offset, failures = offset + len(block), 0
                     yield block
+            except OriginLimitError:
+                raise  # the client gets the 429, and waits
             except TemporaryError:
                 if failures + 1 == TRIES_MAX or self._stop.wait(RETRY_S * failures):
                     raise

@@ -44,9 +44,14 @@ class WantedFile(Struct, frozen=True):
             return not self.commit.is_current
         return True
 
-    def upstream(self, limiter: Limiter) -> Upstream:
-        """The Hub as a source of its bytes."""
+    def upstream(self, limiter: Limiter, *, may_pause: bool = True) -> Upstream:
+        """The Hub as a source of its bytes. With `may_pause`, a read sits out a short rate limit."""
         hub = self.hub
         return Upstream(
-            self.url, headers=hub.headers, proxies=hub.proxies, size=self.file.size, limiter=limiter
+            self.url,
+            headers=hub.headers,
+            proxies=hub.proxies,
+            size=self.file.size,
+            limiter=limiter,
+            may_pause=may_pause,
         )

@@ -7,25 +7,20 @@ import json
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from itertools import count
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
-from typing import Any
 from urllib.parse import quote
 
 import pytest
-from hub_nodes import get, hub_node
+from hub_nodes import block_cache, get, hub_node
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.core.node_key import NodeKey
 from megalfs.errors import SpaceError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.limiter import RateLimiter
-from megalfs.net.sinks import Fill
-from megalfs.net.webseed import Origin
 from megalfs.node.hf import gateway, xet
 from megalfs.node.hf.answers import KnownHub
 from megalfs.node.hf.stream import HubStream
@@ -55,8 +50,7 @@ def play(
 
 def test_a_cache_that_cannot_be_written(tmp_path: Path, upstream: StandInHub) -> None:
     """Also when a file is in the cache's place. The node forwards the Hub's bytes to the client."""
-    (tmp_path / "ann").mkdir()
-    (tmp_path / "ann" / "hub").write_text("a file")
+    block_cache(tmp_path / "ann")
 
     async def scene(node: PeerNode) -> None:
         assert (await get(node, "/acme/minilm/resolve/main/config.json")).body == b"{}"
@@ -232,8 +226,7 @@ def test_passed_xet_ranges_are_hashed_in_order(
     tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, *, is_wrong: bool
 ) -> None:
     monkeypatch.setattr(xet, "UNIT_BYTES", 1 << 20)
-    (tmp_path / "ann").mkdir()
-    (tmp_path / "ann" / "hub").write_text("a file")
+    block_cache(tmp_path / "ann")
     upstream.flips = 1000 if is_wrong else None
     name = upstream.repositories["models/acme/minilm"].files["model.safetensors"].xet
 
@@ -336,82 +329,5 @@ def test_bytes_keep_coming_while_a_piece_is_late_and_the_hub_is_away(
         assert (await get(node, FILE, method="HEAD")).status == 200
         monkeypatch.setattr(KnownHub, "check_here", away)
         assert (await get(node, FILE)).body == WEIGHTS
-
-    play(tmp_path, upstream, scene)
-
-
-@pytest.mark.parametrize("can_store", [True, False])
-def test_a_rate_limit_on_a_large_file_reaches_the_client(
-    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, *, can_store: bool
-) -> None:
-    """Clients wait after a 429 for as long as its header says, and give up after a 500."""
-    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    if not can_store:
-        (tmp_path / "ann").mkdir()
-        (tmp_path / "ann" / "hub").write_text("a file")
-
-    async def scene(node: PeerNode) -> None:
-        await get(node, FILE, method="HEAD")
-        upstream.refuses = 100
-        limited = await get(node, FILE)
-        assert (limited.status, limited.headers.get("ratelimit")) == (429, '"api";r=0;t=2')
-        upstream.refuses = 0
-        assert (await get(node, FILE)).body == WEIGHTS
-
-    play(tmp_path, upstream, scene)
-
-
-def test_a_rate_limit_in_the_middle_reaches_the_next_request(
-    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A client drops its last megabytes after a break. If it got them again, it would use up its retries."""
-    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    has_begun, write, fill_from = Event(), gateway._write, Origin.fill_from
-
-    async def noted(*args: Any) -> None:
-        await write(*args)
-        has_begun.set()
-
-    def breaking(self: Origin, response: HTTPResponse) -> Fill:
-        fill, calls = fill_from(self, response), count()
-
-        def once(view: memoryview, progressed: Callable[[int], None]) -> None:
-            if next(calls):
-                has_begun.wait(10)
-                upstream.refuses = 100
-                raise TemporaryError("the connection broke")
-            fill(view, progressed)
-
-        return once
-
-    async def scene(node: PeerNode) -> None:
-        with monkeypatch.context() as patch:
-            patch.setattr(gateway, "_write", noted)
-            patch.setattr(Origin, "fill_from", breaking)
-            with pytest.raises(Exception, match="IncompleteRead"):
-                await get(node, FILE)
-        asked = len(upstream.requests)
-        assert (await get(node, FILE)).status == 429
-        assert [method for method, _, _ in upstream.requests[asked:]] == ["HEAD"]
-        upstream.refuses = 0
-        assert (await get(node, FILE)).body == WEIGHTS
-
-    play(tmp_path, upstream, scene)
-
-
-def test_a_hub_that_is_back_is_asked_before_a_client_is_refused(
-    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.0)
-
-    async def scene(node: PeerNode) -> None:
-        upstream.is_down = True
-        assert (await get(node, FILE)).status == 523
-        upstream.is_down, upstream.refuses, upstream.refusal = False, 100, 500
-        assert (await get(node, FILE)).status == 523
-        upstream.refuses = 0
-        replies = await asyncio.gather(*(get(node, FILE) for _ in range(4)))
-        assert [reply.body for reply in replies] == [WEIGHTS] * 4
 
     play(tmp_path, upstream, scene)

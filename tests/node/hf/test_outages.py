@@ -1,0 +1,229 @@
+"""A client that would survive a hang, a reset or a rate limit of the Hub survives it through a node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from random import Random
+from threading import Event
+from typing import Any
+
+import pytest
+from hub_nodes import block_cache, get, hub_node
+from nodes import until
+from stand_in_hub import StandInHub
+
+from megalfs.core.growing import SIZE_MIN
+from megalfs.formats.hostport import HostPort
+from megalfs.node.hf import files, gateway
+from megalfs.node.hf.stream import HubStream
+from megalfs.node.node import PeerNode
+
+WEIGHTS = Random(6).randbytes(SIZE_MIN + 1)  # large enough for a swarm
+HALF = len(WEIGHTS) // 2
+FILE = "/acme/minilm/resolve/main/model.safetensors"
+ALWAYS = 10**6  # requests to refuse
+
+Scene = Callable[[PeerNode], Awaitable[None]]
+Play = Callable[..., None]
+
+
+@pytest.fixture
+def upstream(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
+    """The Hub, and nodes that do not wait long for it."""
+    for name, value in {
+        "net.hf.TRIES_MAX": 1,
+        "net.webseed.BUSY_MAX": 0,
+        "node.hf.upstream.RETRY_S": 0.0,
+        "node.hf.gateway.RETRY_S": 0.01,
+        "node.hf.files.FIRST_S": 0.02,
+        "node.hf.files.SILENCE_S": 0.05,
+        "node.hf.files.PEERS_S": 0.1,
+    }.items():
+        monkeypatch.setattr(f"megalfs.{name}", value)
+    with StandInHub().running() as hub:
+        hub.add("acme/minilm", {"config.json": b"{}", "model.safetensors": WEIGHTS})
+        yield hub
+
+
+@pytest.fixture
+def play(tmp_path: Path, upstream: StandInHub) -> Play:
+    """Runs a scene with a node. With a peer, the node downloads through a swarm."""
+
+    async def run(scene: Scene, *, has_peer: bool) -> None:
+        async with AsyncExitStack() as stack:
+            others = [await stack.enter_async_context(hub_node(tmp_path / "bob"))] if has_peer else []
+            peers = tuple(HostPort("127.0.0.1", each.port) for each in others)
+            async with hub_node(tmp_path / "ann", upstream.url, peers=peers) as node:
+                await scene(node)
+
+    return lambda scene, *, has_peer=False: asyncio.run(run(scene, has_peer=has_peer))
+
+
+async def break_in_the_middle(node: PeerNode, upstream: StandInHub, refusal: int | None) -> None:
+    """Lets a download break once its client has bytes. From then on, the Hub refuses."""
+    has_begun, write = Event(), gateway._write
+
+    async def noted(*args: Any) -> None:
+        await write(*args)
+        has_begun.set()
+
+    def before_block(offset: int) -> None:
+        if offset >= HALF and has_begun.wait(60):
+            upstream.refuses, upstream.refusal = ALWAYS, refusal
+            raise ConnectionResetError
+
+    upstream.before_block = before_block
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gateway, "_write", noted)
+        with pytest.raises(Exception, match="IncompleteRead"):
+            await get(node, FILE)
+    upstream.before_block = lambda _: None
+
+
+async def get_after_outage(node: PeerNode, upstream: StandInHub, path: str) -> bytes:
+    """Gets a file. The Hub recovers only when the node has failed to send it."""
+    send = gateway.HubGateway._send_once
+
+    async def once(*args: Any) -> object:
+        try:
+            return await send(*args)
+        finally:
+            upstream.refuses = 0
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gateway.HubGateway, "_send_once", once)
+        return (await get(node, path)).body
+
+
+def test_a_client_that_resumes_during_an_outage_waits_for_its_end(play: Play, upstream: StandInHub) -> None:
+    async def scene(node: PeerNode) -> None:
+        await break_in_the_middle(node, upstream, None)
+        assert await get_after_outage(node, upstream, FILE) == WEIGHTS
+
+    play(scene)
+
+
+@pytest.mark.parametrize("kind", ["alone", "has peer", "small file"])
+def test_a_client_waits_while_only_the_storage_fails(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    storage, name, content = "/cdn/", "model.safetensors", WEIGHTS
+    if kind == "small file":
+        storage, name, content = "/api/resolve-cache/", "config.json", b"{}"
+    upstream.refuses, upstream.refusal, upstream.refuses_below = ALWAYS, None, storage
+    path = f"/acme/minilm/resolve/main/{name}"
+
+    async def scene(node: PeerNode) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(gateway, "OUTAGE_S", 0.0)
+            assert (await get(node, path)).status == 523, "the wait has an end"
+        assert await get_after_outage(node, upstream, path) == content
+
+    play(scene, has_peer=kind == "has peer")
+
+
+def test_a_hub_that_hangs_does_not_hold_back_bytes_that_have_arrived(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The download's bytes become readable only when the node has asked the Hub for some, which never come."""
+    is_asking, wait = asyncio.Event(), HubStream.wait
+
+    async def hang(*_: object) -> None:
+        is_asking.set()
+        await asyncio.Future()
+
+    async def wait_long(stream: HubStream, offset: int) -> int:
+        await is_asking.wait()
+        return await wait(stream, offset)
+
+    monkeypatch.setattr(files.HubFiles, "_from_hub", hang)
+    monkeypatch.setattr(HubStream, "wait", wait_long)
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(scene)
+
+
+@pytest.mark.parametrize("place", ["/", "/cdn/"])
+@pytest.mark.parametrize("kind", ["alone", "has peer", "cannot store"])
+def test_a_rate_limit_on_a_large_file_reaches_the_client(
+    tmp_path: Path, play: Play, upstream: StandInHub, kind: str, place: str
+) -> None:
+    """Clients wait after a 429 for as long as its header says, and give up after a 500."""
+    if kind == "cannot store":
+        block_cache(tmp_path / "ann")
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, FILE, method="HEAD")
+        upstream.refuses, upstream.refuses_below = ALWAYS, place
+        limited = await get(node, FILE)
+        assert (limited.status, limited.headers.get("ratelimit")) == (429, '"api";r=0;t=2')
+        upstream.refuses = 0
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(scene, has_peer=kind == "has peer")
+
+
+@pytest.mark.parametrize("place", ["/", "/cdn/"])
+def test_a_rate_limit_in_the_middle_reaches_the_next_request(
+    play: Play, upstream: StandInHub, place: str
+) -> None:
+    """A client drops its last megabytes after a break. If it got them again, it would use up its retries."""
+    upstream.refuses_below = place
+
+    async def scene(node: PeerNode) -> None:
+        await break_in_the_middle(node, upstream, 429)
+        assert (await get(node, FILE)).status == 429
+        upstream.refuses = 0
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(scene)
+
+
+def test_two_nodes_take_one_copy_after_a_rate_limit(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(files, "FIRST_S", 60.0)  # the clients get no bytes from beside the swarm
+    monkeypatch.setattr(files, "SILENCE_S", 60.0)
+    upstream.refuses, upstream.refuses_below = ALWAYS, "/cdn/"
+    (secret := tmp_path / "secret").write_text("5" * 64)
+    secret.chmod(0o600)
+    member = partial(hub_node, upstream=upstream.url, cluster_secret=str(secret))
+
+    async def run() -> None:
+        async with (
+            member(tmp_path / "head") as head,
+            member(tmp_path / "ann", trackers=(f"http://127.0.0.1:{head.port}",)) as ann,
+            member(tmp_path / "bob", peers=(HostPort("127.0.0.1", ann.port),)) as bob,
+        ):
+            first = asyncio.create_task(get(ann, FILE))
+            await until(lambda: "refused (429)" in caplog.text)
+            second = asyncio.create_task(get(bob, FILE))
+            await until(lambda: any(each.session_count for each in bob.swarms.drivers()) or second.done())
+            upstream.refuses = 0
+            assert [(await each).body for each in (first, second)] == [WEIGHTS] * 2
+
+    asyncio.run(run())
+    assert upstream.bytes_sent < 1.5 * len(WEIGHTS)
+
+
+def test_a_hub_that_is_back_is_asked_before_a_client_is_refused(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.0)
+
+    async def scene(node: PeerNode) -> None:
+        upstream.is_down = True
+        assert (await get(node, FILE)).status == 523
+        upstream.is_down, upstream.refuses, upstream.refusal = False, 100, 500
+        assert (await get(node, FILE)).status == 523
+        upstream.refuses = 0
+        replies = await asyncio.gather(*(get(node, FILE) for _ in range(4)))
+        assert [reply.body for reply in replies] == [WEIGHTS] * 4
+
+    play(scene)
