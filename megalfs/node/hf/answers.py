@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo
+from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo, is_provisional
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.net.hf import (
     FROM_CACHE,
@@ -315,10 +315,12 @@ class KnownHub(Hub, frozen=True, kw_only=True):
 
     Attributes:
         cached: finds a revision in caches. It is asked while the Hub is away and no answer was kept.
+        is_owner: whether the asker may read those caches anyway. Only then are they asked after a 429 too.
     """
 
     answers: HubAnswers
     cached: Callable[[HfRepo, str], CachedCommit | None] | None = None
+    is_owner: Callable[[], bool] = lambda: True
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:
         """As `Hub.ask`."""
@@ -326,23 +328,27 @@ class KnownHub(Hub, frozen=True, kw_only=True):
             return super().ask(path, bytes_max=bytes_max)
         try:
             return self.answers.get(Hub(self.url, self.token, self.proxies), path)
-        except TemporaryError:
-            if refs := _REFS.match(path):
+        except (TemporaryError, HubLimitError) as error:
+            if (is_limit := isinstance(error, HubLimitError)) and not self.is_owner():
+                raise  # anyone can cause a rate limit
+            if not is_limit and (refs := _REFS.match(path)):
                 return self._main_branch(HfRepo.parse(f"{refs[1]}/{refs[2]}"))
             asked = revision_of(path)
             if self.cached is None or asked is None or (found := self.cached(*asked)) is None:
                 raise
+            if is_limit and is_provisional(found.files):
+                raise  # the client can wait, and then gets all files
         reply = _from_cache(found, asked[0], path, self.url + path)
         if isinstance(refusal := _answer(reply), HubRefusalError):
             raise refusal
         return reply
 
     def post(self, path: str, body: bytes, kind: str) -> Reply:
-        """As `Hub.post`. While the Hub is away, the commit's list answers a question about paths."""
+        """As `Hub.post`. While the Hub is away or limits the rate, the commit's list answers a question about paths."""
         try:
             self.check_here()
             return super().post(path, body, kind)
-        except TemporaryError:
+        except (TemporaryError, HubLimitError):
             if (found := _PATHS_INFO.match(path)) is None:
                 raise
         repo = HfRepo.parse(f"{found[1]}/{found[2]}")

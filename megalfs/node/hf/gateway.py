@@ -35,7 +35,7 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.net import reach
-from megalfs.net.hf import HubAbsentError, HubRefusalError
+from megalfs.net.hf import HubAbsentError, HubLimitError, HubRefusalError
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, revision_of
@@ -182,11 +182,13 @@ class HubGateway:
         """The Hub, as this client sees it."""
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         token = token.strip() if scheme.lower() == "bearer" else ""
-        cached = partial(self._cached, request)
-        return KnownHub(self._url, token, self._proxies, answers=self._answers, cached=cached)
+        cached, is_owner = partial(self._cached, request), partial(_is_owner, request)
+        return KnownHub(
+            self._url, token, self._proxies, answers=self._answers, cached=cached, is_owner=is_owner
+        )
 
     def _cached(self, request: web.Request, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision from a cache in the cluster or in `hub_caches`, while the Hub is away. Blocks.
+        """A revision from a cache in the cluster or in `hub_caches`, while the Hub is away or limits the rate. Blocks.
 
         No token can be checked then. So only users who control the node get it, and never if it is known to be gated.
         `hub_caches` may belong to other users, so only root and the node's own user get models from them.
@@ -196,7 +198,7 @@ class HubGateway:
         own = self._cache.listing(repo, revision)  # the client must not get less than its own cache has
         revision = revision if own is None else own.id
         found = self._others.cached(repo, revision)
-        if (found is None or is_provisional(found.files)) and uid_of(request) in {0, os.getuid()}:
+        if (found is None or is_provisional(found.files)) and _is_owner(request):
             found = merged([found, self._found.listing(repo, revision, besides=self._cache)])
         if found is None or found.is_closed:
             return None
@@ -269,7 +271,7 @@ class HubGateway:
         )
         try:
             reply = await in_daemon_thread(hub.quantized, repo, tag)
-        except (HubAbsentError, TemporaryError):  # a mirror may not support this request
+        except (HubAbsentError, HubLimitError, TemporaryError):  # a mirror may not support this request
             commit = await in_daemon_thread(hub.commit, repo, "main")
             return web.json_response(chosen_gguf(await in_daemon_thread(hub.files, repo, commit.id), tag))
         return web.Response(
@@ -293,23 +295,27 @@ class HubGateway:
     async def _check_access(self, wanted: WantedFile) -> None:
         """Asks the Hub whether the client may read a file. While the Hub is away, its last answer holds.
 
-        Each file is checked, since a gated repository may show its model card to all.
+        Each file is checked, since a gated repository may show its model card to all. For a commit that is not current,
+        the check of `_cached` is enough if the Hub gives no answer.
         """
-        # `_cached` checks access to a commit that is not current.
-        if not wanted.commit.is_restricted or not wanted.commit.is_current:
+        if not wanted.commit.is_restricted:
             return
         access_key = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
         if access_key in self._admitted_at and self._node.now() - self._admitted_at[access_key] < ADMITTED_S:
             return
         try:
+            if not wanted.commit.is_current:
+                wanted.hub.check_here()  # a Hub that limits its API may still answer for files
             await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
         except TemporaryError:
-            if access_key not in self._admitted_at:
+            if wanted.commit.is_current and access_key not in self._admitted_at:
                 raise
             return
-        except HubRefusalError:
+        except HubRefusalError as error:
             self._admitted_at.pop(access_key, None)
-            raise
+            if wanted.commit.is_current or not isinstance(error, HubLimitError):
+                raise
+            return
         self._admitted_at[access_key] = self._node.now()
 
     async def _send(
@@ -414,6 +420,11 @@ class HubGateway:
                 write_atomic(cache.make_blob(repo, file), content, mode=0o644)
                 cache.show(repo, commit, file)
         return content
+
+
+def _is_owner(request: web.Request) -> bool:
+    """Whether the client runs as the node's user or as root, and so can read the cluster's secret."""
+    return uid_of(request) in {0, os.getuid()}
 
 
 def _can_repeat(request: web.Request) -> bool:

@@ -212,6 +212,37 @@ def test_a_cache_in_the_cluster_stands_in_for_the_hub(
     play(tmp_path, upstream.url, secret, scene)
 
 
+@pytest.mark.parametrize(
+    ("case", "status"), [("owner", 200), ("group", 429), ("no list", 429), ("gated", 429), ("private", 401)]
+)
+def test_a_cache_in_the_cluster_is_used_during_a_rate_limit(
+    tmp_path: Path, upstream: StandInHub, secret: str, monkeypatch: pytest.MonkeyPatch, case: str, status: int
+) -> None:
+    """For the private model only the API is limited, so the Hub still refuses the files."""
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    repo = HfRepo.parse("acme/minilm")
+    repository = upstream.add(repo.name, FILES, is_gated=case == "gated", is_private=case == "private")
+    fill_cache(tmp_path / "hub", repo.name, repository)
+    if case != "no list":
+        listed = Hub(upstream.url, OWNER).files(repo, repository.commit)
+        HfCache(tmp_path / "hub").set_files(repo, repository.commit, listed)
+    if case == "group":
+        monkeypatch.setattr(gateway, "uid_of", lambda _: os.getuid() + 1)
+
+    async def scene(ann: PeerNode, _ours: PeerNode, stranger: PeerNode) -> None:
+        if case == "gated":
+            await get(ann, "/acme/minilm/resolve/main/config.json", token=READER)
+        upstream.refuses, upstream.refuses_below = 10**6, "/api/" if case == "private" else "/"
+        peers = (HostPort("127.0.0.1", ann.port),)
+        async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, peers=peers) as bob:
+            for path, content in FILES.items():
+                reply = await get(bob, f"/acme/minilm/resolve/main/{path}")
+                assert (reply.status, reply.body == content) == (status, status == 200)
+            assert not await has(stranger, bob, WEIGHTS)
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_refs_and_paths_are_known_while_the_hub_is_away(
     tmp_path: Path, upstream: StandInHub, secret: str, is_loaded: bool
