@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import CachedCommit, best_of, is_commit, is_provisional
+from megalfs.core.hf import CachedCommit, best_of, is_commit
 from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
@@ -152,7 +152,7 @@ class Others:
         )
 
     def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision, as the caches in the cluster list it. Nodes are asked until one has the complete list."""
+        """A revision, as the caches in the cluster list it. All nodes are asked: any may know that it is gated."""
         if self._node.cluster.is_alone:
             return None
         now = self._node.now()
@@ -161,16 +161,15 @@ class Others:
             return recent[1]
         listings: list[CachedCommit] = []
 
-        def is_complete(content: bytes) -> bool:
+        def collect(content: bytes) -> bool:
             with suppress(msgspec.MsgspecError, MegalfsError):
                 if is_commit((found := msgspec.msgpack.decode(content, type=CachedCommit)).id):
                     listings.append(found)
-                    return not is_provisional(found.files)
-            return False
+            return False  # `_fetch` goes on to the next node
 
         wanted = _HubQuery(repo.folder, "0" * 64, 0, revision)
         with suppress(MegalfsError):
-            self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=is_complete)
+            self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=collect)
         if (best := best_of(listings)) is not None:
             self._listed[repo, revision] = self._node.now(), best
         return best

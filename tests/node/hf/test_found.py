@@ -243,6 +243,31 @@ def test_a_cache_in_the_cluster_is_used_during_a_rate_limit(
     play(tmp_path, upstream.url, secret, scene)
 
 
+@pytest.mark.parametrize("knower", [0, 1])
+def test_one_neighbour_that_knows_a_model_as_gated_is_enough(
+    tmp_path: Path, upstream: StandInHub, secret: str, knower: int
+) -> None:
+    """Both neighbours have the complete list. Either may answer first."""
+    repo, repository = HfRepo.parse("acme/minilm"), upstream.add("acme/minilm", FILES, is_gated=True)
+    listed = Hub(upstream.url, READER).files(repo, repository.commit)
+    for home in (tmp_path, tmp_path / "cia"):
+        fill_cache(home / "hub", repo.name, repository)
+        HfCache(home / "hub").set_files(repo, repository.commit, listed)
+
+    async def run() -> None:
+        async with (
+            hub_node(tmp_path, upstream.url, cluster_secret=secret) as ann,
+            hub_node(tmp_path / "cia", upstream.url, cluster_secret=secret) as cia,
+        ):
+            await get((ann, cia)[knower], "/acme/minilm/resolve/main/config.json", token=READER)
+            upstream.is_down = True
+            peers = tuple(HostPort("127.0.0.1", each.port) for each in (ann, cia))
+            async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, peers=peers) as bob:
+                assert (await get(bob, INFO)).status == 523
+
+    asyncio.run(run())
+
+
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_refs_and_paths_are_known_while_the_hub_is_away(
     tmp_path: Path, upstream: StandInHub, secret: str, is_loaded: bool
