@@ -568,15 +568,20 @@ class Keeper:
     async def _pull(self, version: Version, pulls: PullSet) -> None:
         name, started = version.name.rpartition("/")[2], self._node.now()
         link = Link(oid=Oid.parse(version.oid), name=name, kind=version.kind, key=NodeKey.parse(version.key))
+        is_new = False
         try:
+            is_new = not await asyncio.to_thread(self._node.store.holds, link.oid)
             with map_os_errors(f"cannot use {version.directory!r}"):
                 await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
             if version.kind == "blob":
                 await self._make_room(version, {link.oid: version.size})
+            await self._hub.store(version.name, link.oid, partial(self._make_room, version))
             names = Names(self._node.calls, self._node.record_questions, self._settings.sources)
             await pulls.run([str(link)], names)
             await asyncio.to_thread(make_read_only, version)
         except MegalfsError as error:
+            if is_new and isinstance(error, SpaceError):
+                await self._forget_refused(version)
             self._failures[version.path] = error, self._node.now() + RETRY_S
             topic = "fetch", version.path, error.exit_code
             self._troubles.say(f"{version.name} is not here: {error.line}", topic=topic)
@@ -606,6 +611,19 @@ class Keeper:
             self._wake.set()
             if not self._node.is_draining:
                 self._fetch_more()
+
+    async def _forget_refused(self, version: Version) -> None:
+        """Forgets the tree of a version that has no room. It was fetched only to learn the sizes of its files."""
+        is_wanted = any(
+            each.oid == version.oid and each.path != version.path for each in self._notes.versions
+        )
+        if (
+            version.kind == "tree"
+            and not is_wanted
+            and not await asyncio.to_thread(Path(version.path).exists)
+        ):
+            with contextlib.suppress(MegalfsError, OSError):
+                await asyncio.to_thread(self._node.store.forget, Oid.parse(version.oid))
 
     async def _make_room(self, version: Version, sizes: Mapping[Oid, int]) -> None:
         """Makes room for the files of a version. Removes only versions that no subscription needs.

@@ -52,6 +52,7 @@ def test_a_machine_keeps_what_fits(new_node: Callable[[str], Megalfs]) -> None:
     full = gpu.run("keep", "b")
     assert full.code == 6
     assert "no space: 2.0 MB needed" in full.err, "the shared file is stored once"
+    assert "missing" not in gpu.ok("ls").out
     assert ask(node.address, "/readyz?name=b").status == 503
     assert gpu.run("keep", "c").code == 3
     mine = models / "notes.txt"

@@ -6,8 +6,10 @@ switches whole versions, and removes old ones. This module also records the Hub'
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import time
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
@@ -25,7 +27,7 @@ from megalfs.node.last_answers import LastAnswers
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
 from megalfs.node.pull.hf_weights import loaded_files
 from megalfs.node.pull.request import Located
-from megalfs.node.threads import each_in_daemon_thread
+from megalfs.node.threads import each_in_daemon_thread, in_daemon_thread
 from megalfs.store.ingest import publish_bytes
 
 if TYPE_CHECKING:
@@ -39,12 +41,14 @@ VALID_S = 365 * 86400
 class _Resolved(NamedTuple):
     commit: Commit
     signed: SignedName
+    sizes: dict[Oid, int]  # of its files
     # The tree and the small files. The store forgets them when a version with them is removed.
     stored: list[Oid]
+    unstored: dict[Oid, bytes]  # their contents, until the version has room
 
 
 class HubNames:
-    """One for each node. Methods block."""
+    """One for each node. Methods block, except for `store`."""
 
     def __init__(self, node: PeerNode, access: HfAccess) -> None:
         self.located: dict[Oid, Located] = {}
@@ -75,13 +79,27 @@ class HubNames:
         self.last_answers.record(self._access.hub.url, self._answers.failure)
         return signed
 
+    async def store(
+        self, name: str, tree: Oid, admit: Callable[[Mapping[Oid, int]], Awaitable[None]]
+    ) -> None:
+        """Stores the tree and the small files of a resolved version, unless `admit` refuses its files."""
+        is_unknown = name.startswith(HUB_NAMES) and name not in self._newest  # after a restart
+        if is_unknown and not await asyncio.to_thread(self._node.store.holds, tree):
+            await in_daemon_thread(self.newest, name)
+        known = self._newest.get(name)
+        if known is not None and known.unstored and known.signed.record.oid == tree:
+            await admit(known.sizes)
+            for content in list(known.unstored.values()):
+                await asyncio.to_thread(publish_bytes, self._node.store, content)
+            known.unstored.clear()
+
     def _resolve(self, name: str) -> SignedName:
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
         known = self._newest.get(name)
         if (
             known is not None
             and known.commit == self._access.hub.commit(target.repo, target.revision)
-            and all(map(self._node.store.holds, known.stored))
+            and all(oid in known.unstored or self._node.store.holds(oid) for oid in known.stored)
         ):
             return known.signed
         listing = self._access.files(target)
@@ -90,9 +108,10 @@ class HubNames:
             # An earlier run may have kept a newer commit than the cache has. For a public model, its answer is on disk.
             raise TemporaryError(f"{self._access.hub.url} did not answer")
         self._others.note(target.repo, commit)
-        entries = each_in_daemon_thread(
+        read = each_in_daemon_thread(
             lambda file: self._entry(target, commit, file), loaded_files(files), at_once=READ_AT_ONCE
         )
+        entries = [entry for entry, _ in read]
         if not commit.is_restricted:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         set_readers = self._node.restrict if commit.is_restricted else self._node.open_up
@@ -101,29 +120,27 @@ class HubNames:
         content = Tree.of(entries).encode()
         oid = Oid(hashlib.sha256(content).digest())
         set_readers(oid)
-        publish_bytes(self._node.store, content)
         now = int(time.time())  # noqa: TID251 - a date, as every publisher signs one
         record = NameRecord(
             name=name, oid=oid, size=len(content), manifest=None, kind="tree", seq=now, expires=now + VALID_S
         )
         signed = SignedName.sign(self._node.key, record)
-        large = {file.oid for file in files}
-        small = [entry.oid for entry in entries if entry.oid not in large]
-        self._newest[name] = _Resolved(commit, signed, [oid, *small])
+        small = {entry.oid: each for entry, each in read if each is not None} | {oid: content}
+        sizes = {entry.oid: entry.size for entry in entries}
+        unstored = {oid: each for oid, each in small.items() if not self._node.store.holds(oid)}
+        self._newest[name] = _Resolved(commit, signed, sizes, list(small), unstored)
         return signed
 
-    def _entry(self, target: HfTarget, commit: Commit, file: HfFile) -> TreeEntry:
-        hub, oid = self._access.hub, file.oid
+    def _entry(self, target: HfTarget, commit: Commit, file: HfFile) -> tuple[TreeEntry, bytes | None]:
+        """A file's entry in the tree, and its content if it is small."""
+        hub, oid, content = self._access.hub, file.oid, None
         if oid is None:
             wanted = WantedFile(hub, target.repo, commit, file)
             content = self._others.read_small(wanted)
             self._others.keep_small(wanted, content)
             oid = Oid(hashlib.sha256(content).digest())
-            if commit.is_restricted:
-                self._node.restrict(oid)
-            publish_bytes(self._node.store, content)
         else:
             self._found.look_for(target.repo, commit.id, file)
         url = hub.url_of(target.repo, commit.id, file.path)
         self.located[oid] = Located(origins={url: hub.headers})
-        return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size)
+        return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size), content

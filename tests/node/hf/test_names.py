@@ -63,8 +63,12 @@ def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
         settings = {"HUB_UPSTREAM": hub.url, "KEEP_DIR": models, "KEEP_GRACE": "0s", "KEEP_QUOTA": "1MB"}
         machine.environ |= {f"MEGALFS_{name}": str(value) for name, value in settings.items()}
         machine.environ["HF_HUB_CACHE"] = str(cache)
-        machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        node = machine.serve("node", "start", "--addr", "127.0.0.1:0")
         place = Path(machine.ok("keep", "hf://acme/a").out.strip()).resolve()
+        assert "keep_quota" in machine.run("keep", "hf://acme/b").err
+        assert "missing" not in machine.ok("ls").out
+        node.stop()
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")
         assert "keep_quota" in machine.run("keep", "hf://acme/b").err
         for dropped, kept in ("ab", "ba"):
             machine.ok("drop", f"hf://acme/{dropped}")
