@@ -94,14 +94,14 @@ class GarbledError(TemporaryError):
 
 
 class OriginLimitError(TemporaryError, OriginRefusedError):
-    """The server limits the rate of requests. A pull keeps it as a source, unless it asks for too long a pause."""
+    """The server limits the rate of requests. A pull keeps it as a source, unless its pauses are too long in all."""
 
     exit_code = OriginRefusedError.exit_code
 
-    def __init__(self, reply: Reply) -> None:
+    def __init__(self, reply: Reply, *, paused_s: float) -> None:
         super().__init__(f"{reply.url} refused ({reply.status})")
         self.reply = reply
-        self.is_retryable = (wanted_pause_s(reply) or 0.0) <= RETRY_AFTER_S_MAX
+        self.is_retryable = paused_s + (wanted_pause_s(reply) or 0.0) <= RETRY_AFTER_S_MAX
 
 
 def wanted_pause_s(reply: Reply) -> float | None:
@@ -320,18 +320,18 @@ class Origin:
 
     def _open(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:
         """Sends the request, and retries if a busy server says how long to wait. Raises OriginLimitError."""
-        pauses_left = BUSY_MAX if self._may_pause else 0
+        pauses_left, paused_s = BUSY_MAX if self._may_pause else 0, 0.0
         while (response := self._follow(headers)).status in {429, 503}:
             self.close()
             reply = Reply(response.status, dict(response.headers), b"", self.name)
             pause_s = wanted_pause_s(reply)
             if not pauses_left or pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
                 if response.status == 429:
-                    raise OriginLimitError(reply)
+                    raise OriginLimitError(reply, paused_s=paused_s)
                 break
             if self._is_cut.wait(pause_s):
                 raise TemporaryError("the pull has ended")
-            pauses_left -= 1
+            pauses_left, paused_s = pauses_left - 1, paused_s + pause_s
         return response
 
     def _follow(self, headers: Mapping[str, str]) -> http.client.HTTPResponse:

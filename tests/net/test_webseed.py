@@ -8,7 +8,7 @@ import pytest
 from adversaries import Origin as Server
 from adversaries import plain_origin
 
-from megalfs.errors import MegalfsError, RemoteProtocolError
+from megalfs.errors import MegalfsError, OriginRefusedError, RemoteProtocolError
 from megalfs.net import reach
 from megalfs.net.webseed import Origin
 
@@ -78,3 +78,14 @@ def test_a_weak_or_missing_etag_does_not_count_as_a_change(server: Server, tag: 
     with pytest.raises(MegalfsError, match="changed"):
         origin.fetch_range(0, 9, len(CONTENT))
     origin.close()
+
+
+@pytest.mark.parametrize(("pause_s", "is_retryable"), [(2, True), (20, False), (60, False)])
+def test_a_rate_limit_is_final_after_long_pauses(server: Server, monkeypatch, pause_s, is_retryable) -> None:
+    server.oddity = "429"
+    monkeypatch.setattr("megalfs.net.webseed.wanted_pause_s", lambda _: pause_s)
+    origin = Origin(server.url("/model"), proxies={})
+    monkeypatch.setattr(origin._is_cut, "wait", lambda _: False)
+    with pytest.raises(OriginRefusedError) as caught:
+        origin.size()
+    assert (caught.value.is_retryable, caught.value.exit_code) == (is_retryable, 11)
