@@ -60,6 +60,7 @@ from megalfs.store.files import map_os_errors
 from megalfs.store.versions import (
     Hook,
     KeepRecords,
+    Need,
     changed_links,
     disk_of,
     free_space,
@@ -95,7 +96,7 @@ class _Fetch(Struct):
     version: Version
     pulls: PullSet
     task: asyncio.Task[None]
-    needed: int = 0  # total disk space that it needs, in bytes
+    needed: Need = Need()  # in total
     since: float = 0.0
     _is_stopped: bool = False
 
@@ -631,21 +632,23 @@ class Keeper:
         Raises:
             SpaceError: the files do not fit.
         """
-        store, directory = self._node.store, Path(version.directory)
+        directory = Path(version.directory)
         quota = self._settings.keep_quota if version.directory == self._directory else None
         async with self._room:
             while True:
-                needed = await asyncio.to_thread(missing_bytes, store, version, sizes)
-                promised = sum(
-                    max(0, each.needed - each.taken())
+                needed = await asyncio.to_thread(self._need, version, sizes)
+                others = [
+                    (each.needed, each.taken())
                     for each in self._fetches.values()
                     if each.version.directory == version.directory and each.version.path != version.path
-                )
+                ]
                 room = free_space(
                     await asyncio.to_thread(disk_of, directory, counts=quota is not None), quota=quota
                 )
+                for reserved, taken in others:
+                    room = room.without(reserved, taken=taken)
                 try:
-                    room.check(needed, promised=promised)
+                    room.check(needed)
                 except MegalfsError:
                     if not await self._let_one_go(version.directory):
                         self._node.swarms.totals.failed(SpaceError.exit_code)
@@ -653,6 +656,14 @@ class Keeper:
                 else:
                     self._fetches[version.path].needed = needed
                     return
+
+    def _need(self, version: Version, sizes: Mapping[Oid, int]) -> Need:
+        """The space that a version still needs. Blocks."""
+        store, found, directory = self._node.store, self._node.found, Path(version.directory)
+        missing = missing_bytes(store, version, sizes)
+        copied = {oid: size for oid, size in sizes.items() if not (found and found.can_link(oid, directory))}
+        on_disk = missing if len(copied) == len(sizes) else missing_bytes(store, version, copied)
+        return Need(disk=on_disk, quota=missing)
 
     async def _let_one_go(self, directory: str) -> bool:
         """Removes one version to free space. Returns False if none can be removed."""

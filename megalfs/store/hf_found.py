@@ -27,6 +27,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
+from megalfs.store.link_file import can_link
 from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.root import REPOS_NAME
 from megalfs.store.stamp import Stamp
@@ -221,6 +222,10 @@ class FoundModels:
     def has(self, oid: Oid) -> bool:
         """Whether a file from the last scan may hold the blob."""
         return any(self._candidates(oid))
+
+    def can_link(self, oid: Oid, directory: Path) -> bool:
+        """Whether a blob needs no room in a directory, because its file can be linked there."""
+        return any(can_link(path, directory) for path, _ in self._candidates(oid))
 
     def foreign_files(self, oid: Oid) -> list[Path]:
         """The files that may hold a blob and that megalfs did not write, hashed or not."""

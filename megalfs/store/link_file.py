@@ -12,6 +12,7 @@ import os
 import sys
 from contextlib import suppress
 from enum import Enum
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from megalfs.errors import PolicyError, StoreError, UsageError
@@ -21,7 +22,6 @@ from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
 LinkMode = Literal["auto", "reflink", "hard", "sym", "copy"]
 
@@ -87,6 +87,24 @@ def link_file(
             with suppress(FileNotFoundError):
                 beside.unlink()  # renaming a hard link over another name of its inode does nothing
     return linked
+
+
+def can_link(source: Path, directory: Path) -> bool:
+    """Whether a file can get a hard link in a directory. Linux refuses one to another user's read-only file."""
+    with suppress(OSError):
+        is_allowed = source.stat().st_uid == os.geteuid() or os.access(source, os.W_OK)
+        return is_allowed and _mount_of(source) == _mount_of(directory)
+    return False
+
+
+def _mount_of(path: Path) -> tuple[int, list[str]]:
+    """The device and the mount of a path. Hard links do not cross bind mounts, which share a device."""
+    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    try:
+        lines = Path(f"/proc/self/fdinfo/{fd}").read_text("ascii").splitlines()
+        return os.fstat(fd).st_dev, [line for line in lines if line.startswith("mnt_id:")]
+    finally:
+        os.close(fd)
 
 
 def _sync(path: Path) -> None:

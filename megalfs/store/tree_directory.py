@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from megalfs.store.blobs import Store
+    from megalfs.store.hf_found import FoundModels
     from megalfs.store.root import Root
 
 SHOWN_MAX = 3
@@ -52,11 +53,12 @@ class TreeDirectory:
         self._paths = sorted(self._files)
         self._note = _note_of(store.root, self.path)
 
-    def begin(self, *, may_mix: bool) -> None:
+    def begin(self, *, may_mix: bool, found: FoundModels | None) -> None:
         """Creates the directory, or checks that it holds no unrelated files.
 
         Args:
             may_mix: allow unrelated files.
+            found: its files count as held, although they may not be hashed yet.
 
         Raises:
             PolicyError: the directory holds files that are not in this tree.
@@ -69,7 +71,7 @@ class TreeDirectory:
                 f"{str(self.path)!r} holds unrelated files, such as '{escape_for_terminal(other)}'",
                 hint=f"-o {escape_for_terminal(str(self.path / self._name))} puts it in there; --force mixes them",
             )
-        self._check_space()
+        self._check_space(found)
         with map_os_errors(f"cannot make the directory {str(self.path)!r}"):
             self._write([*(oid for oid in earlier if oid != self.oid), self.oid])
             self.path.mkdir(parents=True, exist_ok=True)
@@ -152,7 +154,7 @@ class TreeDirectory:
                 if path not in self._files and not is_own_file(name):
                     yield path
 
-    def _check_space(self) -> None:
+    def _check_space(self, models: FoundModels | None) -> None:
         existing = next(each for each in (self.path, *self.path.parents) if each.is_dir())
         with map_os_errors(f"cannot use {str(existing)!r}"):
             found = os.statvfs(existing)
@@ -164,7 +166,7 @@ class TreeDirectory:
             for folder, _, files in os.walk(self.path)
             for name in files
         )
-        holds = cache(self._store.holds)
+        holds = cache(lambda oid: self._store.holds(oid) or (models is not None and models.has(oid)))
         needed = sum(entry.size for entry in self.tree.entries if not holds(entry.oid)) - begun
         if needed > free:
             raise SpaceError(

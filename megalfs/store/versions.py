@@ -273,21 +273,32 @@ def remove_version(store: Store, version: Version) -> None:
 # Disk space.
 
 
+class Need(Struct, frozen=True):
+    """The space that files need, in bytes. A link to a found file counts for the quota, but takes no disk space."""
+
+    disk: int = 0
+    quota: int = 0
+
+
 class Room(Struct, frozen=True):
     """The space left for a directory of models, in bytes."""
 
     free: int
     quota: int | None
 
-    def check(self, size: int, *, promised: int) -> None:
-        """Raises SpaceError if `size` more bytes do not fit. `promised` bytes are already reserved."""
-        for left, what, hint in (
-            (self.free, "free", "free some space, or set keep_dir to a larger disk"),
-            (self.quota, "left of keep_quota", "raise keep_quota, or keep fewer names"),
+    def without(self, reserved: Need, *, taken: int) -> Room:
+        """The space left beside a running fetch, which has already written `taken` bytes."""
+        quota = None if self.quota is None else self.quota - max(0, reserved.quota - taken)
+        return Room(self.free - max(0, reserved.disk - taken), quota)
+
+    def check(self, need: Need) -> None:
+        """Raises SpaceError if the files do not fit."""
+        for size, left, what, hint in (
+            (need.disk, self.free, "free", "free some space, or set keep_dir to a larger disk"),
+            (need.quota, self.quota, "left of keep_quota", "raise keep_quota, or keep fewer names"),
         ):
-            if left is not None and size > left - promised:
-                left = max(0, left - promised)
-                raise SpaceError(f"no space: {_text(size)} needed, {_text(left)} {what}", hint=hint)
+            if left is not None and size > left:
+                raise SpaceError(f"no space: {_text(size)} needed, {_text(max(0, left))} {what}", hint=hint)
 
 
 def disk_of(directory: Path, *, counts: bool = True) -> Disk:

@@ -245,7 +245,7 @@ class PullSet:
         if self._options.admit is not None:
             await self._options.admit({entry.oid: entry.size for entry in tree.entries})
         holder = TreeDirectory(store, directory, wanted.name, wanted.oid, tree)
-        await asyncio.to_thread(holder.begin, may_mix=self._options.force)
+        await asyncio.to_thread(holder.begin, may_mix=self._options.force, found=self._node.found)
         sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
         jobs = []
         for entry, target in zip(tree.entries, await asyncio.to_thread(holder.make_targets), strict=True):

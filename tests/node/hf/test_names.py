@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from hub_nodes import fill_cache, state_of
 from processes import Megalfs, wait_until
 from stand_in_hub import READER, StandInHub, example
@@ -78,3 +80,27 @@ def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
         assert state_of(cache) == found
         shutil.rmtree(cache / "models--acme--a")
         assert "models--acme--a" not in machine.ok("ls").out
+
+
+def test_a_found_model_is_kept_without_room_for_a_copy(tmp_path: Path) -> None:
+    """Links need no room. A copy of a model from another disk does."""
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    if subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", disk], capture_output=True
+    ).returncode:
+        pytest.skip("mounting a file system needs root")
+    try:
+        with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
+            for name, cache in (("a", disk), ("b", disk), ("c", tmp_path)):
+                files = {"config.json": b"{}", "model.safetensors": name.encode() * 3_000_000}
+                fill_cache(cache / "hub", f"acme/{name}", hub.add(f"acme/{name}", files))
+            settings = {"HUB_UPSTREAM": hub.url, "KEEP_DIR": disk / "models", "HUB_CACHES": tmp_path / "hub"}
+            machine.environ |= {f"MEGALFS_{name}": str(value) for name, value in settings.items()}
+            machine.environ["HF_HUB_CACHE"] = str(disk / "hub")
+            machine.serve("node", "start", "--addr", "127.0.0.1:0")
+            machine.ok("keep", "hf://acme/a", "hf://acme/b")
+            assert "no space: 3.0 MB needed" in machine.run("keep", "hf://acme/c").err
+            assert hub.bytes_sent == 0
+    finally:
+        subprocess.run(["umount", disk], check=True)
