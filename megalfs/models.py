@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, TypedDict, Unpack
 from urllib.parse import quote
 
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from megalfs.config import proxies, root_path
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.core.tally import Snapshot
-from megalfs.errors import MegalfsError, NotFoundError, SpaceError
+from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 from megalfs.node.api import open_weights
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfListing, HfTarget, clients_use_cache
@@ -119,19 +119,19 @@ async def snapshot_download_async(
         MegalfsError: as `megalfs.pull`. Received bytes are kept, and the same call resumes.
     """
     _check(others)
+    access = _access(cache_dir, token, endpoint, others)
     access = replace(
-        _access(cache_dir, token, endpoint, others),
+        access,
         include=() if allow_patterns is None else listed(allow_patterns) or (NO_FILE,),
         exclude=listed(ignore_patterns or ()),
         may_choose_none=True,
+        is_offline=access.is_offline or local_files_only,
     )
     wanted = _RevisionFile(access, _repo(repo_id, repo_type), _revision(revision), "", _directory(local_dir))
     if dry_run:
         return await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False))
     with _bar(tqdm_class, repo_id, on_progress) as tell:
-        return await wanted.download(
-            is_local=local_files_only, is_forced=others.get("force_download", False), on_progress=tell
-        )
+        return await wanted.download(is_forced=others.get("force_download", False), on_progress=tell)
 
 
 async def hf_hub_download_async(
@@ -159,15 +159,14 @@ async def hf_hub_download_async(
         MegalfsError: as `snapshot_download`.
     """
     _check(others)
-    path = f"{subfolder}/{filename}" if subfolder else filename
+    path = str(PurePosixPath(f"{subfolder}/{filename}" if subfolder else filename))
     access, repo = _access(cache_dir, token, endpoint, others), _repo(repo_id, repo_type)
+    access = replace(access, is_offline=access.is_offline or local_files_only)
     wanted = _RevisionFile(access, repo, _revision(revision), path, _directory(local_dir))
     if dry_run:
         return (await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
     with _bar(tqdm_class, filename, on_progress) as tell:
-        return await wanted.download(
-            is_local=local_files_only, is_forced=others.get("force_download", False), on_progress=tell
-        )
+        return await wanted.download(is_forced=others.get("force_download", False), on_progress=tell)
 
 
 snapshot_download = blocking(snapshot_download_async)
@@ -229,33 +228,49 @@ class _RevisionFile(Struct, frozen=True):
         """The `hf://` TARGET, as on the command line."""
         return f"{HF_SCHEME}{self.repo.path}@{quote(self.revision, safe='')}/{glob.escape(self.path)}"
 
+    def _accept(self, listing: HfListing) -> None:
+        """Raises NotFoundError if the target resolved to a directory, or to a part of a repository without an owner."""
+        if listing.target.repo != self.repo:
+            raise NotFoundError(f"there is no repository {self.repo.path}")
+        if self.path and [file.path for file in listing.files] != [self.path]:
+            raise NotFoundError(f"{self.path!r} of {self.repo.path} is a directory, not a file")
+
+    def _listing(self) -> HfListing:
+        return replace(self.access, on_listing=self._accept).files(HfTarget.parse(self.target))
+
+    def _is_in_place(self, commit: str, file: HfFile) -> bool:
+        place = self._place(commit) / file.path
+        return place.exists() if self.directory is None else _holds(place, file)
+
     def plan(self, *, is_forced: bool) -> list[DryRunFileInfo]:
         """Lists the files that a download would fetch. Blocks."""
-        listing = self.access.files(HfTarget.parse(self.target))
+        listing = self._listing()
         commit, found = listing.commit.id, []
         for file in listing.files:
             place = self._place(commit) / file.path
-            if self.directory is not None:
-                is_here = _holds(place, file)
-            else:
-                is_here = place.exists() or self.access.cache.find(self.repo, commit, file) is not None
+            is_here = bool(self.access.cache.find(self.repo, commit, file)) or self._is_in_place(commit, file)
             will_come = is_forced or not is_here
             found.append(DryRunFileInfo(commit, file.size, file.path, str(place), is_here, will_come))
         return found
 
-    async def download(self, *, is_local: bool, is_forced: bool, on_progress: Progress | None) -> str:
+    async def download(self, *, is_forced: bool, on_progress: Progress | None) -> str:
         """The path of the file, or of the directory that the files are in."""
-        if is_local or self.access.is_offline:
+        if self.access.is_offline:
             return str(self._find())
         listings: list[HfListing] = []
+
+        def note(listing: HfListing) -> None:
+            self._accept(listing)
+            listings.append(listing)
+
         options = PullOptions(
             dest=self.directory,
             force=is_forced or self.directory is not None,
             proxies=self.access.hub.proxies,
-            hf=replace(self.access, on_listing=listings.append),
+            hf=replace(self.access, on_listing=note),
         )
         try:
-            await pull_here([self.target], options, settings_with(), on_progress=on_progress)
+            summary = await pull_here([self.target], options, settings_with(), on_progress=on_progress)
         except SpaceError as failure:  # the full disk may be that of megalfs's root
             if is_forced or (whole := await asyncio.to_thread(self._whole)) is None:
                 raise
@@ -271,6 +286,10 @@ class _RevisionFile(Struct, frozen=True):
                 raise failure from None
             log.warning("%s; using the files on this disk", failure)
             return str(found)
+        if self.path and summary.notes and not summary.files:
+            raise PolicyError(summary.notes[0], hint="choose a local_dir outside the work tree")
+        for line in summary.notes:
+            log.warning("%s", line)
         # The cache's ref may name another commit: the cache is read-only, or the files went to a directory.
         listing = listings[-1]
         if not listing.files:
@@ -284,9 +303,9 @@ class _RevisionFile(Struct, frozen=True):
     def _whole(self) -> Path | None:
         """Its path, if this disk has all its files at the commit that the Hub names. Blocks."""
         with suppress(MegalfsError):
-            planned = self.plan(is_forced=False)
-            if planned and all(each.is_cached and Path(each.local_path).exists() for each in planned):
-                return self._place(planned[0].commit_hash) / self.path
+            listing = self._listing()
+            if listing.files and all(self._is_in_place(listing.commit.id, file) for file in listing.files):
+                return self._place(listing.commit.id) / self.path
         return None
 
     def _find(self) -> Path:
@@ -302,7 +321,7 @@ class _RevisionFile(Struct, frozen=True):
         if commit is None and self.directory is None:
             raise absent
         place = self._place(commit or "")
-        if not (place / self.path).exists() or not (self.path or any(place.iterdir())):
+        if not ((place / self.path).is_file() if self.path else place.is_dir() and any(place.iterdir())):
             raise absent
         if self.path or commit is None:
             return place / self.path

@@ -360,3 +360,41 @@ def test_a_cached_file_shows_no_progress_bar(monkeypatch: pytest.MonkeyPatch, pa
         megalfs.hf_hub_download("acme/minilm", path)
     assert f"{path}: 100%" in first.getvalue()
     assert not second.getvalue()
+
+
+def test_a_name_stands_for_one_repository_and_one_file(hub: StandInHub) -> None:
+    """On the command line, a path may name a directory, and `gpt2/onnx` a part of `gpt2`."""
+    hub.add("gpt2", {"onnx/model.bin": b"1"})
+    for options in ({}, {"dry_run": True}):
+        for name in ("a", "a/", ""):
+            with pytest.raises(megalfs.NotFoundError):
+                megalfs.hf_hub_download("acme/minilm", name, **options)
+        with pytest.raises(megalfs.MegalfsError, match="gpt2/onnx"):
+            megalfs.hf_hub_download("gpt2/onnx", "model.bin", **options)
+        with pytest.raises(megalfs.MegalfsError, match="gpt2/private"):
+            megalfs.snapshot_download("gpt2/private", **options)
+    assert hub.bytes_sent == 0
+    assert Path(megalfs.hf_hub_download("acme/minilm", "config.json", subfolder=".")).read_bytes() == b"{}"
+    megalfs.hf_hub_download("acme/minilm", "./a/model.safetensors")
+    with pytest.raises(megalfs.NotFoundError):
+        megalfs.hf_hub_download("acme/minilm", "a", local_files_only=True)
+
+
+def test_a_file_that_is_left_out_of_a_work_tree_is_named(
+    hub: StandInHub, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    hub.add("acme/git", {".gitattributes": b"* text", "config.json": b"{}"})
+    (tmp_path / ".git").mkdir()
+    megalfs.snapshot_download("acme/git", local_dir="model")
+    assert "'.gitattributes' is skipped" in caplog.text
+    with pytest.raises(megalfs.PolicyError, match="gitattributes"):
+        megalfs.hf_hub_download("acme/git", ".gitattributes", local_dir="model")
+
+
+def test_a_dry_run_counts_on_the_cache(hub: StandInHub, tmp_path: Path) -> None:
+    with pytest.raises(megalfs.NotFoundError):
+        megalfs.snapshot_download("acme/minilm", dry_run=True, local_files_only=True)
+    assert not hub.requests
+    fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.repositories["models/acme/minilm"])
+    planned = megalfs.snapshot_download("acme/minilm", dry_run=True, local_dir="model")
+    assert [(each.is_cached, each.will_download) for each in planned] == [(True, False)] * len(FILES)
