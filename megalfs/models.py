@@ -387,7 +387,13 @@ def _own_bar() -> Callable[..., Any] | None:
     return None
 
 
-def safe_open(filename: str | os.PathLike[str], framework: str = "np", device: str = "cpu") -> Any:
+def safe_open(
+    filename: str | os.PathLike[str],
+    framework: str = "np",
+    device: str | int | None = "cpu",
+    *,
+    backend: str | None = None,
+) -> Any:
     """Opens a model at the Hub, `hf://org/model` or one file of it, to fetch only the tensors that are asked for.
 
     A file on this disk is opened by `safetensors.safe_open`, which takes the same arguments.
@@ -395,6 +401,7 @@ def safe_open(filename: str | os.PathLike[str], framework: str = "np", device: s
     Args:
         framework: "pt", "np", "jax", "tf" or "mlx".
         device: where a tensor of "pt" goes, such as "cuda:0".
+        backend: how `safetensors` reads a file on this disk; ignored for the Hub.
 
     Returns:
         For the Hub: `Tensors`.
@@ -405,7 +412,8 @@ def safe_open(filename: str | os.PathLike[str], framework: str = "np", device: s
     text = os.fspath(filename)
     loader(framework)  # fails early for an unknown framework
     if not text.startswith(HF_SCHEME):
-        return importlib.import_module("safetensors").safe_open(text, framework, device)
+        more = {} if backend is None else {"backend": backend}  # older versions have no such argument
+        return importlib.import_module("safetensors").safe_open(text, framework, device, **more)
     settings = settings_with()
     options = PullOptions(proxies=proxies(os.environ), hf=_access(None, None, None, {}))
     opened = ExitStack()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import math
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Self
 
+import numpy as np
 from msgspec.structs import replace
 
 from megalfs.errors import ConfigError, UsageError
@@ -20,9 +22,12 @@ if TYPE_CHECKING:
 
 __all__ = ["TensorSlice", "Tensors", "loader"]
 
+log = logging.getLogger(__name__)
+
 MODULES = {
     "pt": "torch",
     "torch": "torch",
+    "pytorch": "torch",
     "np": "numpy",
     "numpy": "numpy",
     "jax": "flax",
@@ -39,15 +44,15 @@ class Tensors:
     Any thread may call the methods. Nothing is kept on the disk.
     """
 
-    def __init__(self, shards: Iterable[Shard], framework: str, device: str, opened: ExitStack) -> None:
+    def __init__(
+        self, shards: Iterable[Shard], framework: str, device: str | int | None, opened: ExitStack
+    ) -> None:
         """Use `safe_open`."""
         self._framework = framework
         self._device = device
         self._opened = opened
         self._shards = list(shards)
-        self._found = {
-            tensor.name: (shard, tensor) for shard in self._shards for tensor in shard.layout.tensors
-        }
+        self._found = _by_name(self._shards)
         self._lock = threading.Lock()
 
     def keys(self) -> list[str]:
@@ -98,7 +103,7 @@ class Tensors:
         with self._lock:
             content = shard.ranges.read(part.offset, part.length) if part.length else b""
         found = loader(self._framework)(write_header([part], {}) + content)[name]
-        return found if self._device == "cpu" else found.to(self._device)
+        return found if self._device in {"cpu", None} else found.to(self._device)
 
     def close(self) -> None:
         """Ends the connections."""
@@ -111,6 +116,26 @@ class Tensors:
 
     def __exit__(self, *_exc: object) -> None:
         self.close()
+
+
+def _by_name(shards: Iterable[Shard]) -> dict[str, tuple[Shard, Tensor]]:
+    """Each tensor with its file. Among variants, such as `model.fp16.safetensors`, the shortest name wins."""
+    found: dict[str, tuple[Shard, Tensor]] = {}
+    ignored: set[str] = set()
+    for shard in shards:
+        for tensor in shard.layout.tensors:
+            earlier = found.setdefault(tensor.name, (shard, tensor))[0]
+            if earlier is shard:
+                continue
+            if len(shard.file.path) <= len(earlier.file.path):
+                found[tensor.name] = shard, tensor
+                ignored.add(earlier.file.path)
+            else:
+                ignored.add(shard.file.path)
+    if ignored:
+        names = ", ".join(map(repr, sorted(ignored)))
+        log.warning("repeated tensors in %s are ignored; open one file to read them", names)
+    return found
 
 
 class TensorSlice:
@@ -134,8 +159,13 @@ class TensorSlice:
 
     def __getitem__(self, index: Any) -> Any:
         """Slices the tensor as its framework does. Only slicing the outermost dimension saves network traffic."""
+        found = self._select(index)
+        # As in `safetensors`, whose `save` needs a contiguous array. A view would also keep all rows in memory.
+        return np.asarray(found, order="C") if isinstance(found, np.ndarray | np.generic) else found
+
+    def _select(self, index: Any) -> Any:
         tensor, chosen = self._tensor, index if isinstance(index, tuple) else (index,)
-        if not tensor.shape or not chosen or not isinstance(chosen[0], slice | int):
+        if not tensor.shape or not chosen or type(chosen[0]) not in {slice, int}:
             return self._read(tensor)[index]
         rows, first = tensor.shape[0], chosen[0]
         if isinstance(first, int):

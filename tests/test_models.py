@@ -398,3 +398,28 @@ def test_a_dry_run_counts_on_the_cache(hub: StandInHub, tmp_path: Path) -> None:
     fill_cache(tmp_path / "hf/hub", "acme/minilm", hub.repositories["models/acme/minilm"])
     planned = megalfs.snapshot_download("acme/minilm", dry_run=True, local_dir="model")
     assert [(each.is_cached, each.will_download) for each in planned] == [(True, False)] * len(FILES)
+
+
+def test_variants_of_the_weights_do_not_replace_the_plain_ones(
+    hub: StandInHub, caplog: pytest.LogCaptureFixture
+) -> None:
+    names = ["model.fp16.safetensors", "model.safetensors", "model.v2.safetensors"]
+    files = {name: safetensors.numpy.save({"w": np.array([number])}) for number, name in enumerate(names)}
+    hub.add("acme/variants", files)
+    with megalfs.safe_open("hf://acme/variants") as model:
+        assert model.get_tensor("w") == [1]
+    assert "model.v2.safetensors" in caplog.text
+
+
+def test_calls_written_for_safetensors_work_unchanged(hub: StandInHub, tmp_path: Path) -> None:
+    """`safetensors.numpy.save` writes wrong numbers for an array that is not contiguous."""
+    array = np.arange(12, dtype=np.float32).reshape(4, 3)
+    safetensors.numpy.save_file({"w": array}, tmp_path / "m.safetensors")
+    hub.add("acme/one", {"model.safetensors": (tmp_path / "m.safetensors").read_bytes()})
+    for name in ("hf://acme/one", "m.safetensors"):
+        with megalfs.safe_open(name, "numpy", device=None, backend="pread") as model:
+            for index in np.s_[:, 1:], np.s_[..., 1], np.s_[::2], np.s_[1, 2]:
+                part = model.get_slice("w")[index]
+                assert isinstance(part, np.ndarray)
+                assert part.flags.c_contiguous
+                assert np.array_equal(part, array[index])
