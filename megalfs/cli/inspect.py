@@ -68,7 +68,7 @@ def add_commands(commands: Commands) -> None:
 
 def _ls(context: Context) -> int:
     from megalfs.store.gc import half_done
-    from megalfs.store.hf_found import is_in_cache, models_in
+    from megalfs.store.hf_found import models_in
     from megalfs.store.holdings import holdings
 
     models = models_in(context.hub_caches())
@@ -93,15 +93,33 @@ def _ls(context: Context) -> int:
             names, is_served = _names_by_oid(store), store.root.read_node() is not None
             for model in models:
                 context.ui.result(_model_line(model, is_served=is_served))
-            for held in holdings(store):
-                if held.paths and all(map(is_in_cache, held.paths)):
-                    continue  # part of a model that is listed above
+            for held in _without_model_files(store, holdings(store), models):
                 tags = [f"named {name}" for name in names.get(str(held.oid), [])]
                 tags += ["private"] if readers_of(held.oid) else []
                 context.ui.result(_line(held, tags, is_served=is_served))
         for begun in half_done(store.root):
             _show_half_done(context, begun)
     return 0
+
+
+def _without_model_files(store: Store, found: list[Holding], models: list[Model]) -> Iterator[Holding]:
+    """Leaves out the files that the line of a found or kept model covers."""
+    from megalfs.core.keep import VERSIONS
+    from megalfs.store.hf_found import is_in_cache
+    from megalfs.store.path_marks import is_found
+
+    folders = {Path(os.path.realpath(model.path)) for model in models}
+    kept = {path for held in found if held.is_directory for path in held.paths if VERSIONS in path.parts}
+
+    def is_covered(path: Path) -> bool:
+        if is_in_cache(path) or (kept and not kept.isdisjoint(path.parents)):
+            return True
+        return is_found(store.root, path) and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
+
+    for held in found:
+        paths = [path for path in held.paths if path != store.root.blob_path(held.oid)]
+        if not paths or not all(map(is_covered, paths)):
+            yield held
 
 
 def _show_half_done(context: Context, begun: HalfDone) -> None:

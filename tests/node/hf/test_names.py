@@ -67,6 +67,9 @@ def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
         machine.environ["HF_HUB_CACHE"] = str(cache)
         node = machine.serve("node", "start", "--addr", "127.0.0.1:0")
         place = Path(machine.ok("keep", "hf://acme/a").out.strip()).resolve()
+        assert len(machine.ok("ls").out.splitlines()) == 3, (
+            "two found models, one kept, and none of their files"
+        )
         assert "keep_quota" in machine.run("keep", "hf://acme/b").err
         assert "missing" not in machine.ok("ls").out
         node.stop()
