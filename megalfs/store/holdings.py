@@ -144,8 +144,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
         if each.oid == what or any(each.target.is_relative_to(target) for target in targets)
     ]
     check_ours(store.root, [path for path, _ in chosen])
-    is_models = isinstance(what, Path) and repo_of(targets[0].name) is not None
-    if is_models and not _is_in_tree(store, targets[0]):
+    if isinstance(what, Path) and _belongs_to_cache(store, targets[0], is_known=bool(chosen or partials)):
         raise PolicyError(f"{str(what)!r} belongs to the Hugging Face cache", hint=how_to_remove(targets[0]))
     if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
@@ -178,6 +177,12 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     if isinstance(what, Oid):
         _forget_if_gone(store, what, report)
     return report
+
+
+def _belongs_to_cache(store: Store, path: Path, *, is_known: bool) -> bool:
+    """Whether a path is a repository's directory in a cache, or something in it that megalfs has never read."""
+    folders = [path] if is_known or not os.path.lexists(path) else [path, *path.parents]
+    return any(repo_of(each.name) is not None for each in folders) and not _is_in_tree(store, path)
 
 
 def _places_of(store: Store, oid: Oid) -> list[Path]:

@@ -209,6 +209,14 @@ def test_rm_refuses_a_small_found_file(tmp_path: Path, hub: StandInHub, snapshot
                 remove(store, what, is_forced=True)
 
 
+def test_rm_names_the_command_for_a_file_that_was_never_hashed(tmp_path: Path, snapshot: Path) -> None:
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        for what in (snapshot, snapshot / "model.safetensors"):
+            with pytest.raises(PolicyError) as caught:
+                remove(store, what, is_forced=True)
+            assert caught.value.hint == "hf cache rm model/acme/minilm removes it"
+
+
 def test_a_local_dir_survives_rm_and_a_new_version(tmp_path: Path, hub: StandInHub) -> None:
     repository, place = hub.add("acme/minilm", FILES), tmp_path / "minilm"
     notes = place / ".cache/huggingface/download"
