@@ -122,8 +122,8 @@ class HfPull:
         if not commit.is_restricted and self._may_give_out:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
-        for job in jobs:
-            if job.error is None:
+        for job in jobs + made:
+            if job.error is None and job.pull is None:  # an excerpt sets its readers once it has an oid
                 self._set_readers(commit, job.wanted.oid)
         done = [job.target for job in jobs + made if job.final is not None]
         for _ in publish_many(self._node.store, done):

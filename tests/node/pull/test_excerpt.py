@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import product
 from pathlib import Path
 
@@ -11,8 +12,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from adversaries import flip, manifest_of, serve_odd
+from hub_nodes import oid_of
 from processes import Megalfs, wait_until
-from stand_in_hub import StandInHub
+from stand_in_hub import OWNER, StandInHub
 
 from megalfs.net.limiter import RateLimiter
 
@@ -169,3 +171,16 @@ def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub) -> None:
     found = safetensors.numpy.load_file(machine.directory / "one/model.safetensors")
     assert found.keys() == TENSORS.keys()
     assert all((array == TENSORS[name]).all() for name, array in found.items())
+
+
+def test_no_file_of_a_private_excerpt_is_served_to_strangers(
+    machine: Megalfs, hub: StandInHub, tmp_path: Path
+) -> None:
+    hub.add("acme/own", FILES, is_private=True)
+    machine.environ["HF_TOKEN"] = OWNER
+    machine.ok("pull", "hf://acme/own", "--layers", "0")
+    node = machine.serve("node", "start")
+    oids = {path.name: oid_of(path.read_bytes()) for path in (machine.directory / "own").iterdir()}
+    assert "model.safetensors.index.json" in oids
+    with closing(Megalfs(tmp_path / "bob")) as stranger:
+        assert stranger.run("pull", *oids.values(), "--peer", node.address).code == 3
