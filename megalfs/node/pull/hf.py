@@ -31,7 +31,7 @@ from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_found import is_foreign, is_local_download
+from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many
 from megalfs.store.path_marks import is_found, note_found, note_writing
 from megalfs.store.target import make_parent
@@ -289,6 +289,12 @@ class HfPull:
         else:
             target, shown = make_parent(self._directory, file.path), None
             is_of_client = is_local_download(self._directory, file.path)
+            if (
+                self._options.force
+                and (goal := Path(os.path.realpath(target))) != found
+                and is_in_cache(goal)
+            ):
+                drop_link(target)  # huggingface_hub before 0.23 linked large files to the cache
         if is_of_client and target.is_file() and self._node.store.index.place_at(target.absolute()) is None:
             note_found(self._node.store.root, target)
         if file.oid is None:

@@ -387,3 +387,19 @@ def pull(root: Path, target: str, options: PullOptions, **settings: Any) -> Pull
 
     with Store(Root.open(root, create=True)) as store:
         return asyncio.run(work(store))
+
+
+def test_a_local_dir_with_links_to_the_cache_is_updated_by_force(machine: Megalfs, hub: StandInHub) -> None:
+    """huggingface_hub before 0.23 wrote such directories."""
+    snapshot = fill_cache(
+        folder(machine, "minilm").parent, "acme/minilm", hub.repositories["models/acme/minilm"]
+    )
+    blob, link = (snapshot / "model.safetensors").resolve(), machine.directory / "old/model.safetensors"
+    link.parent.mkdir(parents=True)
+    link.symlink_to(blob)
+    machine.ok("pull", "hf://acme/minilm", "-o", "old", "--force")
+    assert link.is_symlink()
+    hub.add("acme/minilm", {"model.safetensors": b"new"})
+    assert machine.run("pull", "hf://acme/minilm", "-o", "old").code != 0
+    machine.ok("pull", "hf://acme/minilm", "-o", "old", "--force")
+    assert (link.read_bytes(), blob.read_bytes()) == (b"new", WEIGHTS)
