@@ -274,7 +274,7 @@ class ReceiveLane(threading.Thread):
         self._blame = progress.corrupt
         self._limiter = limiter
         self._closed = closed
-        self._stop = threading.Event()
+        self._stopping = threading.Event()
 
     def run(self) -> None:
         buffer = GranuleBuffer()
@@ -294,7 +294,7 @@ class ReceiveLane(threading.Thread):
 
     def shut(self) -> None:
         """Ends the lane from another thread."""
-        self._stop.set()
+        self._stopping.set()
         abort(self._lane.sock)
 
     def _receive_run(self, receiver: Receiver, buffer: GranuleBuffer) -> bool:
@@ -319,7 +319,7 @@ class ReceiveLane(threading.Thread):
         return receiver.receive(partial(self._fill, message.manifest), sink, message.first, message.count)
 
     def _fill(self, manifest_id: ManifestId, view: memoryview, progressed: Callable[[int], None]) -> None:
-        self._limiter.wait(len(view), self._stop)
+        self._limiter.wait(len(view), self._stopping)
         before = self._lane.bytes_saved
         self._lane.fill(view, progressed)
         self._last_saved = self._lane.bytes_saved - before
@@ -372,13 +372,13 @@ class SendLane(threading.Thread):
         self._uploads = uploads
         self._limiter = limiter
         self._closed = closed
-        self._stop = threading.Event()
+        self._stopping = threading.Event()
 
     def run(self) -> None:
         error: MegalfsError | None = None
         try:
             self._lane.open()
-            while not self._stop.is_set() and (upload := self._uploads.get()) is not None:
+            while not self._stopping.is_set() and (upload := self._uploads.get()) is not None:
                 if self._lane.is_cut():
                     self._uploads.put(upload)  # for the lane that replaces this one
                     raise TemporaryError("the connection was closed")
@@ -393,7 +393,7 @@ class SendLane(threading.Thread):
 
     def shut(self) -> None:
         """Ends the lane from another thread. The caller must also queue a None, to wake an idle lane."""
-        self._stop.set()
+        self._stopping.set()
         abort(self._lane.sock)
 
     def _send(self, upload: LaneUpload) -> None:
@@ -430,7 +430,7 @@ class SendLane(threading.Thread):
             wanted = min(block_bytes, end - offset)
             if offset + wanted == end:
                 upload.source.check()  # while we can still withhold the last block
-            self._limiter.wait(wanted, self._stop)
+            self._limiter.wait(wanted, self._stopping)
             before = self._lane.bytes_saved
             sent = self._lane.send_file(fd, offset, wanted, upload.bases)
             self._limiter.give_back(wanted - sent + self._lane.bytes_saved - before)

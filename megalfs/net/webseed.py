@@ -543,13 +543,13 @@ class _Lane(threading.Thread):
         self._sink = sink
         self._reports = reports
         self._limiter = limiter
-        self._stop = threading.Event()
+        self._stopping = threading.Event()
 
     def run(self) -> None:
         buffer = GranuleBuffer()
         receiver = Receiver(buffer, self._reports.progress)
         try:
-            while not self._stop.is_set():
+            while not self._stopping.is_set():
                 with self._runs.take() as (run, forward):
                     if run is None:
                         return
@@ -574,7 +574,7 @@ class _Lane(threading.Thread):
 
     def shut(self) -> None:
         """Ends the lane from another thread. The caller must also queue a None, to wake an idle lane."""
-        self._stop.set()
+        self._stopping.set()
         self._origin.cut()
         if self._runs.forward is not None:
             self._runs.forward.origin.cut()
@@ -585,9 +585,9 @@ class _Lane(threading.Thread):
         self._reports.arriving(*run)
 
         def pace(count: int) -> None:
-            if self._stop.is_set() or run in self._runs.unwanted:
+            if self._stopping.is_set() or run in self._runs.unwanted:
                 raise TemporaryError("the run was cancelled")
-            self._limiter.wait(count, self._stop)
+            self._limiter.wait(count, self._stopping)
 
         read = (
             self._origin.fill_range(offset, size, manifest.size)
