@@ -373,6 +373,14 @@ def _path(value: object) -> str:
     return text.rstrip("/") or text
 
 
+def _secret_file(value: object) -> str:
+    """As `_path`. The error omits the value, which may be the secret itself."""
+    try:
+        return _path(value)
+    except ConfigError:
+        raise ConfigError("the absolute path of a file with the secret is expected") from None
+
+
 def _quoted(value: object) -> str:
     import json
 
@@ -550,7 +558,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             _optional(parse_url),
         ),
         "bitcoin_cookie": Key(
-            'A file with USER:PASSWORD for that node, such as "~/.bitcoin/.cookie".', _path
+            'A file with USER:PASSWORD for that node, such as "~/.bitcoin/.cookie".', _secret_file
         ),
         "names_from": Key(
             """KEY@HOST:PORT of a megalfs node that you trust to look up names on Bitcoin. It is asked if the setting
@@ -569,7 +577,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             """A file with the cluster's secret, the same on each machine. `megalfs auth new-cluster FILE` writes it.
             Machines with the secret trust each other, and may read each other's private data. If the file has
             several lines, the node authenticates with the first and accepts all. "": no cluster.""",
-            _path,
+            _secret_file,
         ),
         "plain_networks": _entries(
             """Networks that only trusted machines can access, such as "10.1.0.0/16". If two machines list each
@@ -586,7 +594,7 @@ _SECTIONS: dict[str, dict[str, Key]] = {
             """A file with a token for monitoring: the page at /, /metrics, /v1/fleet and /v1/status. It gives no
             access to files. Clients send it as a Bearer token, or as the password in a browser. "": only this
             machine has access.""",
-            _path,
+            _secret_file,
         ),
         "host_names": _entries(
             """Host names that HTTP clients use for this machine and that it cannot detect, such as

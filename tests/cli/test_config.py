@@ -233,3 +233,12 @@ def test_2000_names_can_be_kept_and_the_limit_is_named() -> None:
     assert len(load(flags={}, environ={"MEGALFS_KEEP": "m " * 2000}, files=[]).keep) == 2000
     with pytest.raises(ConfigError, match="5000 entries; the limit is 4096"):
         load(flags={}, environ={"MEGALFS_KEEP": "m " * 5000}, files=[])
+
+
+@pytest.mark.parametrize("key", ["cluster_secret", "read_token", "bitcoin_cookie"])
+def test_a_secret_in_place_of_its_file_is_not_shown(megalfs: Megalfs, key: str) -> None:
+    megalfs.environ[f"MEGALFS_{key.upper()}"] = "5ec2e7" * 8
+    done = megalfs.run("config", "show")
+    assert done.code == ConfigError.exit_code
+    assert key in done.err.lower()
+    assert "5ec2e7" not in done.err + done.out
