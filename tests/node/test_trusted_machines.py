@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from processes import Megalfs, ask
+from processes import Megalfs, ask, wait_until
 
 from megalfs.core.node_key import NodeKey
 from megalfs.formats.ids import Oid
@@ -70,7 +70,7 @@ def test_a_cluster_tracker_lists_private_files_only_to_members(
     oid = first.ok("publish", "model", "--name", "llama", "--reader", key, "--json").records[0]["oid"]
     first.serve("node", "start", "--addr", "127.0.0.1:0", "--tracker", f"http://{head.address}")
     asked = ("pull", "llama", "--tracker", f"http://{head.address}", "--key", key, "-o", "got")
-    second.ok(*asked, "--wait-peers", "60")
+    wait_until(lambda: second.run(*asked).code == 0, "the tracker has heard of the name and the file")
     assert (second.directory / "got").read_bytes() == (first.directory / "model").read_bytes()
     assert stranger.run(*asked).code in {3, 5}
     assert ask(head.address, f"/v1/peers/{oid}").json()["peers"] == []
