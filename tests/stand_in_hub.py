@@ -105,6 +105,7 @@ class StandInHub:
     cdn: str = "localhost"
     storage: str = ""  # where large files are, if not at the CDN
     port: int = 0
+    prefix: str = ""  # of its paths, as a mirror has one
     refuses: int = 0  # number of requests to refuse
     refusal: int | None = 429  # the status; None closes the connection without a response
     refuses_below: str = "/"  # only these paths are refused
@@ -117,7 +118,7 @@ class StandInHub:
 
     @property
     def url(self) -> str:
-        return f"http://{self.host}:{self.port}"
+        return f"http://{self.host}:{self.port}{self.prefix}"
 
     def add(
         self, name: str, files: Mapping[str, bytes], *, is_private: bool = False, is_gated: bool = False
@@ -177,6 +178,7 @@ class _Handler(BaseHTTPRequestHandler):
         return self.headers.get("Authorization", "").removeprefix("Bearer ")
 
     def _answer(self) -> None:
+        self.path = self.path.removeprefix(self.owner.prefix)
         hub, parts = self.owner, urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         with hub.lock:

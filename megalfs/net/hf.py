@@ -183,12 +183,18 @@ class Hub(Struct, frozen=True):
         """The pages of a list."""
         for _ in range(PAGES_MAX):
             yield (reply := self.ask(path))
-            found = _NEXT.search(reply.header("Link"))
-            if found is None:
+            if not (path := next_page(self.url, reply)):
                 return
-            # Stays at this Hub, whatever host the link names.
-            path = urlunsplit(("", "", *urlsplit(found[1])[2:]))
         raise RemoteProtocolError(f"{self.url} sends a list with too many pages")
+
+
+def next_page(hub_url: str, reply: Reply) -> str:
+    """The path of a list's next page below `hub_url`, whatever host the link names. "" after the last page."""
+    if (found := _NEXT.search(reply.header("Link"))) is None:
+        return ""
+    path, prefix = urlunsplit(("", "", *urlsplit(found[1])[2:])), urlsplit(hub_url).path
+    # A mirror may put its own prefix into the link, or pass the Hub's link on.
+    return path.removeprefix(prefix) if path.startswith(f"{prefix}/api/") else path
 
 
 def list_path(repo: HfRepo, commit: str) -> str:

@@ -12,7 +12,6 @@ import json
 import logging
 import math
 import os
-import re
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Sequence
@@ -35,7 +34,7 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.net import reach
-from megalfs.net.hf import HubAbsentError, HubLimitError, HubRefusalError
+from megalfs.net.hf import HubAbsentError, HubLimitError, HubRefusalError, next_page
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, revision_of
@@ -73,7 +72,6 @@ _FORWARDED_HEADERS = frozenset(
     {"x-error-code", "x-error-message", "x-repo-commit", "ratelimit", "retry-after"}
 )
 _PATHS = ("/api/", "/v1/reconstructions/", "/v2/")
-_NEXT = re.compile(r"<[^>]*?(/api/[^>]*)>")
 
 
 class HubGateway:
@@ -215,14 +213,14 @@ class HubGateway:
             reply = await in_daemon_thread(hub.ask, path)
         if (asked := revision_of(path)) is not None:
             self._loaded.was_asked_for(hub, *asked)
-        return _answer(request, reply)
+        return _answer(request, self._url, reply)
 
     async def _question(self, request: web.Request) -> web.StreamResponse:
         if "/paths-info/" not in request.path:
             return _refusal(501, "megalfs only reads from the Hub: unset HF_ENDPOINT to write to it")
         path, body = request.rel_url.raw_path_qs, await request.read()
         kind = request.headers.get("Content-Type", "")
-        return _answer(request, await in_daemon_thread(self._hub(request).post, path, body, kind))
+        return _answer(request, self._url, await in_daemon_thread(self._hub(request).post, path, body, kind))
 
     async def _xet_token(self, request: web.Request) -> web.StreamResponse:
         return await self._xet.token(request, self._hub(request))
@@ -486,13 +484,13 @@ def _status_of(error: MegalfsError) -> int:
     return status_of(SpaceError("") if isinstance(error, NotAuthorisedError) else error)
 
 
-def _answer(request: web.Request, reply: Reply) -> web.Response:
+def _answer(request: web.Request, hub_url: str, reply: Reply) -> web.Response:
     """The Hub's answer without Xet hashes, so that clients download by plain HTTP."""
     headers, body = _forwarded_headers(reply), reply.body
     if b'"xetHash"' in body:
         body = json.dumps(json.loads(body, object_hook=_without_xet)).encode()
-    if found := _NEXT.search(reply.header("Link")):
-        headers["Link"] = f'<{request.scheme}://{request.host}{found[1]}>; rel="next"'
+    if path := next_page(hub_url, reply):
+        headers["Link"] = f'<{request.scheme}://{request.host}{path}>; rel="next"'
     return web.Response(body=body, headers=headers, content_type="application/json")
 
 

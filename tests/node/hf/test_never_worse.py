@@ -155,6 +155,18 @@ def test_a_mirror_sends_its_clients_to_its_storage(tmp_path: Path, upstream: Sta
     assert set(tokens) == {None}
 
 
+def test_a_mirror_with_a_path_prefix_sends_long_lists(tmp_path: Path, upstream: StandInHub) -> None:
+    upstream.prefix, upstream.page = "/artifactory/api/huggingfaceml/hub", 1
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE)).body == WEIGHTS
+        tree = "/api/models/acme/minilm/tree/main?recursive=true"
+        link = (await get(node, tree)).headers["link"]
+        assert link == f'<http://127.0.0.1:{node.port}{tree}&cursor=1>; rel="next"'
+
+    play(tmp_path, upstream, scene)
+
+
 def test_a_public_answer_is_served_while_the_hub_is_down(tmp_path: Path, upstream: StandInHub) -> None:
     """While the Hub is down, other users get only the answers that it gave without a token."""
 
