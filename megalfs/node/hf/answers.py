@@ -1,7 +1,7 @@
 """Caches the Hub's answers, and serves them while the Hub is away.
 
 Each request is first sent without a token. That answer serves all users of this machine, and is kept on disk. If the
-Hub refuses or masks it, the request is repeated with the client's token, and the answer serves that token only.
+Hub refuses, limits or masks it, the request is repeated with the client's token, and the answer serves that token only.
 A branch is looked up once a minute.
 """
 
@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo, is_provisional
+from megalfs.core.hf import MASK, CachedCommit, Commit, HfFile, HfRepo, is_provisional
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.net.hf import (
     FROM_CACHE,
@@ -76,6 +76,13 @@ class _CachedAnswer(Struct, frozen=True):
 
     answer: Reply | HubRefusalError
     at: float
+    is_old: bool = False  # the Hub has just failed to renew it
+
+    def reply(self) -> Reply:
+        """The answer. Raises a refusal."""
+        if isinstance(self.answer, HubRefusalError):
+            raise self.answer.with_traceback(None)
+        return self.answer
 
 
 class _WeakLock:
@@ -108,15 +115,20 @@ class HubAnswers:
     def get(self, hub: Hub, path: str) -> Reply:
         """As `Hub.ask`. Returns the last answer while the Hub is away or limits the rate."""
         if hub.token and not _OF_REPOSITORY.match(path):  # search results depend on the login
-            return self._known(hub, path)
+            return self._known(hub, path).reply()
         try:
-            reply = self._known(replace(hub, token=""), path)
-            if not hub.token or not _is_masked(reply):
-                return reply
+            reply = (public := self._known(replace(hub, token=""), path)).reply()
         except (HubRefusalError, TemporaryError):
             if not hub.token:
                 raise
-        return self._known(hub, path)
+            return self._known(hub, path).reply()
+        if hub.token and _is_masked(reply):
+            return self._known(hub, path).reply()
+        if hub.token and public.is_old:  # a token has a rate limit of its own
+            with suppress(HubRefusalError, TemporaryError):
+                if (own := self._known(hub, path)).at > public.at:
+                    return own.reply()
+        return reply
 
     def check_here(self, hub: Hub) -> None:
         """Raises TemporaryError during the backoff after the Hub failed to answer."""
@@ -134,7 +146,7 @@ class HubAnswers:
                 self._probe_at = time.monotonic() + PROBE_S
             return self._back_at > since
 
-    def _known(self, hub: Hub, path: str) -> Reply:
+    def _known(self, hub: Hub, path: str) -> _CachedAnswer:
         """Identical requests go to the Hub one at a time. The others wait for the answer."""
         key = hashlib.sha256(hub.token.encode()).hexdigest() if hub.token else "", path
         with self._lock:
@@ -144,9 +156,7 @@ class HubAnswers:
             fresh_s = FRESH_COMMIT_S if _OF_COMMIT.search(path) else FRESH_S
             if recent is None or time.monotonic() - recent.at > fresh_s:
                 recent = self._ask(hub, path, key, recent)
-        if isinstance(recent.answer, HubRefusalError):
-            raise recent.answer.with_traceback(None)
-        return recent.answer
+        return recent
 
     def _ask(self, hub: Hub, path: str, key: tuple[str, str], last: _CachedAnswer | None) -> _CachedAnswer:
         now, is_public = time.monotonic(), not hub.token
@@ -165,7 +175,7 @@ class HubAnswers:
                 kept = _answer(self._kept(path) or _followed(known, path))
             if kept is None:
                 raise
-            return _CachedAnswer(kept, now)
+            return _CachedAnswer(kept, 0.0 if last is None else last.at, is_old=True)
         except HubRefusalError as error:
             answer = error
             if is_public and error.reply.status == 401 and (place := self._place(path)) is not None:
@@ -342,6 +352,13 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         if isinstance(refusal := _answer(reply), HubRefusalError):
             raise refusal
         return reply
+
+    def commit(self, repo: HfRepo, revision: str) -> Commit:
+        """As `Hub.commit`. During a rate limit, the public answer may be older than the one for the token."""
+        commit = super().commit(repo, revision)
+        if self.token and not commit.is_restricted and (own := self._commit(repo, revision)) != commit:
+            return replace(own, is_restricted=True)
+        return commit
 
     def post(self, path: str, body: bytes, kind: str) -> Reply:
         """As `Hub.post`. While the Hub is away or limits the rate, the commit's list answers a question about paths."""

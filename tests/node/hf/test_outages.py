@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from hub_nodes import block_cache, get, hub_node
 from nodes import until
-from stand_in_hub import StandInHub
+from stand_in_hub import READER, StandInHub
 
 from megalfs.core.growing import SIZE_MIN
 from megalfs.formats.hostport import HostPort
@@ -225,5 +225,31 @@ def test_a_hub_that_is_back_is_asked_before_a_client_is_refused(
         upstream.refuses = 0
         replies = await asyncio.gather(*(get(node, FILE) for _ in range(4)))
         assert [reply.body for reply in replies] == [WEIGHTS] * 4
+
+    play(scene)
+
+
+def test_a_token_gets_the_new_commit_while_others_are_limited(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megalfs.node.hf.answers.FRESH_S", -1.0)
+    config = "/acme/minilm/resolve/main/config.json"
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, config)
+        upstream.refuses = ALWAYS
+        assert (await get(node, config, token=READER)).body == b"{}"
+        commit = upstream.add("acme/minilm", {"config.json": b"new"}).commit
+        upstream.spares_tokens = True
+        assert (await get(node, "/api/models/acme/minilm/revision/main", token=READER)).json()[
+            "sha"
+        ] == commit
+        assert (await get(node, config, token=READER)).body == b"new"
+        assert (await get(node, config)).body == b"{}"
+        upstream.refuses = 0
+        upstream.add("acme/minilm", {"config.json": b"newest"})
+        await get(node, config)
+        upstream.is_down = True
+        assert (await get(node, config, token=READER)).body == b"newest"
 
     play(scene)
