@@ -50,12 +50,14 @@ PART_BYTES = 128 << 10
 FILE_BYTES_MAX = 64 << 20
 ASKED_MAX = 32  # nodes, for one file
 DIAL_S = 2.5
+ANSWER_S = 8.0  # for a call, which may queue on a slow link; less than the limit of all calls
 SOON_S = 3.0  # for a file that the Hub could send instead
 PLACES_S = 10.0  # how long a list of nodes is reused
 LISTED_S = 10.0  # how long the list of a commit is reused; each request for a file needs it
 SILENT_S = 10.0  # how long a silent node is skipped
 # Empty files beside the kept answers. They record whether the Hub shows the repository without a token.
 _OPEN, _CLOSED = "open", "closed"
+_NO_NAME = "0" * 64
 
 
 class _HubQuery(Struct, frozen=True, omit_defaults=True):
@@ -167,7 +169,7 @@ class Others:
                     listings.append(found)
             return False  # `_fetch` goes on to the next node
 
-        wanted = _HubQuery(repo.folder, "0" * 64, 0, revision)
+        wanted = _HubQuery(repo.folder, _NO_NAME, 0, revision)
         with suppress(MegalfsError):
             self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=collect)
         if (best := best_of(listings)) is not None:
@@ -230,10 +232,10 @@ class Others:
         async def ask_all() -> bytes | None:
             marker = (cached_id if is_private else _id_of)(wanted.folder)
             places = await self._candidates(marker, is_secret=is_private or is_secret)
-            dials = [asyncio.create_task(self._dial(place)) for place in places]
+            dials = [asyncio.create_task(self._reach(place, asks, wanted.folder)) for place in places]
             try:
                 for dial in asyncio.as_completed(dials):
-                    if (reached := await dial) is not None and asks(reached[1]):
+                    if (reached := await dial) is not None:
                         with suppress(MegalfsError):
                             if is_right(content := await self._read(*reached, wanted)):
                                 return content
@@ -252,12 +254,21 @@ class Others:
 
         return self._node.calls.from_thread(in_time())
 
-    async def _dial(self, place: HostPort) -> tuple[HostPort, NodeKey] | None:
+    async def _reach(
+        self, place: HostPort, asks: Callable[[NodeKey], bool], folder: str
+    ) -> tuple[HostPort, NodeKey] | None:
+        """Returns when a suitable node has answered a call. An open session proves nothing: its node may hang."""
         if self._node.now() < self._silent_until.get(place, 0.0):
             return None
         try:
             async with asyncio.timeout(DIAL_S):
-                return place, (await self._node.hub.connect(place.host, place.port)).key
+                key = (await self._node.hub.connect(place.host, place.port)).key
+            if not asks(key):
+                return None
+            async with asyncio.timeout(ANSWER_S):
+                with suppress(NotFoundError):
+                    await self._node.calls.ask(place, "hub", _HubQuery(folder, _NO_NAME, 0), _Part)
+            return place, key
         except TimeoutError:
             self._silent_until[place] = self._node.now() + SILENT_S
         except MegalfsError as error:

@@ -21,7 +21,7 @@ from megalfs.core.hf import MASK, CachedCommit, HfFile, HfRepo, best_of
 from megalfs.formats.hostport import HostPort
 from megalfs.net.hf import Hub
 from megalfs.node.api import run_pull
-from megalfs.node.hf import gateway
+from megalfs.node.hf import gateway, others
 from megalfs.node.node import PeerNode
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
@@ -467,3 +467,33 @@ def test_a_neighbour_is_not_asked_for_the_list_again_with_each_file(
         assert len(asked) < len(files)
 
     play(tmp_path, upstream.url, secret, scene)
+
+
+def test_a_neighbour_that_hangs_holds_up_no_other(
+    tmp_path: Path, upstream: StandInHub, secret: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first neighbour that is asked never answers. The other answers only after that."""
+    upstream.add("acme/minilm", FILES)
+    tell, hanging = others.Others._tell, []
+    monkeypatch.setattr("megalfs.node.calls.ANSWER_S_MAX", 600.0)
+    monkeypatch.setattr(others, "ANSWER_S", 600.0)
+
+    async def hang_or_tell(self: others.Others, *args: Any) -> object:
+        hanging[:] = hanging or [self]
+        return await (asyncio.Future() if self in hanging else tell(self, *args))
+
+    monkeypatch.setattr(others.Others, "_tell", hang_or_tell)
+
+    async def run() -> None:
+        async with (
+            hub_node(tmp_path / "ann", upstream.url, cluster_secret=secret) as ann,
+            hub_node(tmp_path / "cia", upstream.url, cluster_secret=secret) as cia,
+        ):
+            for each in (ann, cia):
+                await get(each, "/acme/minilm/resolve/main/config.json")
+            upstream.is_down = True
+            peers = tuple(HostPort("127.0.0.1", each.port) for each in (ann, cia))
+            async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, peers=peers) as bob:
+                assert (await get(bob, "/acme/minilm/resolve/main/config.json")).body == b"{}"
+
+    asyncio.run(run())
