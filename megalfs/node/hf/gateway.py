@@ -93,7 +93,8 @@ class HubGateway:
         self._loaded = LoadedModels(node, found, self._others)
         # by token's SHA-256, repository and path
         self._admitted_at: dict[tuple[bytes, HfRepo, str], float] = {}
-        self._sent_at = -math.inf  # when a client last got bytes of a download that the Hub could supply
+        # when a client last got bytes of a download that the Hub could supply
+        self._sent_at: dict[HfRepo, float] = {}
         reach.guide(self._url)
         node.guard.logins.append(self._is_client)
 
@@ -341,8 +342,8 @@ class HubGateway:
                     await asyncio.sleep(RETRY_S)
 
     async def _may_be_brief(self, wanted: WantedFile) -> bool:
-        """Whether an outage has interrupted a download, or concerns only the Hub's storage."""
-        if self._node.now() - self._sent_at < OUTAGE_S:
+        """Whether an outage has interrupted a download of this repository, or concerns only the Hub's storage."""
+        if self._node.now() - self._sent_at.get(wanted.repo, -math.inf) < OUTAGE_S:
             return True
         if wanted.is_hub_away:
             return False
@@ -382,7 +383,7 @@ class HubGateway:
             try:
                 while block is not None:
                     if not wanted.is_hub_away:
-                        self._sent_at = self._node.now()
+                        self._sent_at[wanted.repo] = self._node.now()
                     await _write(request, response, block)
                     block = await anext(blocks, None)
             except ConnectionError:  # the client has left

@@ -107,6 +107,23 @@ def test_a_client_that_resumes_during_an_outage_waits_for_its_end(play: Play, up
     play(scene)
 
 
+def test_a_download_makes_no_client_of_another_model_wait(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "RETRY_S", None)  # a pause would raise
+    upstream.add("acme/other", {"config.json": b"1"})
+    path = "/acme/other/resolve/main/config.json"
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, path, method="HEAD")
+        await get(node, FILE)
+        upstream.refuses, upstream.refusal = ALWAYS, None
+        await get(node, "/api/models/acme/unknown")  # the node learns that the Hub is away
+        assert (await get(node, path)).status == 523
+
+    play(scene)
+
+
 @pytest.mark.parametrize("kind", ["alone", "has peer", "small file"])
 def test_a_client_waits_while_only_the_storage_fails(
     play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, kind: str
