@@ -339,7 +339,8 @@ class HubGateway:
                 async with _signs_of_life(request):
                     if not await self._may_be_brief(wanted):
                         raise
-                    await asyncio.sleep(RETRY_S)
+                _send_sign_of_life(request)  # each step of a try may be shorter than LIFE_S
+                await asyncio.sleep(RETRY_S)
 
     async def _may_be_brief(self, wanted: WantedFile) -> bool:
         """Whether an outage has interrupted a download of this repository, or concerns only the Hub's storage."""
@@ -462,8 +463,7 @@ async def _signs_of_life(request: web.Request) -> AsyncIterator[None]:
     async def send() -> None:
         while True:
             await asyncio.sleep(LIFE_S)
-            if request.transport is not None and request.version >= (1, 1):
-                request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            _send_sign_of_life(request)
 
     sending = asyncio.create_task(send())
     try:
@@ -471,6 +471,11 @@ async def _signs_of_life(request: web.Request) -> AsyncIterator[None]:
     finally:
         sending.cancel()
         await asyncio.gather(sending, return_exceptions=True)
+
+
+def _send_sign_of_life(request: web.Request) -> None:
+    if request.transport is not None and request.version >= (1, 1):
+        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 async def _has_no_such_version(_: web.Request) -> web.StreamResponse:

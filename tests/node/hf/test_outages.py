@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -268,5 +268,21 @@ def test_a_token_gets_the_new_commit_while_others_are_limited(
         await get(node, config)
         upstream.is_down = True
         assert (await get(node, config, token=READER)).body == b"newest"
+
+    play(scene)
+
+
+def test_a_client_gets_signs_of_life_between_quick_failures(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "LIFE_S", 600.0)
+    monkeypatch.setattr(gateway, "OUTAGE_S", 15.0)
+    upstream.refuses, upstream.refusal, upstream.refuses_below = ALWAYS, None, "/api/resolve-cache/"
+
+    async def scene(node: PeerNode) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+        with closing(writer):
+            writer.write(b"GET /acme/minilm/resolve/main/config.json HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+            assert await reader.readline() == b"HTTP/1.1 100 Continue\r\n"
 
     play(scene)
