@@ -334,6 +334,8 @@ class HubGateway:
             except OriginLimitError:
                 raise
             except TemporaryError:
+                if self._node.is_draining and request.transport is not None:
+                    request.transport.abort()  # the client tries again, and the node may be back by then
                 if not _can_repeat(request) or self._node.now() > until:
                     raise
                 async with _signs_of_life(request):

@@ -286,3 +286,17 @@ def test_a_client_gets_signs_of_life_between_quick_failures(
             assert await reader.readline() == b"HTTP/1.1 100 Continue\r\n"
 
     play(scene)
+
+
+def test_a_node_that_stops_cuts_off_a_waiting_client(play: Play, upstream: StandInHub) -> None:
+    """Another try would begin a download that nothing ends."""
+    upstream.refuses, upstream.refusal, upstream.refuses_below = ALWAYS, None, "/cdn/"
+
+    async def scene(node: PeerNode) -> None:
+        waiting = asyncio.create_task(get(node, FILE))
+        await until(lambda: upstream.refuses < ALWAYS)
+        node.is_draining = True
+        with pytest.raises(ConnectionError):
+            await waiting
+
+    play(scene)
