@@ -348,6 +348,8 @@ class Pull:
             self._node.limits.down(Tier.ORIGIN),
             self._tally,
             patient_until=self._sources.started_at + self.request.wait_peers_s,
+            # A client waits by itself, and its next request joins the swarm again. Streams would each take a copy.
+            may_pause=not (self._is_read and self._manifests.has_starved),
         )
         try:
             await (

@@ -35,7 +35,7 @@ from megalfs.errors import (
 from megalfs.formats.ids import Oid
 from megalfs.net.limiter import Limiter
 from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver
-from megalfs.net.webseed import GarbledError, Origin, OtherSizeError
+from megalfs.net.webseed import GarbledError, Origin, OriginLimitError, OtherSizeError
 from megalfs.node.pull.attempt import PartialSink
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.partial import Partial
@@ -88,6 +88,7 @@ class PlainPull(Struct):
 
     Attributes:
         patient_until: an unavailable source is retried until this `time.monotonic` value.
+        may_pause: wait for an origin that limits the rate.
         readers: the last source's access list for the blob. Empty if the blob is public.
         differing: the sources whose bytes differ from the manifest. They are not rejected, since it may be false.
     """
@@ -99,6 +100,7 @@ class PlainPull(Struct):
     limiter: Limiter
     tally: Tally
     patient_until: float = 0.0
+    may_pause: bool = True
     stop: threading.Event = field(default_factory=threading.Event)
     verified: int = 0
     readers: tuple[str, ...] = ()
@@ -130,7 +132,8 @@ class PlainPull(Struct):
                 except _FAILURES as error:
                     log.info("%s", error)
                     errors[source.url] = _refusal(error, source)
-                    if not error.is_retryable:  # else it is retried after the other sources
+                    is_limit = source.is_origin and isinstance(error, OriginLimitError)
+                    if not error.is_retryable or (is_limit and not self.may_pause):
                         hopeful.remove(source)
                 else:
                     return
@@ -175,6 +178,7 @@ class PlainPull(Struct):
             proxies=self.proxies if source.is_origin else {},
             headers=source.headers,
             private=source.private,
+            may_pause=self.may_pause or not source.is_origin,
         )
         size = self.size if self.partial.manifest is None else self.partial.manifest.size
         pace_at, paced = time.monotonic(), 0

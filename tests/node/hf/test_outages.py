@@ -21,6 +21,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.node.hf import files, gateway
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.node import PeerNode
+from megalfs.node.pull.blob import Pull
 
 WEIGHTS = Random(6).randbytes(SIZE_MIN + 1)  # large enough for a swarm
 HALF = len(WEIGHTS) // 2
@@ -300,3 +301,25 @@ def test_a_node_that_stops_cuts_off_a_waiting_client(play: Play, upstream: Stand
             await waiting
 
     play(scene)
+
+
+def test_a_swarm_that_a_long_pause_has_ended_is_not_followed_by_a_stream(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The Hub counts its pause down. If streams sat out the rest, each node would fetch its own copy."""
+    monkeypatch.setattr(files, "FIRST_S", 60.0)  # the client gets no bytes from beside the swarm
+    monkeypatch.setattr("megalfs.net.webseed.BUSY_MAX", 1)
+    upstream.refuses, upstream.refuses_below = ALWAYS, "/cdn/"
+    upstream.limit_headers = {"Retry-After": "31"}
+    stream = Pull._stream
+
+    async def near_the_end(pull: Pull) -> bool:
+        upstream.refuses, upstream.limit_headers = 1, {"Retry-After": "0"}
+        return await stream(pull)
+
+    monkeypatch.setattr(Pull, "_stream", near_the_end)
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE)).status == 429
+
+    play(scene, has_peer=True)
