@@ -112,23 +112,23 @@ class HubAnswers:
         self._probing = threading.Lock()
         self.failure: TemporaryError | None = None  # why the Hub did not answer the latest request
 
-    def get(self, hub: Hub, path: str) -> Reply:
-        """As `Hub.ask`. Returns the last answer while the Hub is away or limits the rate."""
+    def get(self, hub: Hub, path: str) -> _CachedAnswer:
+        """The answer to a GET request. It is the last one while the Hub is away or limits the rate."""
         if hub.token and not _OF_REPOSITORY.match(path):  # search results depend on the login
-            return self._known(hub, path).reply()
+            return self._known(hub, path)
         try:
             reply = (public := self._known(replace(hub, token=""), path)).reply()
         except (HubRefusalError, TemporaryError):
             if not hub.token:
                 raise
-            return self._known(hub, path).reply()
+            return self._known(hub, path)
         if hub.token and _is_masked(reply):
-            return self._known(hub, path).reply()
+            return self._known(hub, path)
         if hub.token and public.is_old:  # a token has a rate limit of its own
             with suppress(HubRefusalError, TemporaryError):
                 if (own := self._known(hub, path)).at > public.at:
-                    return own.reply()
-        return reply
+                    return own
+        return public
 
     def check_here(self, hub: Hub) -> None:
         """Raises TemporaryError during the backoff after the Hub failed to answer."""
@@ -325,11 +325,13 @@ class KnownHub(Hub, frozen=True, kw_only=True):
 
     Attributes:
         cached: finds a revision in caches. It is asked while the Hub is away and no answer was kept.
+        own_commit: the commit of a branch in the asker's cache, if that is known.
         is_owner: whether the asker may read those caches anyway. Only then are they asked after a 429 too.
     """
 
     answers: HubAnswers
     cached: Callable[[HfRepo, str], CachedCommit | None] | None = None
+    own_commit: Callable[[HfRepo, str], str | None] = lambda _repo, _revision: None
     is_owner: Callable[[], bool] = lambda: True
 
     def ask(self, path: str, *, bytes_max: int = INFO_BYTES_MAX) -> Reply:
@@ -337,7 +339,8 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         if not path.startswith("/api/"):
             return super().ask(path, bytes_max=bytes_max)
         try:
-            return self.answers.get(Hub(self.url, self.token, self.proxies), path)
+            known = self.answers.get(Hub(self.url, self.token, self.proxies), path)
+            reply = known.reply()
         except (TemporaryError, HubLimitError) as error:
             if (is_limit := isinstance(error, HubLimitError)) and not self.is_owner():
                 raise  # anyone can cause a rate limit
@@ -348,10 +351,19 @@ class KnownHub(Hub, frozen=True, kw_only=True):
                 raise
             if is_limit and is_provisional(found.files):
                 raise  # the client can wait, and then gets all files
+        else:
+            return self._for_own_commit(path, reply) if known.is_old else reply
         reply = _from_cache(found, asked[0], path, self.url + path)
         if isinstance(refusal := _answer(reply), HubRefusalError):
             raise refusal
         return reply
+
+    def _for_own_commit(self, path: str, old: Reply) -> Reply:
+        """Keeps the asker at the commit in its cache. It would move its ref to another, whose files nobody may have."""
+        branch, asked = _OF_BRANCH.match(path), revision_of(path)
+        if branch is None or asked is None or (own := self.own_commit(*asked)) is None:
+            return old
+        return old if own == old.read(_Revision).sha else self.ask(branch[1] + own)
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
         """As `Hub.commit`. During a rate limit, the public answer may be older than the one for the token."""

@@ -181,9 +181,14 @@ class HubGateway:
         """The Hub, as this client sees it."""
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         token = token.strip() if scheme.lower() == "bearer" else ""
-        cached, is_owner = partial(self._cached, request), partial(_is_owner, request)
         return KnownHub(
-            self._url, token, self._proxies, answers=self._answers, cached=cached, is_owner=is_owner
+            self._url,
+            token,
+            self._proxies,
+            answers=self._answers,
+            cached=partial(self._cached, request),
+            own_commit=lambda *asked: self._cache.commit(*asked) if _is_owner(request) else None,
+            is_owner=partial(_is_owner, request),
         )
 
     def _cached(self, request: web.Request, repo: HfRepo, revision: str) -> CachedCommit | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, closing
 from functools import partial
@@ -12,7 +13,7 @@ from threading import Event
 from typing import Any
 
 import pytest
-from hub_nodes import block_cache, get, hub_node
+from hub_nodes import block_cache, fill_cache, get, hub_node
 from nodes import until
 from stand_in_hub import READER, StandInHub
 
@@ -323,3 +324,24 @@ def test_a_swarm_that_a_long_pause_has_ended_is_not_followed_by_a_stream(
         assert (await get(node, FILE)).status == 429
 
     play(scene, has_peer=True)
+
+
+@pytest.mark.parametrize("refusal", [None, 429])
+def test_a_client_stays_at_its_cached_commit_during_an_outage(
+    tmp_path: Path, play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, refusal: int | None
+) -> None:
+    """The node has heard of a newer commit, but has none of its files."""
+    monkeypatch.setattr("megalfs.node.hf.answers.FRESH_S", -1.0)
+    info, cached = "/api/models/acme/other/revision/main", upstream.add("acme/other", {"config.json": b"1"})
+    fill_cache(tmp_path / "ann" / "hub", "acme/other", cached)
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, info)
+        newer = upstream.add("acme/other", {"config.json": b"2"})
+        assert (await get(node, info)).json()["sha"] == newer.commit
+        upstream.refuses, upstream.refusal = ALWAYS, refusal
+        assert (await get(node, info)).json()["sha"] == cached.commit
+        monkeypatch.setattr(gateway, "uid_of", lambda _: os.getuid() + 1)  # has another cache
+        assert (await get(node, info)).json()["sha"] == newer.commit
+
+    play(scene)
