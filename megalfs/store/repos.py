@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from megalfs.core.node_key import NodeKey
-from megalfs.core.repos.repo_state import SignedState
+from megalfs.core.repos.repo_state import RepoState, SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.errors import BusyError, NotFoundError, PolicyError
 from megalfs.formats.ids import Oid
@@ -128,7 +128,7 @@ class Repos:
         self._put(repo)
 
     def learn(self, signed: SignedState) -> None:
-        """Updates a repository's row from a signed state. Our repositories keep their path."""
+        """Updates a repository's row from a signed state. Its path, its kind and whether it is followed stay."""
         known = self.find(signed.state.repo)
         state = signed.state
         if known is None or known.is_external:
@@ -145,12 +145,23 @@ class Repos:
                 bundle=str(state.bundles[-1].oid) if state.bundles else "",
                 is_external=known.is_external if known else True,
                 root=state.root,
-                is_followed=known.is_followed if known else False,
-            )
+            ),
+            keeps_local=True,
         )
 
-    def _put(self, repo: Repo) -> None:
+    def note_published(self, state: RepoState) -> None:
+        """Records the bundles of our own new state. The user may have renamed or removed the repository meanwhile."""
+        size = sum(each.size for each in state.bundles)
+        bundle = str(state.bundles[-1].oid) if state.bundles else ""
+        with self._db.writing() as db:
+            db.execute(
+                "UPDATE repos SET size = ?, bundle = ?, latest_commit_at = ?, updated_at = ? WHERE id = ?",
+                (size, bundle, state.created, now_s(), str(state.repo)),
+            )
+
+    def _put(self, repo: Repo, *, keeps_local: bool = False) -> None:
         now = now_s()
+        local = "path=excluded.path, is_external=excluded.is_external, is_followed=excluded.is_followed, "
         with self._db.writing() as db:
             taken = db.execute(
                 "SELECT 1 FROM repos WHERE name = ? AND id != ? AND is_external = 0",
@@ -176,9 +187,8 @@ class Repos:
                 f"INSERT INTO repos ({_COLUMNS}, created_at, updated_at)"  # noqa: S608 - our own constant
                 " VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?)"
                 " ON CONFLICT (id) DO UPDATE SET name=excluded.name, description=excluded.description,"
-                " size=excluded.size, latest_commit_at=excluded.latest_commit_at, path=excluded.path,"
-                " bundle=excluded.bundle, is_external=excluded.is_external, root=excluded.root,"
-                " is_followed=excluded.is_followed, updated_at=excluded.updated_at",
+                " size=excluded.size, latest_commit_at=excluded.latest_commit_at, bundle=excluded.bundle,"
+                f" root=excluded.root, {'' if keeps_local else local}updated_at=excluded.updated_at",
                 (
                     str(repo.id),
                     repo.name,

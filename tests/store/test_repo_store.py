@@ -142,6 +142,19 @@ def test_a_removed_repository_still_refuses_rollbacks(repos: Repos) -> None:
     repos.close()
 
 
+def test_a_new_state_undoes_no_simultaneous_follow(repos: Repos, tmp_path: Path, monkeypatch) -> None:
+    def follow(*_: object) -> None:
+        repos.follow(ID)
+        repos.set_copy(ID, tmp_path, {})
+
+    repos.learn(first := state(1))
+    monkeypatch.setattr(repos.access, "set_readers", follow)  # between the read and the write of the row
+    repos.learn(state(2, first.hash, name="other"))
+    row = repos.find(ID)
+    assert (row.name, row.is_followed, row.path) == ("other", True, str(tmp_path))
+    repos.close()
+
+
 def test_a_blob_has_readers_of_its_own(repos: Repos) -> None:
     oid, reader = Oid(bytes(32)), SigningKey(bytes([1]) * 32).public
     assert repos.access.may_read(None, oid)

@@ -52,6 +52,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
 
     Raises:
         BusyError: its refs keep changing.
+        NotFoundError: the user has removed it meanwhile.
         PolicyError: as `check_persona`.
         StoreError: git or the disk failed.
     """
@@ -97,10 +98,12 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
         refs=found.refs,
         bundles=bundles,
     )
+    if repos.find(repo.id) is None:
+        raise NotFoundError(f"{repo.name} was removed while its bundle was made")
     private = store.root.load_or_create_key()
     signed = SignedState.sign(private, state)
     repos.states.put(signed)
-    repos.learn(signed)
+    repos.note_published(state)
     repos.set_copy(repo.id, git_dir, found.refs)
     forget_past_bundles(store, repos, repo.id)
     return signed

@@ -15,8 +15,9 @@ import pytest
 from helpers_p2p import AUTHOR
 
 from megalfs.core.repos.refs import object_format
-from megalfs.errors import IntegrityError, UsageError
+from megalfs.errors import IntegrityError, NotFoundError, UsageError
 from megalfs.git.gitcmd import run_git
+from megalfs.git.repos import owner
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import add_repository, not_copied, place_to_clone, refs_stamp, shared_refs
@@ -181,3 +182,23 @@ def test_reftable(work: Path, publish: Publish) -> None:
     git(work, "git refs migrate --ref-format=files; git switch -qc more")
     publish(work)
     assert run_git(place, "symbolic-ref", "HEAD") == b"refs/heads/main\n"
+
+
+def test_a_rename_or_removal_during_a_new_state_stays(tmp_path: Path, work: Path, monkeypatch) -> None:
+    root = Root.open(tmp_path / "root", create=True)
+    own, make_bundle = root.load_or_create_key().public, owner.make_bundle
+
+    def publish_during(command: Callable[[], object]) -> None:
+        monkeypatch.setattr(owner, "make_bundle", lambda *a, **k: (command(), make_bundle(*a, **k))[1])
+        publish_repository(store, repos, repos.find(repo_id))
+
+    with Store(root) as store, closing(Repos(root)) as repos:
+        repo_id = add_repository(repos, own, work, name="first").id
+        publish_during(lambda: add_repository(repos, own, work, name="second", description="new"))
+        row = repos.find(repo_id)
+        assert (row.name, row.description, row.size > 0) == ("second", "new", True)
+        assert publish_repository(store, repos, row).state.name == "second"
+        git(work, "git commit -q --allow-empty -m three")
+        with pytest.raises(NotFoundError):
+            publish_during(lambda: repos.remove(repo_id))
+        assert repos.find(repo_id) is None
