@@ -19,6 +19,7 @@ from stand_in_hub import READER, StandInHub
 
 from megalfs.core.growing import SIZE_MIN
 from megalfs.formats.hostport import HostPort
+from megalfs.net.webseed import Origin
 from megalfs.node.hf import files, gateway
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.node import PeerNode
@@ -314,8 +315,17 @@ def test_a_swarm_that_a_long_pause_has_ended_is_not_followed_by_a_stream(
     upstream.limit_headers = {"Retry-After": "31"}
     stream = Pull._stream
 
+    class RefusedOnce(Origin):
+        """The limit ends after the stream's own request. Late requests of the swarm must not end it."""
+
+        def _follow(self, headers: Any) -> Any:
+            response = super()._follow(headers)
+            upstream.refuses = 0
+            return response
+
     async def near_the_end(pull: Pull) -> bool:
-        upstream.refuses, upstream.limit_headers = 1, {"Retry-After": "0"}
+        upstream.limit_headers = {"Retry-After": "0"}
+        monkeypatch.setattr("megalfs.node.pull.stream.Origin", RefusedOnce)
         return await stream(pull)
 
     monkeypatch.setattr(Pull, "_stream", near_the_end)
