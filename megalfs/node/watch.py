@@ -86,7 +86,7 @@ class Watch:
         return self._note_away(blob) < AWAY_S
 
     def _note_away(self, blob: Blob) -> float:
-        """Notes that no file holds a blob. Returns the seconds for which its files are known to have been as now."""
+        """Notes that no file holds a blob. Returns the seconds since its files were last seen to change."""
         seen, now = tuple(_stamp_at(place.path) for place in blob.places), self._loop.time()
         before, since = self._away.get(blob.oid, (None, now))
         if seen != before:  # the file is still being written

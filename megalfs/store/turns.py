@@ -27,11 +27,10 @@ _FLOCK = struct.Struct("hhqqi0q")  # type, whence, start, length, pid
 
 @contextmanager
 def first_in_queue(path: Path) -> Iterator[None]:
-    """Waits until no earlier writer is waiting. Later ones wait until the block, which takes the write lock, ends."""
+    """Waits for all earlier writers. Later writers wait until the `with` block ends, so take the write lock in it."""
     with ExitStack() as closing:
-        with suppress(
-            OSError, AttributeError
-        ):  # the file or such locks are missing; they only decide the order
+        # Tickets only decide the order, so the file or this kind of lock may be missing.
+        with suppress(OSError, AttributeError):
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             closing.callback(os.close, fd)
             ticket = monotonic_ns()

@@ -79,7 +79,7 @@ class _CachedAnswer(Struct, frozen=True):
     is_old: bool = False  # the Hub has just failed to renew it
 
     def reply(self) -> Reply:
-        """The answer. Raises a refusal."""
+        """Returns the answer. Raises HubRefusalError if the Hub refused."""
         if isinstance(self.answer, HubRefusalError):
             raise self.answer.with_traceback(None)
         return self.answer
@@ -359,7 +359,10 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         return reply
 
     def _for_own_commit(self, path: str, old: Reply) -> Reply:
-        """Keeps the asker at the commit in its cache. It would move its ref to another, whose files nobody may have."""
+        """Replaces an outdated answer about a branch with the answer for the commit in the client's cache.
+
+        A client moves its ref to the commit that it is told. The files of another commit may be unavailable.
+        """
         branch, asked = _OF_BRANCH.match(path), revision_of(path)
         if branch is None or asked is None or (own := self.own_commit(*asked)) is None:
             return old

@@ -44,7 +44,7 @@ class _Resolved(NamedTuple):
     sizes: dict[Oid, int]  # of its files
     # The tree and the small files. The store forgets them when a version with them is removed.
     stored: list[Oid]
-    unstored: dict[Oid, bytes]  # their contents, until the version has room
+    unstored: dict[Oid, bytes]  # their contents; they are stored once there is room for the version
 
 
 class HubNames:
