@@ -85,3 +85,20 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     peer_count: int = 0
     asked: tuple[str, ...] = ()
     directory: str = ""  # its name, if all files belong to one
+
+    @classmethod
+    def of(
+        cls, tally: Tally, phase: str, *, total: int, verified: int, name: str = "", peer_count: int = 0
+    ) -> Snapshot:
+        """A snapshot with the byte counts of a tally."""
+        return cls(
+            name=name,
+            phase=phase,
+            bytes_total=total,
+            bytes_verified=verified,
+            bytes_fetched=tally.bytes_fetched,
+            bytes_wire=tally.bytes_wire,
+            bytes_reused=tally.bytes_reused,
+            bytes_origin=tally.bytes_origin,
+            peer_count=peer_count,
+        )

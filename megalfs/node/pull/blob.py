@@ -99,16 +99,9 @@ class Pull:
             phase = "proving" if swarm.is_complete else "fetching"
         elif self._plain is not None:
             verified, phase = self._plain.verified, "fetching"
-        return Snapshot(
-            name=latest.name,
-            phase=phase,
-            bytes_total=total,
-            bytes_verified=verified,
-            bytes_fetched=tally.bytes_fetched,
-            bytes_wire=tally.bytes_wire,
-            bytes_reused=tally.bytes_reused,
-            bytes_origin=tally.bytes_origin,
-            peer_count=attempt.driver.source_count if attempt is not None else 0,
+        peer_count = attempt.driver.source_count if attempt is not None else 0
+        return Snapshot.of(
+            tally, phase, total=total, verified=verified, name=latest.name, peer_count=peer_count
         )
 
     def offer(self, manifest: Manifest, signatures: Iterable[ManifestSignature], *, caller: bytes) -> None:

@@ -169,15 +169,7 @@ class Jobs:
 
 
 def _finished(size: int, tally: Tally) -> Snapshot:
-    return Snapshot(
-        phase="done",
-        bytes_total=size,
-        bytes_verified=size,
-        bytes_fetched=tally.bytes_fetched,
-        bytes_wire=tally.bytes_wire,
-        bytes_reused=tally.bytes_reused,
-        bytes_origin=tally.bytes_origin,
-    )
+    return Snapshot.of(tally, "done", total=size, verified=size)
 
 
 def _sum(snapshots: list[Snapshot]) -> Snapshot:
