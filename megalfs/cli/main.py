@@ -14,30 +14,12 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
-from megalfs.cli import (
-    auth,
-    config,
-    fleet,
-    inspect,
-    issue,
-    keep,
-    lfs,
-    mango,
-    patch,
-    persona,
-    petnames,
-    publish,
-    pull,
-    repo,
-    send,
-    serve,
-    unpublish,
-    versions,
-)
+from megalfs.cli import persona, petnames
 from megalfs.cli.arguments import COMMON, add_common, near, show_help
 from megalfs.cli.ui import Ui
 from megalfs.errors import MegalfsError, UsageError
@@ -55,24 +37,24 @@ EXIT_TERMINATED = 143  # 128 + SIGTERM
 
 # The modules that define commands, in the order of the help.
 FAMILIES = {
-    publish: ("publish",),
-    unpublish: ("unpublish",),
-    pull: ("pull",),
-    send: ("send", "receive"),
-    serve: ("seed", "tracker", "status", "node"),
-    keep: ("keep", "drop"),
-    versions: ("versions", "rollout"),
-    fleet: ("fleet",),
-    inspect: ("ls", "list", "info", "verify", "repair", "gc", "rm", "pin", "unpin", "doctor"),
-    auth: ("auth",),
-    persona: ("persona",),
-    config: ("config",),
-    lfs: ("lfs",),
-    repo: ("repo",),
-    issue: ("issue",),
-    patch: ("patch",),
-    petnames: ("name",),
-    mango: ("mango",),
+    "publish": ("publish",),
+    "unpublish": ("unpublish",),
+    "pull": ("pull",),
+    "send": ("send", "receive"),
+    "serve": ("seed", "tracker", "status", "node"),
+    "keep": ("keep", "drop"),
+    "versions": ("versions", "rollout"),
+    "fleet": ("fleet",),
+    "inspect": ("ls", "list", "info", "verify", "repair", "gc", "rm", "pin", "unpin", "doctor"),
+    "auth": ("auth",),
+    "persona": ("persona",),
+    "config": ("config",),
+    "lfs": ("lfs",),
+    "repo": ("repo",),
+    "issue": ("issue",),
+    "patch": ("patch",),
+    "petnames": ("name",),
+    "mango": ("mango",),
 }
 
 EPILOG = """\
@@ -205,7 +187,7 @@ def _forget_stdout() -> None:
 
 
 def make_parser(command: str = "") -> argparse.ArgumentParser:
-    """The parser of all commands. For a known `command` it leaves out the other families, which take 15 ms to add."""
+    """The parser of all commands. For a known `command` it leaves out the other families, which take 30 ms to load."""
     parser = _Parser(
         prog="megalfs",
         description="Distribute large files through a verified swarm. To begin: megalfs seed FILE",
@@ -218,5 +200,5 @@ def make_parser(command: str = "") -> argparse.ArgumentParser:
     parser.set_defaults(run=show_help, parser=parser)
     commands = parser.add_subparsers(metavar="COMMAND", title="commands")
     for family in [family for family, names in FAMILIES.items() if command in names] or FAMILIES:
-        family.add_commands(commands)
+        import_module(f"megalfs.cli.{family}").add_commands(commands)
     return parser

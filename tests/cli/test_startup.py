@@ -3,6 +3,7 @@
 import argparse
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
 from processes import environment
@@ -41,5 +42,5 @@ def test_the_parser_of_one_command_agrees_with_the_full_parser(command):
 def test_each_family_lists_the_commands_that_it_adds():
     for family, names in FAMILIES.items():
         commands = argparse.ArgumentParser().add_subparsers()
-        family.add_commands(commands)
+        import_module(f"megalfs.cli.{family}").add_commands(commands)
         assert tuple(commands.choices) == names
