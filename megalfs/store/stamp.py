@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import stat
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Self
 
 from msgspec import Struct
@@ -63,6 +64,13 @@ class Stamp(Struct, frozen=True):
         return self.dev, self.ino, self.size, self.mtime_ns, self.ctime_ns
 
 
+def stamp_of(path: Path) -> Stamp | None:
+    """The stamp of the file that a path leads to, if there is one."""
+    with suppress(OSError):
+        return Stamp.of(path.stat())
+    return None
+
+
 def settle(found: os.stat_result) -> None:
     """Waits until any later change must show in ctime. Returns at once for a file older than 12 ms."""
     age_ns = time.time_ns() - found.st_ctime_ns
@@ -70,14 +78,14 @@ def settle(found: os.stat_result) -> None:
         time.sleep((SETTLE_NS - age_ns) / 1e9)
 
 
-def open_regular(path: Path | str) -> int:
+def open_regular(path: Path | str, *, dir_fd: int | None = None) -> int:
     """Opens a regular file for reading, following no symlink and never waiting for a FIFO's writer.
 
     Raises:
         OSError: the file is missing or unreadable.
         ChangedError: the path is no longer a regular file.
     """
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=dir_fd)
     mode = os.fstat(fd).st_mode
     if not stat.S_ISREG(mode):
         os.close(fd)

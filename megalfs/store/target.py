@@ -9,16 +9,20 @@ from __future__ import annotations
 import os
 import stat
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from megalfs.core.pathrules import escape_for_terminal, path_fault
 from megalfs.errors import MegalfsError, PolicyError
 from megalfs.store.files import kind_of, map_os_errors, rename_new
+from megalfs.store.stamp import stamp_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
+T = TypeVar("T")
+
+TRIES_MAX = 8  # simultaneous pulls may each replace or link a target while it is examined
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -72,6 +76,21 @@ def in_the_way(target: Path) -> PolicyError:
     )
 
 
+def among_other_pulls(target: Path, step: Callable[[], T]) -> T:
+    """Runs a step that may refuse its target. Runs it again if the target changed meanwhile.
+
+    The tasks of a job array pull to one place, and none knows the files that the others have just written.
+    """
+    for _ in range(TRIES_MAX - 1):
+        before = stamp_of(target)
+        try:
+            return step()
+        except PolicyError:
+            if stamp_of(target) == before:
+                raise
+    return step()
+
+
 def held_path(fd: int, path: Path) -> Path:
     """A path to an open directory that survives renames. Without /proc, returns `path` itself."""
     found = path.__class__(f"/proc/self/fd/{fd}")
@@ -86,8 +105,8 @@ class Directory:
         self.path = path
         self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
 
-    def open_parent(self, target: Path) -> int:
-        """Opens the parent directory of `target`, creating it if needed. The caller closes it.
+    def open_parent(self, target: Path, *, creates: bool = True) -> int:
+        """Opens the parent directory of `target`, and `creates` it if needed. The caller closes it.
 
         Raises:
             PolicyError: a symlink or a file is in the place of a directory.
@@ -96,6 +115,9 @@ class Directory:
         fd = os.dup(self._fd)
         try:
             for name in relative.split("/")[:-1]:
+                if creates:
+                    with suppress(FileExistsError):
+                        os.mkdir(name, dir_fd=fd)
                 fd = _enter(fd, name, relative)
         except BaseException:
             os.close(fd)
@@ -113,6 +135,14 @@ class Directory:
         except MegalfsError as error:
             error.args = (str(error).replace(f"{place}/", f"{target.parent}/"),)
             raise
+        finally:
+            os.close(fd)
+
+    def remove(self, target: Path, call: Callable[..., None]) -> None:
+        """Removes `target` with `os.unlink` or `os.rmdir`. Raises OSError or PolicyError."""
+        fd = self.open_parent(target, creates=False)
+        try:
+            call(target.name, dir_fd=fd)
         finally:
             os.close(fd)
 
@@ -159,9 +189,7 @@ def make_parent(base: Path, relative: str) -> Path:
 
 
 def _enter(parent: int, name: str, relative: str) -> int:
-    """Opens a subdirectory of `parent`, creating it if needed. Closes `parent` on success."""
-    with suppress(FileExistsError):
-        os.mkdir(name, dir_fd=parent)
+    """Opens a subdirectory of `parent`. Closes `parent` on success."""
     found = os.stat(name, dir_fd=parent, follow_symlinks=False)
     if not stat.S_ISDIR(found.st_mode):
         kind = kind_of(found.st_mode)

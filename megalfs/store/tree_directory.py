@@ -186,21 +186,20 @@ class TreeDirectory:
 
     def _remove(self, dropped: Iterable[tuple[str, set[Oid]]]) -> None:
         """Removes the unchanged files of earlier versions, and the directories that become empty."""
-        removed = []
+        assert self.directory is not None
+        removed, folders = [], set[str]()
         for path, oids in dropped:
             file = self.path / path
             oid = self._store.oid_at(file)
-            if oid is None or oid not in oids or is_found(self._store.root, file):
-                continue
-            assert self.directory is not None
             with suppress(OSError, MegalfsError):
-                with self.directory.held(file) as place:
-                    place.unlink()
-                removed.append((file, oid))
-                for folder in file.parents:
-                    if folder == self.path:
-                        break
-                    folder.rmdir()
+                if oid is not None and oid in oids and not is_found(self._store.root, file):
+                    self.directory.remove(file, os.unlink)
+                    removed.append((file, oid))
+            folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file
+        for folder in sorted(folders, reverse=True):
+            with suppress(OSError, MegalfsError):
+                if not self._is_folder(folder):
+                    self.directory.remove(self.path / folder, os.rmdir)
         for batch in batches(removed, lambda file: file[1]):
             with suppress(MegalfsError), self._store.index.change():
                 for file, oid in batch:

@@ -7,12 +7,14 @@ later pull could resume. A journal in the root lists its temporary files, so the
 from __future__ import annotations
 
 import os
+import stat
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.store.blobs import HashedFile
 from megalfs.store.claim import hide_from_git, is_own_file, part_names, silence_s
@@ -22,17 +24,18 @@ from megalfs.store.files import (
     map_os_errors,
     nonce,
     read_json,
+    rename_new,
     sync,
     write_all,
     write_json,
 )
 from megalfs.store.ingest import hash_file
 from megalfs.store.owner import Owner
-from megalfs.store.stamp import ChangedError, Stamp
+from megalfs.store.stamp import ChangedError, Stamp, open_regular
 from megalfs.store.target import check_target, give_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from megalfs.formats.ids import Oid
     from megalfs.formats.manifest_fields import EncodedManifest
@@ -46,13 +49,13 @@ _NEW = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class NewFile(Struct, frozen=True):
-    """A small file to write. Its bytes are proven; `may_replace` allows replacing a regular file."""
+    """A small file to write. Its bytes are proven. `may_replace` is asked if a regular file is in its way."""
 
     target: Path
     oid: Oid
     content: bytes
     is_executable: bool
-    may_replace: bool
+    may_replace: Callable[[], bool]
     below: Directory | None = None  # the directory of the file's tree
 
 
@@ -194,11 +197,7 @@ def _make(
 
 
 def _write(part: _TemporaryFile) -> tuple[EncodedManifest, Stamp]:
-    from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
-
     file, size = part.file, len(part.file.content)
-    if file.may_replace:  # otherwise the rename refuses any existing target
-        check_target(file.target, dir_fd=part.dir_fd)
     with map_os_errors(f"cannot write beside {str(file.target)!r}"):
         fd = os.open(part.name, _NEW, 0o777 if file.is_executable else 0o666, dir_fd=part.dir_fd)
         try:
@@ -236,8 +235,28 @@ def _name(part: _TemporaryFile, manifest: EncodedManifest, written: Stamp) -> Ha
     """Renames a temporary file to its target."""
     target, name = part.file.target, part.file.target.name
     with map_os_errors(f"cannot finish {str(target)!r}"):
-        give_name(part.name, target, replace=part.file.may_replace, dir_fd=part.dir_fd)
-        stamp = Stamp.of(os.lstat(name, dir_fd=part.dir_fd))
-    if not written.is_untouched(stamp):  # a rename changes ctime
+        try:
+            rename_new(part.name, name, dir_fd=part.dir_fd)
+        except FileExistsError:
+            # Ask first. Otherwise another pull could replace the target after the comparison, and this one refuse it.
+            may_replace = check_target(target, dir_fd=part.dir_fd) and part.file.may_replace()
+            if (equal := _equal_target(part)) is not None:
+                os.unlink(part.name, dir_fd=part.dir_fd)
+                return HashedFile(f"{part.directory}/{name}", manifest, equal)
+            give_name(part.name, target, replace=may_replace, dir_fd=part.dir_fd)
+        found = Stamp.of(os.lstat(name, dir_fd=part.dir_fd))
+        stamp = found if written.is_untouched(found) else _equal_target(part)  # a rename changes ctime
+    if stamp is None:
         raise ChangedError(f"{str(target)!r} was written to right after it was created")
     return HashedFile(f"{part.directory}/{name}", manifest, stamp)
+
+
+def _equal_target(part: _TemporaryFile) -> Stamp | None:
+    """The stamp of the target if it has the file's bytes and mode, as when another pull has just made it."""
+    file = part.file
+    with suppress(OSError), os.fdopen(open_regular(file.target.name, dir_fd=part.dir_fd), "rb") as opened:
+        found = os.fstat(opened.fileno())
+        fits = found.st_size == len(file.content) and bool(found.st_mode & stat.S_IXUSR) == file.is_executable
+        if fits and opened.read(found.st_size + 1) == file.content:
+            return Stamp.of(found)
+    return None

@@ -36,8 +36,8 @@ from megalfs.store.ingest import publish_bytes, take_up
 from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import is_found, mark_pulled, note_writing
 from megalfs.store.publish_tree import shard_notes
-from megalfs.store.stamp import ChangedError, Stamp
-from megalfs.store.target import check_target, held_target, in_the_way
+from megalfs.store.stamp import ChangedError, Stamp, stamp_of
+from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
 from megalfs.store.tree_directory import TreeDirectory
 
 if TYPE_CHECKING:
@@ -50,7 +50,6 @@ log = logging.getLogger(__name__)
 # Enough to hide the round trips of small files. One large file saturates the machine by itself.
 PULLS_AT_ONCE = 4
 NAMES_RETRY_S = 1.0
-HASH_TRIES_MAX = 8  # simultaneous pulls may replace or link a cached file while it is hashed
 
 
 class PullSet:
@@ -424,22 +423,28 @@ class PullSet:
         is_link = self._node.settings.link == "sym" and target.is_symlink()
         if is_link and store.oid_at(target.resolve()) == oid:
             return self._found_here(job, target.stat().st_size)
-        stands = check_target(target)
-        if stands and store.oid_at(target) == oid:
+        if not check_target(target):
+            note_writing(store.root, target)
+            try:
+                return self._link_from_disk(job, group, stands=False)
+            except PolicyError:
+                if not check_target(target):  # else another pull has just created it
+                    raise
+        return among_other_pulls(target, lambda: self._keep_or_replace(job, group))
+
+    def _keep_or_replace(self, job: Job, group: LocalGroup | None) -> bool:
+        """As `_is_here`, for a target that is a regular file."""
+        store, target, oid = self._node.store, job.target, job.wanted.oid
+        if store.oid_at(target) == oid:
             return self._found_here(job, target.stat().st_size)
-        fits = stands and job.wanted.size in {None, target.stat().st_size}
-        may_replace = not stands or (job.is_pointer and not fits) or store.may_replace(target)
+        fits = job.wanted.size in {None, target.stat().st_size}
+        may_replace = (job.is_pointer and not fits) or store.may_replace(target)
         if fits and not may_replace and self._holds(target, oid):
             return self._found_here(job, target.stat().st_size)
         if not (may_replace or job.is_pointer or self._options.force):
             raise in_the_way(target)
         note_writing(store.root, target)
-        try:
-            return self._link_from_disk(job, group, stands=stands)
-        except PolicyError:
-            if stands or not check_target(target):
-                raise
-        return self._is_here(job, group)  # another pull has just created the target
+        return self._link_from_disk(job, group, stands=True)
 
     def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
@@ -516,11 +521,11 @@ class PullSet:
     def _is_cached(self, job: Job, found: Path) -> bool:
         """Whether a file in a Hub client's cache is the wanted blob. The client still owns it."""
         store, oid = self._node.store, job.wanted.oid
-        for _ in range(HASH_TRIES_MAX):
-            before = _stamp_of(found)
+        for _ in range(TRIES_MAX):
+            before = stamp_of(found)
             if take_up_found(store, found, oid, progress=self._stop.go_on, is_shared=True):
                 return True
-            if _stamp_of(found) == before:
+            if stamp_of(found) == before:
                 break
         return False
 
@@ -598,12 +603,6 @@ class PullSet:
                 *(note for pull in pulls for note in pull.notes),
             ],
         )
-
-
-def _stamp_of(path: Path) -> Stamp | None:
-    with suppress(OSError):
-        return Stamp.of(path.stat())
-    return None
 
 
 def _is_tree(job: Job) -> bool:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,7 +20,9 @@ from megalfs.formats.ids import Oid
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import note_writing
+from megalfs.store.stamp import Stamp
 from megalfs.store.target import check_target, in_the_way
+from megalfs.store.verify import stamp_holding
 
 if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
@@ -93,7 +97,7 @@ class ExcerptPull:
         if self._is_here():
             self._ranges.tally.bytes_reused += excerpt.size
             return
-        if check_target(target) and not (self._is_forced or store.may_replace(target)):
+        if not self._may_replace() and not self._looks_equal():
             raise in_the_way(target)
         note_writing(store.root, target)
         name = Oid(hashlib.sha256(excerpt.header).digest())  # it names the original, and the tensors
@@ -108,7 +112,7 @@ class ExcerptPull:
             oid = Oid(hasher.digest())
             if self._is_private:
                 self._node.restrict(oid)
-            stamp = partial.commit(replace=True, durable=self._node.settings.durable)
+            stamp = self._give_name(partial, oid)
             store.adopt_bare(target, oid, stamp=stamp)
             self._named(oid)
         finally:
@@ -118,14 +122,33 @@ class ExcerptPull:
     def _is_here(self) -> bool:
         """Whether an earlier run built the same file, and it is unchanged."""
         found = self._node.store.at(self._target)
-        if found is None or found.size != self._excerpt.size:
+        if found is None or not self._looks_equal():
             return False
-        with self._target.open("rb") as file:
-            if file.read(len(self._excerpt.header)) != self._excerpt.header:
-                return False
         self._named(found.oid)
         self._written = found.size
         return True
+
+    def _looks_equal(self) -> bool:
+        """Whether the target has this excerpt's size and header. Only the finished excerpt can prove the rest."""
+        header = self._excerpt.header
+        with suppress(OSError), self._target.open("rb") as file:
+            return os.fstat(file.fileno()).st_size == self._excerpt.size and file.read(len(header)) == header
+        return False
+
+    def _may_replace(self) -> bool:
+        target = self._target
+        return not check_target(target) or self._is_forced or self._node.store.may_replace(target)
+
+    def _give_name(self, partial: Partial, oid: Oid) -> Stamp:
+        """Renames the finished file to its target; an identical file from another pull stays there."""
+        may_replace = (
+            self._may_replace()
+        )  # asked first, since another pull may put its file there at any time
+        found = stamp_holding(self._target, oid, size=self._excerpt.size, progress=self._stop.go_on)
+        if found is None:
+            return partial.commit(replace=may_replace, durable=self._node.settings.durable)
+        partial.discard()
+        return found
 
     def _blocks(self, skipped: int) -> Iterator[bytes]:
         """Yields the new file, without its first `skipped` bytes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Protocol
 
@@ -13,7 +14,7 @@ from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.targets import Wanted
 from megalfs.store.files import map_os_errors, write_atomic, write_new
-from megalfs.store.target import check_target, in_the_way
+from megalfs.store.target import among_other_pulls, check_target, in_the_way
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -199,25 +200,28 @@ def small_job(
     Raises:
         PolicyError: the target has other content, and may not be replaced.
     """
-    content, tally = b"", Tally()
-    stands = check_target(target)
-    if stands and target.stat().st_size <= SMALL_BYTES_MAX:
-        with map_os_errors(f"cannot read {str(target)!r}"):
-            content = target.read_bytes()
-    if stands and is_right(content):
-        tally.bytes_reused += len(content)
-    else:
+    read_once = cache(read)
+
+    def write() -> tuple[bytes, Tally]:
+        stands, tally = check_target(target), Tally()
+        if stands and target.stat().st_size <= SMALL_BYTES_MAX:
+            with map_os_errors(f"cannot read {str(target)!r}"):
+                found = target.read_bytes()
+            if is_right(found):
+                return found, Tally(bytes_reused=len(found))
         if stands and not may_replace():
             raise in_the_way(target)
-        content = read()
+        content = read_once()
         with map_os_errors(f"cannot write {str(target)!r}"):
             if stands:
                 write_atomic(target, content, mode=0o644)
             elif not write_new(target, content, mode=0o644, durable=False):
-                # Another pull has just written it, and may be hashing it.
-                return small_job(target, lambda: content, is_right, may_replace=may_replace, source=source)
+                raise in_the_way(target)
         if source:
             tally.fetched(source, len(content), is_origin=True)
+        return content, tally
+
+    content, tally = among_other_pulls(target, write)
     job = Job(
         Wanted(oid=Oid(sha256(content).digest()), name=target.name, size=len(content)),
         target,

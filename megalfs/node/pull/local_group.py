@@ -73,5 +73,7 @@ class LocalGroup:
             if sha256(content).digest() != oid.raw:
                 return False
             self._contents[oid] = content
-        self._copies[job] = NewFile(job.target, oid, self._contents[oid], job.is_executable, False, job.below)
+        self._copies[job] = NewFile(
+            job.target, oid, self._contents[oid], job.is_executable, lambda: False, job.below
+        )
         return True

@@ -14,9 +14,7 @@ import numpy as np
 from megalfs.core.bitfield import Bitfield
 from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import NodeKey
-from megalfs.errors import (
-    PolicyError,
-)
+from megalfs.errors import PolicyError
 from megalfs.formats.ids import ManifestId
 from megalfs.node.pull.attempt import Attempt
 from megalfs.node.pull.growing_prover import GrowingProver
@@ -26,6 +24,7 @@ from megalfs.node.threads import StopSignal
 from megalfs.store.ingest import publish_many
 from megalfs.store.partial import Partial
 from megalfs.store.stamp import Stamp
+from megalfs.store.target import among_other_pulls
 from megalfs.store.verify import stamp_holding
 
 if TYPE_CHECKING:
@@ -120,6 +119,9 @@ class Placement:
 
     def _give_name(self, partial: Partial) -> Stamp:
         """Renames the proven file to its target; an identical file from another pull stays there."""
+        return among_other_pulls(self._request.target, lambda: self._rename(partial))
+
+    def _rename(self, partial: Partial) -> Stamp:
         request = self._request
         durable = self._node.settings.durable and request.syncs
         try:

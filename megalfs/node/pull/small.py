@@ -294,13 +294,8 @@ class BulkPull:
         files, targets = [], []
         for oid, content, peer in group:
             for index, target in enumerate(self.wanted[oid]):
-                try:
-                    may_replace = target.may_replace()
-                except MegalfsError as error:
-                    target.done(error)
-                    continue
                 files.append(
-                    NewFile(target.path, oid, content, target.is_executable, may_replace, target.below)
+                    NewFile(target.path, oid, content, target.is_executable, target.may_replace, target.below)
                 )
                 targets.append((target, "" if index else self._names[peer]))
             self.node.swarms.totals.bytes_received += len(content)

@@ -288,7 +288,7 @@ def test_an_unknown_local_file_is_kept_and_the_other_files_arrive(stage: Stage) 
 @pytest.mark.parametrize("durable", [True, False])
 def test_one_unwritable_file_does_not_stop_its_group(tmp_path: Path, durable: bool) -> None:
     def new(name: str, content: bytes, *, may_replace: bool = False) -> NewFile:
-        return NewFile(tmp_path / name, oid_of(content), content, False, may_replace)
+        return NewFile(tmp_path / name, oid_of(content), content, False, lambda: may_replace)
 
     for name in ("stays", "goes"):
         (tmp_path / name).write_bytes(b"old")

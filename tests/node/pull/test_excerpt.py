@@ -94,6 +94,20 @@ def test_only_the_chosen_tensors_are_fetched(machine: Megalfs, hub: StandInHub, 
     check(place, shared | {name for name in TENSORS if ".0." in name.partition("experts")[0]})
 
 
+def test_another_machine_keeps_an_equal_excerpt_and_refuses_an_edited_one(
+    machine: Megalfs, tmp_path: Path
+) -> None:
+    argv = "pull", "hf://acme/moe", "--layers", "0", "--no-discover", "-o", tmp_path / "shared"
+    machine.ok(*argv)
+    shard = tmp_path / "shared" / "model-00001-of-00002.safetensors"
+    inode, content = shard.stat().st_ino, shard.read_bytes()
+    machine.ok("--root", tmp_path / "second", *argv)
+    assert shard.stat().st_ino == inode
+    shard.write_bytes(edited := content[:-1] + bytes([content[-1] ^ 1]))
+    assert "never published" in machine.run("--root", tmp_path / "third", *argv).err
+    assert shard.read_bytes() == edited
+
+
 @pytest.mark.parametrize("is_named", [True, False], ids=["named", "of our cluster"])
 def test_an_excerpt_is_fetched_from_a_trusted_peer(
     machine: Megalfs, hub: StandInHub, tmp_path: Path, *, is_named: bool
