@@ -99,6 +99,15 @@ def fill_cache(cache: Path, name: str, repository: Repository, *, is_shared: boo
     return snapshot
 
 
+def fill_directory(directory: Path, repository: Repository) -> None:
+    """Writes a model as `hf download --local-dir` does."""
+    notes = directory / ".cache/huggingface/download"
+    notes.mkdir(parents=True)
+    for path, file in repository.files.items():
+        (directory / path).write_bytes(file.content)
+        (notes / f"{path}.metadata").write_text(f"{repository.commit}\n{file.etag}\n1.0\n")
+
+
 def oid_of(content: bytes) -> Oid:
     """Its SHA-256."""
     return Oid(hashlib.sha256(content).digest())

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.hf import CachedCommit, HfFile, HfRepo, merged
+from megalfs.core.hf import CachedCommit, HfFile, HfRepo, is_commit, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import write_atomic
@@ -60,7 +60,7 @@ class Model(Struct, frozen=True):
 
     name: str  # `hf://org/name`, or the name of the directory
     path: Path
-    size: int  # the total of its large files, in bytes
+    size: int  # the total of its large files, or of its small files if it has no large one, in bytes
     files: Mapping[Oid, Path]
     at_s: int  # the time of its newest file, in seconds since 1970
 
@@ -74,15 +74,19 @@ def models_in(places: Iterable[Path]) -> list[Model]:
         unnamed = [
             each.path for each in unlinked_in(path) if each.listed is None and each.size > SMALL_BYTES_MAX
         ]
-        stats = []
-        for blob in [*files.values(), *unnamed]:
-            with suppress(OSError):
-                stats.append(blob.stat())
-        if stats:
+        if stats := _stats([*files.values(), *unnamed]) or _stats(_small_files(path)):
             size, at_s = sum(each.st_size for each in stats), max(int(each.st_mtime) for each in stats)
             name = path.name if (repo := repo_of(path.name)) is None else f"hf://{repo.path}"
             models.append(Model(name, path, size, files, at_s))
     return sorted(models, key=lambda model: model.at_s)
+
+
+def _stats(paths: Iterable[Path]) -> list[os.stat_result]:
+    found = []
+    for path in paths:
+        with suppress(OSError):
+            found.append(path.stat())
+    return found
 
 
 def cached_id(folder: str) -> Oid:
@@ -357,6 +361,16 @@ def _large_files(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
     return _blobs(folder) if _FOLDER.match(folder.name) else _copied(folder)
 
 
+def _small_files(folder: Path) -> Iterator[Path]:
+    """The files of a model that has no large one, such as a tokenizer. The ETag of a small file is its git id."""
+    if _FOLDER.match(folder.name):
+        with suppress(OSError):
+            yield from (path for path in (folder / "blobs").iterdir() if is_commit(path.name))
+        yield from (each.path for each in unlinked_in(folder))
+    else:
+        yield from (path for _, path in _noted(folder))
+
+
 def _blobs(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a repository in a cache. Without symlinks, clients move each blob into its snapshot."""
     with suppress(OSError), os.scandir(folder / "blobs") as entries:
@@ -370,7 +384,14 @@ def _blobs(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
 
 
 def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
-    """The large files of a `--local-dir` download. Clients record the commit, ETag and date of each."""
+    """The large files of a `--local-dir` download."""
+    for etag, path in _noted(directory):
+        if _SHA256.match(etag):
+            yield Oid.parse(etag), FoundFile(path, directory)
+
+
+def _noted(directory: Path) -> Iterator[tuple[str, Path]]:
+    """The ETag and path of each file of a `--local-dir` download. Clients record its commit, ETag and date."""
     notes = directory / _NOTES
     for folder, _, names in os.walk(notes):
         for name in names:
@@ -379,9 +400,7 @@ def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
             path = Path(folder, name)
             with suppress(OSError, UnicodeDecodeError, IndexError), path.open(encoding="utf-8") as file:
                 etag = file.read(METADATA_BYTES_MAX).splitlines()[1].strip()
-                if _SHA256.match(etag):
-                    relative = path.relative_to(notes).as_posix().removesuffix(".metadata")
-                    yield Oid.parse(etag), FoundFile(directory / relative, directory)
+                yield etag, directory / path.relative_to(notes).as_posix().removesuffix(".metadata")
 
 
 def _directories(place: Path) -> list[Path]:

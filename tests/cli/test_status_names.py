@@ -3,7 +3,8 @@
 from contextlib import closing
 from pathlib import Path
 
-from hub_nodes import fill_cache
+import pytest
+from hub_nodes import fill_cache, fill_directory
 from processes import Megalfs
 from stand_in_hub import StandInHub
 
@@ -32,3 +33,23 @@ def test_cached_models_are_named_without_a_node(tmp_path: Path) -> None:
         Root.open(ann.root, create=True)
         assert ann.ok("status").out.endswith("megalfs ls\nmodels of the Hub: hf://acme/minilm\n")
         assert ann.ok("status", "--json").records[0]["models"] == ["hf://acme/minilm"]
+
+
+@pytest.mark.parametrize("layout", ["symlinks", "no symlinks", "local dir"])
+def test_a_repository_without_large_files_is_shown(tmp_path: Path, layout: str) -> None:
+    repository = StandInHub().add("acme/words", {"tokenizer.json": b"12345", "config.json": b"{}"})
+    name = "words" if layout == "local dir" else "hf://acme/words"
+    if layout == "local dir":
+        fill_directory(tmp_path / "hub/words", repository)
+    else:
+        snapshot = fill_cache(tmp_path / "hub", "acme/words", repository)
+        for path in repository.files if layout == "no symlinks" else ():
+            (snapshot / path).resolve().replace(snapshot / path)
+    begun = tmp_path / "hub/models--acme--begun/blobs"
+    begun.mkdir(parents=True)
+    (begun / f"{'a' * 40}.incomplete").write_bytes(b"1")
+    with closing(Megalfs(tmp_path / "ann", environ={"HF_HOME": str(tmp_path)})) as ann:
+        (line,) = ann.ok("ls").out.splitlines()
+        assert " 7 B " in line
+        assert f" {name} (" in line
+        assert ann.ok("status").out == f"no node runs\nmodels of the Hub: {name}\n"
