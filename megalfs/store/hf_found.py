@@ -14,8 +14,11 @@ import logging
 import os
 import re
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -39,6 +42,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 METADATA_BYTES_MAX = 4096
+SEARCH_DEPTH_MAX = 4  # levels below a place; `ORG/NAME` is two
+SEARCH_ENTRIES_MAX = 10_000  # for one place
+DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 _NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
 SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
@@ -58,7 +64,7 @@ class FoundFile(Struct, frozen=True):
 class Model(Struct, frozen=True):
     """One repository in a cache, or one directory that `hf download --local-dir` filled."""
 
-    name: str  # `hf://org/name`, or the name of the directory
+    name: str  # `hf://org/name`, or the directory's path below its place
     path: Path
     size: int  # the total of its large files, or of its small files if it has no large one, in bytes
     files: Mapping[Oid, Path]
@@ -68,7 +74,7 @@ class Model(Struct, frozen=True):
 def models_in(places: Iterable[Path]) -> list[Model]:
     """The models in these directories, the oldest first."""
     models = []
-    for path in dict.fromkeys(folder for place in places for folder in _folders(place)):
+    for path, name in _folders(places).items():
         files = {oid: file.path for oid, file in _large_files(path)}
         # Without symlinks and without a list, only the Hub knows a file's SHA-256.
         unnamed = [
@@ -76,8 +82,8 @@ def models_in(places: Iterable[Path]) -> list[Model]:
         ]
         if stats := _stats([*files.values(), *unnamed]) or _stats(_small_files(path)):
             size, at_s = sum(each.st_size for each in stats), max(int(each.st_mtime) for each in stats)
-            name = path.name if (repo := repo_of(path.name)) is None else f"hf://{repo.path}"
-            models.append(Model(name, path, size, files, at_s))
+            repo = repo_of(path.name)
+            models.append(Model(name if repo is None else f"hf://{repo.path}", path, size, files, at_s))
     return sorted(models, key=lambda model: model.at_s)
 
 
@@ -126,16 +132,12 @@ class FoundModels:
                 oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
             }
             files = {oid: [each] for oid, each in self._located.items()}
-            for place in self._places:
-                for oid, found in files_in(place):
+            candidates = _folders(self._places)
+            for folder in candidates:
+                for oid, found in _large_files(folder):
                     files.setdefault(oid, []).append(found)
             # Tokenizers and the code of models have repositories without large files.
-            folders = {
-                each
-                for place in self._places
-                for each in _folders(place)
-                if _is_directory(each / "snapshots")
-            }
+            folders = {each for each in candidates if _is_directory(each / "snapshots")}
             folders |= {found.model for each in files.values() for found in each}
             ids = {cached_id(folder.name) for folder in folders}
             self._shared |= self._read_shared()
@@ -346,15 +348,50 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
 # --- scanning -------------------------------------------------------------------------------------------------------
 
 
-def files_in(place: Path) -> Iterator[tuple[Oid, FoundFile]]:
-    """The large files of a cache, or of a directory that models were copied to."""
-    for folder in _folders(place):
-        yield from _large_files(folder)
+def _folders(places: Iterable[Path]) -> dict[Path, str]:
+    """The directories that may hold one model each, with their names."""
+    found: dict[Path, str] = {}
+    for place in places:
+        near = _directories(place)
+        for folder in (place, *near, *_directories(place / "hub")):
+            found.setdefault(folder, folder.name)
+        for folder in _downloads_below(place, near):
+            found.setdefault(folder, folder.relative_to(place).as_posix())
+    return found
 
 
-def _folders(place: Path) -> list[Path]:
-    """The directories that may hold one model each."""
-    return [place, *_directories(place), *_directories(place / "hub")]
+def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]:
+    """The `--local-dir` downloads below the directories of a place, nearest first. The search is bounded."""
+    waiting, left = deque((each, 1) for each in directories), SEARCH_ENTRIES_MAX
+    seen = {(each.st_dev, each.st_ino) for each in _stats([place])}
+    while waiting:
+        directory, depth = waiting.popleft()
+        if directory.name.startswith(".") or _FOLDER.match(directory.name):
+            continue
+        if depth > 1 and _is_directory(directory / _NOTES):
+            yield directory
+        if depth == SEARCH_DEPTH_MAX:
+            continue
+        if left <= 0:
+            _warn_of_size(place)
+            continue
+        left -= 1
+        with suppress(OSError):
+            found = directory.stat()
+            if (found.st_dev, found.st_ino) in seen or os.path.lexists(directory / SHARED_MARKER):
+                continue
+            seen.add((found.st_dev, found.st_ino))  # a symlink may lead here again
+            with os.scandir(directory) as listed:
+                entries = list(islice(listed, DIRECTORY_ENTRIES_MAX + 1))
+            left -= len(entries)
+            if len(entries) <= DIRECTORY_ENTRIES_MAX:
+                waiting.extend((each, depth + 1) for each in _directories_among(entries))
+
+
+@lru_cache
+def _warn_of_size(place: Path) -> None:
+    """Warns once, although a node scans again and again."""
+    log.warning("%s is too large to search for all models; name their directories in hub_caches", place)
 
 
 def _large_files(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
@@ -405,9 +442,20 @@ def _noted(directory: Path) -> Iterator[tuple[str, Path]]:
 
 def _directories(place: Path) -> list[Path]:
     try:
-        return sorted(filter(_is_directory, place.iterdir()))
+        with os.scandir(place) as entries:
+            return _directories_among(entries)
     except OSError:
         return []
+
+
+def _directories_among(entries: Iterable[os.DirEntry[str]]) -> list[Path]:
+    """Only symlinks cost a `stat`."""
+    found = []
+    for entry in entries:
+        with suppress(OSError):
+            if entry.is_dir():
+                found.append(Path(entry))
+    return sorted(found)
 
 
 def _is_directory(path: Path) -> bool:

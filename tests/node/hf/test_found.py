@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from hub_nodes import fill_cache, get, has, hub_node, oid_of, state_of
+from hub_nodes import fill_cache, fill_directory, get, has, hub_node, oid_of, state_of
 from nodes import until, url
 from processes import ask
 from stand_in_hub import OWNER, READER, StandInHub
@@ -173,6 +173,47 @@ def test_models_are_listed_by_name(tmp_path: Path) -> None:
         "hf://kernels/acme/rot",
         "llama",
     }
+
+
+def test_a_local_dir_below_its_owners_name_is_used(tmp_path: Path, upstream: StandInHub) -> None:
+    fill_directory(tmp_path / "srv/acme/minilm", upstream.add("acme/minilm", FILES))
+
+    async def run() -> None:
+        async with hub_node(tmp_path, upstream.url, hub_caches=(str(tmp_path / "srv"),)) as node:
+            assert (await get(node, "/acme/minilm/resolve/main/model.safetensors")).body == WEIGHTS
+
+    asyncio.run(run())
+    assert upstream.bytes_sent == 0
+
+
+def test_local_dirs_are_found_four_levels_down(tmp_path: Path) -> None:
+    repository, place = StandInHub().add("acme/minilm", FILES), tmp_path / "srv"
+    found = ["top", "top/vae", "acme/minilm", "other/minilm", "a/b/c/d"]
+    for name in [*found, "e/f/g/h/i", ".Trash/minilm", "acme/.old", "../disk/minilm"]:
+        fill_directory(place / name, repository)
+    (place / "linked").symlink_to(tmp_path / "disk")
+    (place / "acme/loop").symlink_to(place)
+    assert sorted(model.name for model in models_in([place])) == sorted([*found, "linked/minilm"])
+
+
+def test_the_search_for_local_dirs_is_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("megalfs.store.hf_found.DIRECTORY_ENTRIES_MAX", 5)
+    monkeypatch.setattr("megalfs.store.hf_found.SEARCH_ENTRIES_MAX", 30)
+    repository = StandInHub().add("acme/minilm", FILES)
+    for name in ("images/minilm", "org/minilm", "zoo"):
+        fill_directory(tmp_path / name, repository)
+    for number in range(40):
+        (tmp_path / f"images/{number}.png").touch()
+    assert {model.name for model in models_in([tmp_path])} == {"org/minilm", "zoo"}
+    assert not caplog.records
+    for number in range(30):
+        (tmp_path / f"empty-{number}").mkdir()
+    for _ in range(2):
+        assert {model.name for model in models_in([tmp_path])} == {"zoo"}
+    (warning,) = caplog.messages
+    assert str(tmp_path) in warning
 
 
 def test_a_node_removes_the_links_of_a_killed_one(tmp_path: Path, upstream: StandInHub, secret: str) -> None:
