@@ -424,7 +424,8 @@ def _gc(context: Context) -> int:
             sweep_pulled(store.root)
     for place in context.hub_caches():
         for path in left_in(place):
-            report.remove(path)
+            with suppress(PermissionError):  # a sticky directory protects another user's link
+                report.remove(path)
     for oid in report.forgotten:
         ui.answer(
             {"oid": str(oid), "dry_run": is_dry}, f"{oid} {'would be forgotten' if is_dry else 'forgotten'}"

@@ -472,7 +472,9 @@ def repo_of(folder: str) -> HfRepo | None:
 
 def left_in(place: Path) -> Iterator[Path]:
     """The extra hard links that killed nodes left. Removing a running node's link only costs a rehash."""
-    return (path for path, blob in _kept_in(place) if os.path.lexists(blob))
+    return (
+        path for path, blob in _kept_in(place) if os.path.lexists(blob) and os.access(path.parent, os.W_OK)
+    )
 
 
 def _kept_in(place: Path) -> Iterator[tuple[Path, Path]]:

@@ -1,0 +1,43 @@
+"""Commands on a cache that their user may not write, or may not read in full."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from hub_nodes import fill_cache
+from processes import Megalfs
+from stand_in_hub import StandInHub
+
+from megalfs.store.root import Root
+
+FILES = {"config.json": b"{}", "model.safetensors": b"weights"}
+
+
+@pytest.fixture
+def bob(tmp_path: Path) -> Iterator[Megalfs]:
+    """A user whom modes bind, and who has `srv` in `hub_caches`."""
+    environ = {"MEGALFS_HUB_CACHES": str(tmp_path / "srv")}
+    with closing(Megalfs(tmp_path / "bob", environ=environ)) as made:
+        if os.geteuid() == 0:
+            if shutil.which("setpriv") is None:
+                pytest.skip("root ignores modes, and setpriv is not installed")
+            made.prefix = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"]
+        Root.open(made.root, create=True)
+        yield made
+
+
+def test_gc_leaves_the_links_of_another_users_node(tmp_path: Path, bob: Megalfs) -> None:
+    snapshot = fill_cache(tmp_path / "srv", "acme/minilm", StandInHub().add("acme/minilm", FILES))
+    blob = (snapshot / "model.safetensors").resolve()
+    link = blob.with_name(f".{blob.name}.0123abcd.megalfs")
+    os.link(blob, link)
+    blob.parent.chmod(0o555)
+    done = bob.run("gc")
+    blob.parent.chmod(0o755)
+    assert (done.code, link.exists()) == (0, True)
+    assert "other links" not in done.err
