@@ -175,17 +175,32 @@ def _row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, object]:
 
 
 def _model_line(model: Model, *, is_served: bool) -> str:
-    state, where = "served" if is_served else "here", f"{model.name} ({model.path})"
-    return _columns("-", model.size, model.at_s, state, where)
+    from megalfs.store.state import FileState
+
+    state = "served" if is_served else "here"
+    if any(map(_is_closed, model.files.values())):
+        state = FileState.UNREADABLE.value
+    return _columns("-", model.size, model.at_s, state, f"{model.name} ({model.path})")
+
+
+def _is_closed(path: Path) -> bool:
+    """Whether the mode of a file or of a directory above it keeps this user out."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return not os.access(path, os.R_OK)
 
 
 def _found_row(model: Model, oid: Oid) -> dict[str, object]:
     """As `_row`, for a model's file that is not hashed yet. It is hashed on the first request."""
-    path = model.files[oid]
+    path, size = model.files[oid], 0
+    with suppress(OSError):
+        size = path.stat().st_size
     return {
         "oid": str(oid),
-        "size": path.stat().st_size if path.exists() else 0,
-        "held": path.exists(),
+        "size": size,
+        "held": os.access(path, os.R_OK),
         "pinned": False,
         "added": model.at_s,
         "names": [model.name],

@@ -41,3 +41,21 @@ def test_gc_leaves_the_links_of_another_users_node(tmp_path: Path, bob: Megalfs)
     blob.parent.chmod(0o755)
     assert (done.code, link.exists()) == (0, True)
     assert "other links" not in done.err
+
+
+@pytest.mark.parametrize("closed", ["file", "shared directory"])
+@pytest.mark.parametrize("is_json", [False, True])
+def test_ls_shows_that_a_model_is_not_readable(
+    tmp_path: Path, bob: Megalfs, closed: str, *, is_json: bool
+) -> None:
+    repository = StandInHub().add("acme/minilm", FILES)
+    snapshot = fill_cache(tmp_path / "srv", "acme/minilm", repository, is_shared=True)
+    place = (snapshot / "model.safetensors").resolve() if closed == "file" else tmp_path / "srv/blobs"
+    place.chmod(0)
+    done = bob.run("ls", *["--json"] * is_json)
+    place.chmod(0o755)
+    assert done.code == 0, done.err
+    if is_json:
+        assert [row["held"] for row in done.records] == [False]
+    else:
+        assert " not readable   hf://acme/minilm (" in done.out
