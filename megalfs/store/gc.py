@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import os
 import re
+from binascii import unhexlify
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
+from megalfs.core.tree import TREE_BYTES_MAX, listed_files
+from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
 from megalfs.store.files import read_json
@@ -29,6 +32,7 @@ if TYPE_CHECKING:
 
 PARTIAL_AGE_S = 7 * 86400.0  # an abandoned partial is worth resuming for a week
 TEMPORARY_AGE_S = 60.0  # `write_atomic` needs milliseconds
+TREE_AGE_S = 60.0  # a pull stores a tree before it has a directory or files
 FORGOTTEN_AT_ONCE = 1024  # in one transaction
 _TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}\.tmp\Z")
 _GONE = frozenset({FileState.CHANGED, FileState.MISSING})
@@ -78,6 +82,7 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
         with store.index.change() if has_work and not is_dry else nullcontext():
             for blob, paths in zip(some, gone, strict=True):
                 _forget_gone_files(store, blob, paths, report)
+    _forget_earlier_versions(store, blobs, report)
     if not is_dry:
         store.index.compact()
     begun: set[Oid] = set()
@@ -116,6 +121,32 @@ def _forget_gone_files(store: Store, blob: Blob, gone: list[Path], report: GcRep
         report.forgotten.append(blob.oid)
         if not report.is_dry:
             report.freed_bytes += store.forget(blob.oid)
+
+
+def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) -> None:
+    """Forgets the trees that no directory holds any more, unless this root can still serve all their files."""
+    loose = {oid for _, oid in store.index.below(store.root.blobs)} - {*store.trees(), *report.forgotten}
+    if not loose:
+        return
+    loose -= {blob.oid for blob in blobs if blob.is_pinned}
+    known, forgotten = {blob.oid for blob in blobs}, set(report.forgotten)
+    begun = _begun_trees(store.root)
+    for oid in [oid for oid in loose if str(oid) not in begun]:
+        with suppress(MegalfsError, OSError):
+            listed = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
+            files = {Oid(unhexlify(each)) for each, _, _ in listed}
+            if files & forgotten or (files - known and silence_s(store.root.blob_path(oid)) > TREE_AGE_S):
+                report.freed_bytes += 0 if report.is_dry else store.forget(oid)
+                report.forgotten.append(oid)
+
+
+def _begun_trees(root: Root) -> set[str]:
+    """The trees in the notes of `TreeDirectory`. The next pull reads them to remove the files that it drops."""
+    found: set[str] = set()
+    for note in map(read_json, (root.host / "trees").glob("*.json")):
+        if note and isinstance(oids := note.get("trees"), list) and os.path.lexists(str(note.get("path"))):
+            found.update(map(str, oids))
+    return found
 
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from helpers_store import MIB, make_store, published, random_bytes
 
+from megalfs.core.tree import Tree
 from megalfs.errors import BusyError, NotFoundError, PolicyError, UsageError
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect, half_done
@@ -17,6 +19,7 @@ from megalfs.store.partial import Partial
 from megalfs.store.publish_tree import publish_tree
 from megalfs.store.publishing import link_of, publish_path
 from megalfs.store.state import FileState
+from megalfs.store.tree_directory import TreeDirectory
 
 
 def make_model(directory: Path, *, seed: int = 1) -> Path:
@@ -218,3 +221,43 @@ def test_the_files_of_an_earlier_version_get_no_entry(tmp_path: Path, size: int,
             store.forget(old)
             expected.remove(old)
         assert {held.oid for held in holdings(store)} == expected
+
+
+@pytest.mark.parametrize("change", ["replaced", "deleted", "removed by rm"])
+def test_gc_forgets_an_earlier_version_that_has_lost_files(tmp_path: Path, change: str) -> None:
+    model = make_model(tmp_path / "llama")
+    with make_store(tmp_path) as store:
+        old = publish_path(store, model).oid
+        if change == "replaced":
+            (model / "config.json").write_bytes(b"new")
+        elif change == "deleted":
+            (model / "config.json").unlink()
+        else:
+            remove(store, model / "config.json")
+            os.utime(store.root.blob_path(old), (1, 1))
+            store.verify(old)
+        new = publish_path(store, model).oid
+        assert old in collect(store, is_dry=True).forgotten
+        assert store.holds(old)
+        assert old in collect(store).forgotten
+        assert [held.oid for held in holdings(store)] == [new]
+
+
+@pytest.mark.parametrize("why", ["whole", "pinned", "update not finished", "pull begins"])
+def test_gc_keeps_a_version_that_is_of_use(tmp_path: Path, why: str) -> None:
+    model = make_model(tmp_path / "llama")
+    with make_store(tmp_path) as store:
+        old = publish_path(store, model).oid
+        if why == "pull begins":  # it has the list, and no directory yet
+            remove(store, model / "config.json")
+        else:
+            (model / ("added" if why == "whole" else "config.json")).write_bytes(b"new")
+        new = publish_path(store, model).oid
+        if why == "pinned":
+            store.pin(old)
+        for oid in (old, new) if why == "update not finished" else ():
+            tree = Tree.decode(store.read_bytes(oid, bytes_max=MIB))
+            with closing(TreeDirectory(store, model, "llama", oid, tree)) as directory:
+                directory.begin(may_mix=True, found=None)
+        collect(store)
+        assert store.holds(old)

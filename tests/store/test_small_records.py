@@ -285,7 +285,7 @@ def test_gc_forgets_replaced_blobs_together(tmp_path: Path) -> None:
             make_files(tmp_path / "data", 30, size)
             publish_path(store, tmp_path / "data")
         transactions = store.version()[2]
-        assert len(collect(store).forgotten) == 30
+        assert len(collect(store).forgotten) == 31, "the replaced files and their tree"
         assert store.version()[2] - transactions < 5
 
 
