@@ -147,10 +147,12 @@ def _lines(state: Fields) -> list[str]:
         return [*pulls, f"no node runs; {held} in {state['root']}: megalfs ls", *found]
     word = "draining" if state["draining"] else "ready" if state["ready"] else "starting"
     owner = f"pid {state['pid']}" if "pid" in state else "another user's"
+    # The record of a replaced or deleted file stays until `gc`.
+    files = _number(state, "blobs") - _number(cast("Fields", state.get("states", {})), "missing")
     lines = [
         f"{word} on {_address(state)} as {state['key']}",
         f"{owner}, up {time_text(_number(state, 'uptime_s'))},"
-        f" {count_text(int(_number(state, 'blobs')), 'file')}, {count_text(int(_number(state, 'sessions')), 'peer')},"
+        f" {count_text(int(files), 'file')}, {count_text(int(_number(state, 'sessions')), 'peer')},"
         f" sent {_moved(state, 'bytes_out')}, received {_moved(state, 'bytes_in')}",
     ]
     trackers = _each(state, "local_trackers")

@@ -93,3 +93,19 @@ def test_rm_reports_freed_space_and_keeps_a_changed_file(megalfs: Megalfs) -> No
     assert not model.exists()
     missing = megalfs.run("rm", "model.bin")
     assert missing.code == 3
+
+
+def test_a_node_counts_neither_replaced_nor_deleted_files(megalfs: Megalfs) -> None:
+    data = megalfs.directory / "data"
+    data.mkdir()
+    for name in ("same", "deleted"):
+        (data / name).write_text(name)
+    for content in (b"first", b"second"):
+        (data / "replaced").write_bytes(content)
+        megalfs.ok("publish", data)
+        (data / "deleted").unlink(missing_ok=True)
+    megalfs.serve("node", "start")
+    wait_until(
+        lambda: ", 4 files, 0 peers," in megalfs.ok("status").out, "two files and two trees are counted"
+    )
+    assert megalfs.ok("status", "--json").records[0]["blobs"] == 6
