@@ -60,6 +60,12 @@ def mark_pulled(root: Root, path: Path, oid: Oid) -> None:
         write_json(_mark(root, _PULLED, path), {"path": str(path), "oid": str(oid)})
 
 
+def unmark_pulled(root: Root, path: Path) -> None:
+    """Undoes `mark_pulled`."""
+    with suppress(OSError):
+        _mark(root, _PULLED, path).unlink()
+
+
 def pulled_at(root: Root, path: Path) -> Oid | None:
     """The blob or tree that was last pulled to a path."""
     with suppress(UsageError):

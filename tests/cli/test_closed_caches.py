@@ -59,3 +59,15 @@ def test_ls_shows_that_a_model_is_not_readable(
         assert [row["held"] for row in done.records] == [False]
     else:
         assert " not readable   hf://acme/minilm (" in done.out
+
+
+def test_a_pull_does_not_call_an_unreadable_file_different(tmp_path: Path, bob: Megalfs) -> None:
+    with StandInHub().running() as hub:
+        snapshot = fill_cache(tmp_path / "srv", "acme/minilm", hub.add("acme/minilm", FILES))
+        for name in FILES:
+            (snapshot / name).chmod(0)
+        bob.environ |= {"HF_HUB_CACHE": str(tmp_path / "srv"), "HF_ENDPOINT": hub.url}
+        done = bob.run("pull", "hf://acme/minilm")
+    assert done.code == 10
+    assert "is not readable" in done.err
+    assert "differs" not in done.err

@@ -33,7 +33,7 @@ from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many
-from megalfs.store.path_marks import is_found, note_found, note_writing
+from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
 from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:
@@ -79,6 +79,7 @@ class HfPull:
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
+        self._marked: list[Path] = []  # see `_is_users`
         self.notes: list[str] = []
 
     def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
@@ -116,7 +117,8 @@ class HfPull:
         self._jobs = list(
             zip(files, each_in_daemon_thread(self._job_or_fault, files, at_once=READ_AT_ONCE), strict=True)
         )
-        if self._directory is None:  # by the list, clients see that an interrupted pull has left files out
+        # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
+        if self._directory is None and [file.path for file in files] != [self._target.pattern]:
             with suppress(MegalfsError):  # a read-only cache works without it
                 self._access.cache.set_files(self._target.repo, commit.id, listing.all_files)
         if not commit.is_restricted and self._may_give_out:
@@ -133,6 +135,8 @@ class HfPull:
     def finish(self) -> None:
         """Links the pulled files into the snapshot, and writes the ref."""
         assert self._listing is not None
+        for target in self._marked:
+            unmark_pulled(self._node.store.root, target)
         if self._directory is not None:
             return
         cache, repo, commit = self._access.cache, self._target.repo, self._listing.commit
@@ -218,6 +222,11 @@ class HfPull:
 
     def _refusal(self, file: HfFile, place: Path) -> PolicyError:
         shown, repo = escape_for_terminal(file.path), self._target.repo.path
+        if place.exists() and not os.access(place, os.R_OK):
+            text = f"{str(place)!r}, which is '{shown}' of {repo}, is not readable by this user"
+            return PolicyError(
+                text, hint="its owner can allow that with chmod; -o DIR pulls the model elsewhere"
+            )
         text = f"{str(place)!r} differs from '{shown}' of {repo}, and megalfs did not write it"
         return PolicyError(text, hint="--force replaces it; in Python, force_download=True")
 
@@ -247,7 +256,7 @@ class HfPull:
         store = self._node.store
         if self._directory is not None:
             place = self._directory / file.path
-            if not is_found(store.root, place):
+            if not is_found(store.root, place) or self._follows_the_hub(file):
                 return None
         elif file.oid is None and (theirs := self._foreign_copy(file)) is not None:
             place = theirs
@@ -259,6 +268,16 @@ class HfPull:
             if place.stat().st_size == file.size and file.has_content(place.read_bytes()):
                 return None
         return place
+
+    def _follows_the_hub(self, file: HfFile) -> bool:
+        """Whether the directory has a found file that a new version may replace: unedited, and without a client's note.
+
+        Another machine may have pulled it to a shared disk.
+        """
+        assert self._directory is not None
+        store, place = self._node.store, self._directory / file.path
+        is_unedited = is_found(store.root, place) and store.oid_at(place) is not None
+        return is_unedited and not is_local_download(self._directory, file.path)
 
     def _is_here(self, file: HfFile) -> bool:
         assert self._listing is not None
@@ -288,7 +307,7 @@ class HfPull:
                 target = found if is_right else cache.make_blob(repo, file)
         else:
             target, shown = make_parent(self._directory, file.path), None
-            is_of_client = is_local_download(self._directory, file.path)
+            is_of_client = self._is_users(file, target) or is_local_download(self._directory, file.path)
             if (
                 self._options.force
                 and (goal := Path(os.path.realpath(target))) != found
@@ -297,6 +316,7 @@ class HfPull:
                 drop_link(target)  # huggingface_hub before 0.23 linked large files to the cache
         if is_of_client and target.is_file() and self._node.store.index.place_at(target.absolute()) is None:
             note_found(self._node.store.root, target)
+        is_replaceable = self._directory is None or self._follows_the_hub(file)
         if file.oid is None:
             was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
             job = small_job(
@@ -304,7 +324,7 @@ class HfPull:
                 lambda: self._read_small(file, target),
                 file.has_content,
                 may_replace=lambda: (
-                    self._directory is None or self._options.force or self._node.store.may_replace(target)
+                    is_replaceable or self._options.force or self._node.store.may_replace(target)
                 ),
                 source=self._access.hub.url,
             )
@@ -319,9 +339,20 @@ class HfPull:
         with suppress(OSError):
             self._blob_links[target] = target.readlink()
         refusal = None if theirs is None else self._refusal(file, theirs)
-        return Job(
-            wanted, target, is_pointer=self._directory is None, shown=shown, found=found, refusal=refusal
-        )
+        return Job(wanted, target, is_pointer=is_replaceable, shown=shown, found=found, refusal=refusal)
+
+    def _is_users(self, file: HfFile, target: Path) -> bool:
+        """Whether a file in the directory is the user's, unless the index knows it.
+
+        A pull writes a file before it records it. So a new target is marked until the pull ends. The mark tells
+        other pulls who wrote the file, also after a crash.
+        """
+        root = self._node.store.root
+        if os.path.lexists(target):
+            return pulled_at(root, target) is None
+        mark_pulled(root, target, file.oid or Oid(bytes(32)))
+        self._marked.append(target)
+        return False
 
     def _stray_target(self, file: HfFile, found: Path | None) -> Path:
         """The target of a file that the snapshot holds apart from its blob."""

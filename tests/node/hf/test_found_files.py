@@ -234,6 +234,61 @@ def test_a_local_dir_survives_rm_and_a_new_version(tmp_path: Path, hub: StandInH
     assert state_of(place) == before
 
 
+@pytest.mark.parametrize("was_pulled", [False, True])
+def test_a_directory_without_a_clients_notes_stays_the_users(
+    tmp_path: Path, hub: StandInHub, *, was_pulled: bool
+) -> None:
+    """huggingface_hub before 0.23, git and wget write no notes."""
+    hub.add("acme/minilm", FILES)
+    place = tmp_path / "minilm"
+    place.mkdir()
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        if was_pulled:
+            pull(tmp_path, hub, dest=place)
+        for name, content in FILES.items():
+            if was_pulled:
+                remove(store, place / name)
+            (place / name).write_bytes(content)
+        before = state_of(place)
+        pull(tmp_path, hub, dest=place)
+        for name in FILES:
+            with pytest.raises(PolicyError, match="before megalfs"):
+                remove(store, place / name)
+    assert state_of(place) == before
+
+
+def test_a_second_machine_updates_a_shared_directory_but_not_an_edit(tmp_path: Path, hub: StandInHub) -> None:
+    hub.add("acme/minilm", FILES)
+    place = tmp_path / "shared"
+    for machine in ("first", "second"):
+        (tmp_path / machine).mkdir()
+        pull(tmp_path / machine, hub, dest=place)
+    newer = {name: content[::-1] for name, content in FILES.items()}
+    hub.add("acme/minilm", newer)
+    (place / "config.json").write_text("mine")
+    with pytest.raises(PartialError, match="megalfs did not write it"):
+        pull(tmp_path / "second", hub, dest=place)
+    assert {name: (place / name).read_bytes() for name in FILES} == newer | {"config.json": b"mine"}
+
+
+def test_a_file_that_another_pull_has_not_recorded_yet_is_not_found(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stop(*_: object) -> None:
+        raise PolicyError("stopped")
+
+    hub.add("acme/minilm", FILES)
+    place = tmp_path / "minilm"
+    with monkeypatch.context() as patch:
+        patch.setattr("megalfs.node.pull.hf.publish_many", stop)
+        with pytest.raises(PolicyError, match="stopped"):
+            pull(tmp_path, hub, dest=place)
+    assert (place / "config.json").exists()
+    pull(tmp_path, hub, dest=place)
+    with Store(Root.open(tmp_path / "root", create=False)) as store:
+        assert all(remove(store, place / name).places for name in FILES)
+
+
 @pytest.mark.usefixtures("snapshot")
 @pytest.mark.parametrize("is_upstream", [True, False])
 def test_only_the_upstream_hub_makes_a_small_found_file_public(

@@ -76,6 +76,13 @@ def test_a_model_is_pulled_into_the_hub_cache(machine: Megalfs, hub: StandInHub)
     assert hub.bytes_sent == sent
 
 
+@pytest.mark.parametrize(("pattern", "has_list"), [("config.json", False), ("config.*", True)])
+def test_a_single_file_stores_no_list(machine: Megalfs, pattern: str, *, has_list: bool) -> None:
+    """As for the Hub's clients. With a list, their offline `snapshot_download` requires all files."""
+    machine.ok("pull", f"hf://acme/minilm/{pattern}")
+    assert (folder(machine, "minilm") / "trees").exists() == has_list
+
+
 def test_a_ref_is_writable_for_a_group_that_shares_the_cache(tmp_path: Path) -> None:
     umask = os.umask(0o002)
     try:

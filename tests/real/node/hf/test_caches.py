@@ -90,6 +90,15 @@ def test_a_cache_of_an_old_client_is_used_and_stays_usable(tmp_path: Path, upstr
     assert "acme/minilm" in client.ok("hf", "scan-cache")
 
 
+def test_rm_refuses_a_local_dir_of_an_old_client(tmp_path: Path, upstream: StandInHub) -> None:
+    client = hf_client(tmp_path / "ann", upstream.url, "0.20")
+    client.ok("hf", "download", "acme/minilm", "--local-dir", "minilm")
+    settings = {"MEGALFS_HUB_UPSTREAM": upstream.url, "HF_ENDPOINT": upstream.url}
+    with closing(Megalfs(client.home, environ=settings)) as ann:
+        assert "100% reused" in ann.ok("pull", "hf://acme/minilm", "-o", "minilm").err
+        assert [ann.run("rm", f"minilm/{name}").code for name in FILES] == [10, 10]
+
+
 def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -> None:
     """One copy on the disk, and the mode of the user's file stays."""
     home, models = tmp_path / "ann", tmp_path / "models"
