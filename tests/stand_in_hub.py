@@ -109,6 +109,7 @@ class StandInHub:
     refuses: int = 0  # number of requests to refuse
     refusal: int | None = 429  # the status; None closes the connection without a response
     refuses_below: str = "/"  # only these paths are refused
+    hangs: bool = False  # a refused request gets no response, and its connection stays open
     spares_tokens: bool = False  # only requests without a token are refused
     limit_headers: dict[str, str] = field(default_factory=lambda: {"RateLimit": '"api";r=0;t=2'})
     # Called with the offset of each block of a file. It may block, or raise OSError to break the connection.
@@ -187,7 +188,9 @@ class _Handler(BaseHTTPRequestHandler):
             is_refused = hub.refuses > 0 and parts.path.startswith(hub.refuses_below)
             is_refused = is_refused and not (hub.spares_tokens and self._token)
             hub.refuses -= is_refused
-        if hub.is_down or (is_refused and hub.refusal is None):
+        if is_refused and hub.hangs:
+            self.rfile.read()  # until the client leaves
+        if hub.is_down or (is_refused and (hub.hangs or hub.refusal is None)):
             self.close_connection = True
             return
         if is_refused:

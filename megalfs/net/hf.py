@@ -63,6 +63,10 @@ class HubLimitError(HubRefusalError, OriginRefusedError):
     """The Hub limits the rate of requests."""
 
 
+class HubHangError(TemporaryError):
+    """A request to the Hub has timed out."""
+
+
 class _Lfs(Struct):
     oid: str
     size: int
@@ -168,7 +172,7 @@ class Hub(Struct, frozen=True):
         until, pause_s = time.monotonic() + BUSY_S_MAX, BUSY_S_MIN
         for tries_left in reversed(range(TRIES_MAX)):
             try:
-                if (reply := ask()).status < 400:
+                if (reply := self._timed(ask)).status < 400:
                     return reply
                 pause_s = max(pause_s, wanted_pause_s(reply) or 0.0)
                 raise _refusal(reply, shown_url(reply.url), has_token=bool(self.token))
@@ -178,6 +182,16 @@ class Hub(Struct, frozen=True):
             time.sleep(pause_s)
             pause_s *= 2
         raise AssertionError
+
+    def _timed(self, ask: Callable[[], Reply]) -> Reply:
+        """Sends a request once. A time-out cuts the connection, so only the clock tells it from a reset."""
+        began = time.monotonic()
+        try:
+            return ask()
+        except TemporaryError as error:
+            if time.monotonic() - began < TIMEOUT_S:
+                raise
+            raise HubHangError(f"{self.url} did not answer within {TIMEOUT_S:g} s") from error
 
     def pages(self, path: str) -> Iterator[Reply]:
         """The pages of a list."""

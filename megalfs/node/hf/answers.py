@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import TypeVar
 from urllib.parse import parse_qs, unquote
 from weakref import WeakValueDictionary
 
@@ -30,6 +31,7 @@ from megalfs.net.hf import (
     INFO_BYTES_MAX,
     Hub,
     HubAbsentError,
+    HubHangError,
     HubLimitError,
     HubRefusalError,
     list_path,
@@ -39,11 +41,14 @@ from megalfs.store.files import write_atomic
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
 AWAY_S = 30.0  # a silent Hub is not asked again for this long, unless a client would be refused
 PROBE_S = 1.0  # the pause between such requests
 PROBE_TIMEOUT_S = 1.5
+HANG_S = 75.0  # a Hub that hangs for longer is not waited for: a firewall may drop its packets
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
 _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
@@ -110,6 +115,7 @@ class HubAnswers:
         self._unanswered = ""  # the path that began the backoff
         self._probe_at = self._back_at = 0.0
         self._probing = threading.Lock()
+        self._hang_ends_at: float | None = None  # set by the first time-out since the Hub's last answer
         self.failure: TemporaryError | None = None  # why the Hub did not answer the latest request
 
     def get(self, hub: Hub, path: str) -> _CachedAnswer:
@@ -130,10 +136,36 @@ class HubAnswers:
                     return own
         return public
 
+    @property
+    def is_away(self) -> bool:
+        """Whether the backoff runs that follows a request without an answer."""
+        return time.monotonic() < self._away_until
+
     def check_here(self, hub: Hub) -> None:
-        """Raises TemporaryError during the backoff after the Hub failed to answer."""
-        if time.monotonic() < self._away_until:
+        """Raises TemporaryError during the backoff."""
+        if self.is_away:
             raise TemporaryError(f"{hub.url} did not answer a moment ago")
+
+    def is_hanging(self, error: MegalfsError) -> bool:
+        """Notes a request's error. Returns whether the Hub hangs, and is still worth waiting for."""
+        if isinstance(error, HubHangError) and self._hang_ends_at is None:
+            self._hang_ends_at = time.monotonic() + HANG_S
+        return time.monotonic() < (self._hang_ends_at or 0.0)
+
+    def outlasting(self, hub: Hub, ask: Callable[[], T]) -> T:
+        """Calls a function again while it fails because the Hub hangs. Blocks."""
+        until, has_warned = time.monotonic() + HANG_S, False
+        while True:
+            try:
+                return ask()
+            except TemporaryError as error:
+                if not self.is_hanging(error) or time.monotonic() > until:
+                    raise
+                if not has_warned:
+                    log.warning("waiting up to %.0f s for %s, which does not answer", HANG_S, hub.url)
+                has_warned = True
+            time.sleep(PROBE_S)
+            self.is_back(hub, since=0.0)
 
     def is_back(self, hub: Hub, *, since: float) -> bool:
         """Whether the Hub has ended a backoff after `since`. Repeats the failed request without a token. Blocks."""
@@ -165,6 +197,7 @@ class HubAnswers:
             answer: Reply | HubRefusalError = hub.ask(path)
         except (HubLimitError, TemporaryError) as error:
             self.failure = TemporaryError(str(error))
+            self.is_hanging(error)
             if not isinstance(error, HubLimitError) and now >= self._away_until:
                 self._away_until = time.monotonic() + AWAY_S  # a timeout may have taken as long
                 self._unanswered, self._probe_at = path, time.monotonic() + PROBE_S
@@ -181,7 +214,7 @@ class HubAnswers:
             if is_public and error.reply.status == 401 and (place := self._place(path)) is not None:
                 with suppress(OSError):
                     place.unlink()  # the repository is no longer public
-        self.failure = None
+        self.failure = self._hang_ends_at = None
         recent = _CachedAnswer(answer, now)
         if hub.token and isinstance(answer, Reply) and _is_masked(answer):
             return recent  # the user may get access at any moment

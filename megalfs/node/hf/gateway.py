@@ -34,7 +34,7 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.net import reach
-from megalfs.net.hf import HubAbsentError, HubLimitError, HubRefusalError, next_page
+from megalfs.net.hf import HubAbsentError, HubHangError, HubLimitError, HubRefusalError, next_page
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, revision_of
@@ -148,7 +148,7 @@ class HubGateway:
                     403, "only clients on the node's machine or in hub_clients may request models"
                 )
             try:
-                return await self._with_second_try(handler, request)
+                return await self._outlasting(handler, request)
             except (HubRefusalError, OriginLimitError) as error:
                 reply = error.reply
                 return _refusal(
@@ -163,6 +163,32 @@ class HubGateway:
                 return _refusal(_status_of(error), error.line)
 
         return answer
+
+    async def _outlasting(self, handler: Handler, request: web.Request) -> web.StreamResponse:
+        """Runs a handler again while it fails because the Hub hangs.
+
+        The client gets no signs of life during the backoff, so it acts as it would without a node: it waits, or it
+        times out and uses its cache.
+        """
+        hub, until = self._hub(request), self._node.now() + OUTAGE_S
+
+        def may_wait() -> bool:
+            return _can_repeat(request) and self._node.now() < until and not self._node.is_draining
+
+        while True:
+            try:
+                return await self._with_second_try(handler, request)
+            except OriginLimitError:
+                raise
+            except TemporaryError as error:
+                if not (self._answers.is_hanging(error) and may_wait()):
+                    raise
+                await asyncio.sleep(RETRY_S)
+                while self._answers.is_away and may_wait():
+                    if not await in_daemon_thread(self._answers.is_back, hub, since=time.monotonic()):
+                        await asyncio.sleep(RETRY_S)
+                if not may_wait():
+                    raise
 
     async def _with_second_try(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Runs a handler again if it has failed during the backoff, and the Hub is back."""
@@ -350,15 +376,16 @@ class HubGateway:
                 await asyncio.sleep(RETRY_S)
 
     async def _may_be_brief(self, wanted: WantedFile) -> bool:
-        """Whether an outage has interrupted a download of this repository, or concerns only the Hub's storage."""
+        """Whether an outage has interrupted a download of this repository, concerns only the storage, or is a hang."""
         if self._node.now() - self._sent_at.get(wanted.repo, -math.inf) < OUTAGE_S:
             return True
         if wanted.is_hub_away:
             return False
-        with suppress(TemporaryError):
+        try:
             await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
-            return True
-        return False
+        except TemporaryError as error:
+            return isinstance(error, HubHangError)
+        return True
 
     async def _send_once(
         self,

@@ -66,8 +66,8 @@ class HfPull:
         self._others = Others(node, self._found, more=options.sources.peers)
         hub = options.hf.hub
         self._is_upstream = bool(hub.url) and hub.url == (node.settings.hub_upstream or "").rstrip("/")
+        self._answers = answers = HubAnswers(self._others.directory, self._others.answer)
         if self._is_upstream:  # kept answers are those of `hub_upstream` only
-            answers = HubAnswers(self._others.directory, self._others.answer)
             known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=self._cached)
             self._access = replace(options.hf, hub=known)
         self._access = replace(self._access, directory=directory)
@@ -96,14 +96,14 @@ class HfPull:
             MegalfsError: the Hub refuses or is unavailable, there is no such file, or a target may not be replaced.
         """
         try:
-            self._listing = listing = self._access.files(self._target)
+            listing = self._answers.outlasting(self._access.hub, lambda: self._access.files(self._target))
         except TemporaryError as error:
             if not self._is_upstream and self._is_on_this_machine() and not self._is_own_node():
                 error.hint = error.hint or NO_NODE
             elif self._node.cluster.is_alone:
                 error.hint = error.hint or ALONE
             raise
-        self._target, commit = listing.target, listing.commit
+        self._listing, self._target, commit = listing, listing.target, listing.commit
         files = list(self._allowed(listing.files))
         if self._is_upstream:
             self._others.note(self._target.repo, commit)
@@ -369,7 +369,7 @@ class HfPull:
         """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
         wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
-        content = self._others.read_small(wanted)
+        content = self._answers.outlasting(wanted.hub, lambda: self._others.read_small(wanted))
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)

@@ -355,3 +355,42 @@ def test_a_client_stays_at_its_cached_commit_during_an_outage(
         assert (await get(node, info)).json()["sha"] == newer.commit
 
     play(scene)
+
+
+@pytest.fixture
+def hanging(upstream: StandInHub, monkeypatch: pytest.MonkeyPatch) -> StandInHub:
+    """A Hub that hangs instead of refusing."""
+    monkeypatch.setattr("megalfs.net.hf.TIMEOUT_S", 0.2)
+    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.01)
+    upstream.hangs = True
+    return upstream
+
+
+@pytest.mark.parametrize(
+    "place", ["/api/models/acme/minilm/revision/", "/api/models/acme/minilm/tree/", "/acme/"]
+)
+def test_a_client_waits_for_a_hub_that_hangs(play: Play, hanging: StandInHub, place: str) -> None:
+    hanging.refuses, hanging.refuses_below = 3, place
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, "/acme/minilm/resolve/main/config.json")).body == b"{}"
+
+    play(scene)
+
+
+def test_a_hub_that_hangs_for_good_makes_no_client_wait(
+    play: Play, hanging: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A firewall that drops packets looks like that."""
+    monkeypatch.setattr("megalfs.node.hf.answers.HANG_S", 0.0)
+    monkeypatch.setattr(gateway, "RETRY_S", None)  # a pause would raise
+    hanging.refuses = ALWAYS
+
+    async def scene(node: PeerNode) -> None:
+        refused = await get(node, FILE)
+        assert (refused.status, "did not answer within" in refused.json()["error"]) == (523, True)
+        monkeypatch.setattr("megalfs.node.hf.answers.HANG_S", 600.0)
+        assert (await get(node, FILE)).status == 523
+
+    play(scene)

@@ -410,3 +410,17 @@ def test_a_local_dir_with_links_to_the_cache_is_updated_by_force(machine: Megalf
     assert machine.run("pull", "hf://acme/minilm", "-o", "old").code != 0
     machine.ok("pull", "hf://acme/minilm", "-o", "old", "--force")
     assert (link.read_bytes(), blob.read_bytes()) == (b"new", WEIGHTS)
+
+
+@pytest.mark.parametrize(("place", "is_upstream"), [("/api/", True), ("/api/", False), ("/acme/", True)])
+def test_a_pull_waits_for_a_hub_that_hangs(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, place: str, *, is_upstream: bool
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.TIMEOUT_S", 0.2)
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.01)
+    hub.hangs, hub.refuses, hub.refuses_below = True, 1, place
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
+    options = PullOptions(hf=access, dest=tmp_path / "here")
+    pull(tmp_path / "root", "hf://acme/minilm/*.json", options, hub_upstream=hub.url if is_upstream else None)
+    assert (tmp_path / "here" / "config.json").read_bytes() == b"{}"
