@@ -13,6 +13,8 @@ An expired link is renewed if its `LinkHeaders` have a `renew` function.
 from __future__ import annotations
 
 import http.client
+import logging
+import math
 import queue
 import re
 import threading
@@ -50,6 +52,8 @@ from megalfs.net.routes import LinkHeaders
 from megalfs.net.signed_urls import signed
 from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver, Sink
 
+log = logging.getLogger(__name__)
+
 READERS_HEADER = "Megalfs-Readers"  # in a node's response: the access list of a restricted blob
 # The bytes per progress report. Reads from a slow origin are small, or the origin would seem stalled.
 READ_BYTES_FIRST, READ_BYTES = 8 << 10, 1 << 20
@@ -62,6 +66,7 @@ EXPIRED = frozenset({400, 401, 403, 404, 410})  # the statuses of an expired sig
 # Other connections may have used up a new link, so retry. A link that always fails will not recover.
 RENEWALS_MAX = 4
 BUSY_MAX = 3  # how often one request obeys Retry-After
+SHORT_PAUSE_S = 1.0  # a request may wait this long in a swarm, which repeats it only after a longer silence
 # RFC 9110 section 14.1: range units are case-insensitive.
 _CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+|\*)\s*\Z", re.IGNORECASE)
 _RESET = re.compile(r"\bt=([0-9]{1,6})\b")
@@ -102,6 +107,36 @@ class OriginLimitError(TemporaryError, OriginRefusedError):
         super().__init__(f"{reply.url} refused ({reply.status})")
         self.reply = reply
         self.is_retryable = paused_s + (wanted_pause_s(reply) or 0.0) <= RETRY_AFTER_S_MAX
+
+
+class PausingLink(LinkHeaders):
+    """A link whose owner sits out rate limits. A request does not wait: it records the pause here, and fails."""
+
+    def __init__(self, headers: Mapping[str, str], *, patience_s: float) -> None:
+        """`patience_s` is the longest pause that the owner sits out."""
+        link = headers if isinstance(headers, LinkHeaders) else LinkHeaders(headers)
+        super().__init__(link, route=link.route, renew=link.renew, pause_s_max=link.pause_s_max)
+        self.paused_until: float | None = None  # a `time.monotonic` value, until `resume`
+        self._patience_s = patience_s
+        self._pauses = 0  # in a row without progress
+
+    def takes_pause(self, reply: Reply) -> bool:
+        """Records the pause that a 429 asks for. Returns False if the owner will not sit it out."""
+        pause_s = wanted_pause_s(reply) or 0.0
+        if self._pauses >= BUSY_MAX or not SHORT_PAUSE_S < pause_s <= self._patience_s:
+            return False
+        last, self.paused_until = self.paused_until, time.monotonic() + pause_s
+        if last is None:
+            log.warning("%s limits the rate of requests; waiting %.0f s", reply.url, pause_s)
+        return True
+
+    def resume(self) -> None:
+        """Ends the pause."""
+        self.paused_until, self._pauses = None, self._pauses + 1
+
+    def progressed(self) -> None:
+        """Forgets the earlier pauses."""
+        self._pauses = 0
 
 
 def wanted_pause_s(reply: Reply) -> float | None:
@@ -324,6 +359,8 @@ class Origin:
         while (response := self._follow(headers)).status in {429, 503}:
             self.close()
             reply = Reply(response.status, dict(response.headers), b"", self.name)
+            if reply.status == 429 and isinstance(self._link, PausingLink) and self._link.takes_pause(reply):
+                raise OriginLimitError(reply, paused_s=math.inf)  # the swarm drops the origin
             pause_s = wanted_pause_s(reply)
             if not pauses_left or pause_s is None or pause_s > (self._link.pause_s_max or RETRY_AFTER_S_MAX):
                 if response.status == 429:

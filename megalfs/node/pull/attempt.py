@@ -12,6 +12,7 @@ import contextlib
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from enum import Enum
 from pathlib import Path
@@ -30,7 +31,8 @@ from megalfs.core.swarm.params import SwarmParams
 from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, MegalfsError
 from megalfs.formats.hostport import HostPort
-from megalfs.net.http import shown_url
+from megalfs.net.http import RETRY_AFTER_S_MAX, shown_url
+from megalfs.net.webseed import PausingLink
 from megalfs.node.driver import SwarmDriver
 from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.prover import Prover
@@ -58,6 +60,9 @@ ORIGIN_PATIENCE_S = 1.0
 FIND_BYTES_PER_S = 64 << 20
 FIND_READ_S = 0.25  # the limit while a client waits for the bytes
 SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
+LIMIT_S_MAX = (
+    300.0  # the longest rate limit that is sat out; the Hub counts requests in windows of five minutes
+)
 EXCHANGED_MAX = 200
 READABLE_CHUNKS_MAX = 64  # chunks examined in one call of `readable`
 RECONNECT_S_MIN = 0.5
@@ -164,6 +169,8 @@ class Attempt:
         self.exchanged: list[HostPort] = []  # peers of this swarm, from peer exchange
         self._dials: dict[HostPort, _Dial] = {}
         self._origins: set[str] = set()
+        self._link: PausingLink | None = None  # of a growing blob's only origin
+        self._limit_s_max = LIMIT_S_MAX
         self._flusher: asyncio.Task[None] | None = None
         self._started_at = self._progress_at = self._loop.time()
         self._find_s = min(ORIGIN_PATIENCE_S, manifest.size / FIND_BYTES_PER_S)
@@ -197,6 +204,7 @@ class Attempt:
         self.driver.swarm.read_along(True)
         self._find_s = min(self._find_s, FIND_READ_S)
         self._spare_origin_s = SPARE_ORIGIN_S if self.candidate.is_vouched else 0.0
+        self._limit_s_max = RETRY_AFTER_S_MAX  # after a longer one, the client gets the 429 and waits itself
         self._loop.call_later(self._find_s, self._changed)
 
     async def start(self, extra_paths: Sequence[Path]) -> None:
@@ -272,6 +280,8 @@ class Attempt:
             else:
                 self.partial.mark_parts(stretch)
         self._progress_at = self._loop.time()
+        if self._link is not None:
+            self._link.progressed()
         self._came()
 
     def readable(self, offset: int, keys: Set[NodeKey]) -> int:
@@ -381,8 +391,32 @@ class Attempt:
                     url,
                     proxies=self._node.proxies,
                     limiter=self._node.limits.down(Tier.ORIGIN),
-                    headers=headers,
+                    headers=self._pausing(headers) if len(origins) == 1 else headers,
                 )
+
+    def _pausing(self, headers: Mapping[str, str]) -> Mapping[str, str]:
+        """The headers for the only origin. A growing blob sits out its rate limits: see `waits_for_origin`."""
+        if not isinstance(self.manifest, Growing):
+            return headers
+        if self._link is None:
+            self._link = PausingLink(headers, patience_s=self._limit_s_max)
+        return self._link
+
+    def waits_for_origin(self) -> bool:
+        """Whether the origin has asked for a pause. After the pause, `recruit` adds the origin again.
+
+        The nodes stay in their swarm meanwhile, with no request open. So again one of them reads for all.
+        """
+        link, driver = self._link, self.driver
+        if link is None or link.paused_until is None:
+            return False
+        if time.monotonic() < link.paused_until:
+            return True
+        if driver.source_count == driver.session_count:  # the swarm has dropped the origin
+            link.resume()
+            self._progress_at, driver.is_origin_failing = self._loop.time(), False
+            self._origins.clear()
+        return False
 
     def peers_announced(self, peers: Sequence[PeerAddress]) -> None:
         """Adds peers from peer exchange. In each pair of nodes, the one with the lower instance id dials.

@@ -258,6 +258,7 @@ class Pull:
     async def _drive(self, attempt: Attempt) -> Outcome:
         """Supplies the attempt with sources until it ends or the plan gives it up."""
         while (outcome := attempt.outcome()) is None:
+            is_paused = attempt.waits_for_origin()
             view = self._view()
             peers = plan.recruits(view, attempt.candidate, is_growing=isinstance(attempt.manifest, Growing))
             is_alone = not (peers or view.has_trackers or view.uses_lan)
@@ -265,7 +266,9 @@ class Pull:
             attempt.recruit(peers, origins=self._sources.origins, is_alone=is_alone)
             step = plan.watch(view, attempt.view())
             if isinstance(step, plan.GiveUp):
-                return Outcome.STARVED
+                if not is_paused or any(each.manifest_id != attempt.manifest.id for each in view.ranked):
+                    return Outcome.STARVED
+                step = plan.Stay()
             if step.asks_exchanged:
                 self._sources.offers.add(attempt.exchanged)
             if step.asks_again:

@@ -13,17 +13,20 @@ from threading import Event
 from typing import Any
 
 import pytest
-from hub_nodes import block_cache, fill_cache, get, hub_node
+from hub_nodes import block_cache, fill_cache, get, hub_node, oid_of
 from nodes import until
 from stand_in_hub import READER, StandInHub
 
 from megalfs.core.growing import SIZE_MIN
+from megalfs.errors import OriginRefusedError
 from megalfs.formats.hostport import HostPort
+from megalfs.net import webseed
 from megalfs.net.webseed import Origin
 from megalfs.node.hf import files, gateway
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.node import PeerNode
 from megalfs.node.pull.blob import Pull
+from megalfs.node.pull.request import Located, PullRequest
 
 WEIGHTS = Random(6).randbytes(SIZE_MIN + 1)  # large enough for a swarm
 HALF = len(WEIGHTS) // 2
@@ -230,6 +233,96 @@ def test_two_nodes_take_one_copy_after_a_rate_limit(
 
     asyncio.run(run())
     assert upstream.bytes_sent < 1.5 * len(WEIGHTS)
+
+
+@pytest.fixture
+def limiting(upstream: StandInHub, monkeypatch: pytest.MonkeyPatch) -> StandInHub:
+    """A Hub whose storage asks for pauses, which are too long for a lane or a stream."""
+    monkeypatch.setattr(webseed, "BUSY_MAX", 3)
+    monkeypatch.setattr(webseed, "SHORT_PAUSE_S", 0.0)
+    monkeypatch.setattr(webseed, "RETRY_AFTER_S_MAX", 0.0)
+    monkeypatch.setattr(webseed, "wanted_pause_s", lambda _: 0.1)
+    monkeypatch.setattr("megalfs.node.pull.blob.TICK_S", 0.02)
+    upstream.refuses_below = "/cdn/"
+    return upstream
+
+
+def pull_of(node: PeerNode, upstream: StandInHub, target: Path) -> Pull:
+    """A pull of the weights, as `megalfs pull hf://` makes it."""
+    request = PullRequest(
+        oid=oid_of(WEIGHTS),
+        target=target,
+        name=target.name,
+        size=len(WEIGHTS),
+        sources=node.settings.sources,
+        located=Located(origins={upstream.url + FILE: {}}),
+    )
+    return Pull(node, request)
+
+
+def test_two_pulls_sit_out_a_long_rate_limit_in_their_swarm(
+    tmp_path: Path, limiting: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(webseed, "BUSY_MAX", ALWAYS)
+    monkeypatch.setattr("megalfs.core.pull.plan.ORIGIN_FAILURES_MAX", ALWAYS)
+    monkeypatch.setattr(Pull, "_stream", None)  # with streams, each pull would take its own copy
+    limiting.refuses = ALWAYS
+    (secret := tmp_path / "secret").write_text("5" * 64)
+    secret.chmod(0o600)
+    member = partial(hub_node, cluster_secret=str(secret))
+
+    async def run() -> None:
+        async with (
+            member(tmp_path / "ann") as ann,
+            member(tmp_path / "bob", peers=(HostPort("127.0.0.1", ann.port),)) as bob,
+        ):
+            pulls = [pull_of(ann, limiting, tmp_path / "first"), pull_of(bob, limiting, tmp_path / "second")]
+            both = asyncio.gather(*(pull.run() for pull in pulls))
+
+            def have_waited_together() -> bool:
+                drivers = [*ann.swarms.drivers(), *bob.swarms.drivers()]
+                return sum(bool(each.session_count and each.origin_failures) for each in drivers) == 2
+
+            await until(lambda: have_waited_together() or both.done())
+            limiting.refuses = 0
+            assert [path.read_bytes() for path in await both] == [WEIGHTS] * 2
+
+    asyncio.run(run())
+
+
+def test_a_pull_gives_up_if_the_pauses_do_not_end(tmp_path: Path, play: Play, limiting: StandInHub) -> None:
+    limiting.refuses = ALWAYS
+
+    async def scene(node: PeerNode) -> None:
+        with pytest.raises(OriginRefusedError):
+            await pull_of(node, limiting, tmp_path / "weights").run()
+
+    play(scene, has_peer=True)
+
+
+def test_no_request_waits_for_the_end_of_a_rate_limit(
+    play: Play, limiting: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The swarm would repeat it meanwhile, on each node. After the pause, all copies would be sent."""
+    monkeypatch.setattr(webseed, "RETRY_AFTER_S_MAX", 30.0)
+    monkeypatch.setattr(files, "FIRST_S", 60.0)  # the client gets no bytes from beside the swarm
+    limiting.refuses = 1
+    follow, refused, repeated = Origin._follow, [], []
+
+    def noted(origin: Origin, headers: Any) -> Any:
+        repeated.append((origin, headers) in refused)
+        if (response := follow(origin, headers)).status == 429:
+            refused.append((origin, headers))
+        return response
+
+    monkeypatch.setattr(Origin, "_follow", noted)
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE)).body == WEIGHTS
+
+    play(scene, has_peer=True)
+    assert refused
+    assert not any(repeated)
 
 
 def test_a_hub_that_is_back_is_asked_before_a_client_is_refused(
