@@ -13,7 +13,7 @@ import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import TypeVar
@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, Commit, HfFile, HfRepo, is_provisional
+from megalfs.core.hf import MASK, CachedCommit, Commit, HfFile, HfRepo, is_commit, is_provisional
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.net.hf import (
     FROM_CACHE,
@@ -38,6 +38,7 @@ from megalfs.net.hf import (
 )
 from megalfs.net.http import HttpClient, Reply, shown_url
 from megalfs.store.files import write_atomic
+from megalfs.store.hf_found import repo_of
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ PROBE_TIMEOUT_S = 1.5
 HANG_S = 75.0  # a Hub that hangs for longer is not waited for: a firewall may drop its packets
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
+_UNCONFIRMED = "unconfirmed"  # a folder beside those of the repositories
 _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
 _OF_BRANCH = re.compile(r"(/api/[^?]+/revision/)(?![0-9a-f]{40}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
@@ -124,15 +126,19 @@ class HubAnswers:
             return self._known(hub, path)
         try:
             reply = (public := self._known(replace(hub, token=""), path)).reply()
-        except (HubRefusalError, TemporaryError):
+        except (HubRefusalError, TemporaryError) as error:
             if not hub.token:
                 raise
-            return self._known(hub, path)
+            own = self._known(hub, path)
+            if isinstance(error, HubLimitError | TemporaryError):
+                self._note_unconfirmed(path, own)
+            return own
         if hub.token and _is_masked(reply):
             return self._known(hub, path)
         if hub.token and public.is_old:  # a token has a rate limit of its own
             with suppress(HubRefusalError, TemporaryError):
                 if (own := self._known(hub, path)).at > public.at:
+                    self._note_unconfirmed(path, own)
                     return own
         return public
 
@@ -230,6 +236,24 @@ class HubAnswers:
         return recent
 
     # --- on the disk -------------------------------------------------------------------------------------------
+
+    def unconfirmed(self) -> Iterator[tuple[HfRepo, str, Path]]:
+        """The commits that the Hub has named only to a token, because it limited other requests. They may be public.
+
+        Each comes with its mark, which the caller removes once the Hub has answered without a token.
+        """
+        with suppress(OSError):
+            for mark in sorted((self._directory / _UNCONFIRMED).iterdir()):
+                folder, _, commit = mark.name.rpartition("@")
+                if (repo := repo_of(folder)) is not None and is_commit(commit):
+                    yield repo, commit, mark
+
+    def _note_unconfirmed(self, path: str, own: _CachedAnswer) -> None:
+        """The mark is on disk, so that a node also finds those of commands and of its earlier runs."""
+        with suppress(MegalfsError, OSError):
+            if (asked := revision_of(path)) and is_commit(commit := own.reply().read(_Revision).sha):
+                (marks := self._directory / _UNCONFIRMED).mkdir(mode=0o700, parents=True, exist_ok=True)
+                (marks / f"{asked[0].folder}@{commit}").touch()
 
     def _place(self, path: str) -> Path | None:
         """The file for an answer about a repository."""

@@ -90,7 +90,8 @@ class HubGateway:
         self._files = HubFiles(node, cache, found, self._others)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
         self._xet = XetReads(self._files, self._check_access, node.now)
-        self._loaded = LoadedModels(node, found, self._others)
+        anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)
+        self._loaded = LoadedModels(node, found, self._others, anonymous)
         # by token's SHA-256, repository and path
         self._admitted_at: dict[tuple[bytes, HfRepo, str], float] = {}
         # when a client last got bytes of a download that the Hub could supply

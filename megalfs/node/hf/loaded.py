@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.net.hf import Hub, HubLimitError
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
-    from megalfs.core.hf import HfRepo
+    from megalfs.core.hf import Commit, HfRepo
+    from megalfs.formats.ids import Oid
     from megalfs.node.hf.answers import KnownHub
     from megalfs.node.hf.others import Others
     from megalfs.node.node import PeerNode
@@ -29,12 +31,15 @@ log = logging.getLogger(__name__)
 
 SCAN_S = 5.0
 SCAN_SHARE = 0.002  # of one core, at most; large caches are scanned less often
+CONFIRM_S = 60.0  # between two questions to a Hub that limits requests without a token
 
 
 class LoadedModels:
     """One for each node. Owned by the event loop."""
 
-    def __init__(self, node: PeerNode, found: FoundModels, others: Others) -> None:
+    def __init__(self, node: PeerNode, found: FoundModels, others: Others, hub: KnownHub) -> None:
+        """`hub` has no token."""
+        self._hub = hub
         self._node = node
         self._found = found
         self._others = others
@@ -44,6 +49,8 @@ class LoadedModels:
     async def start(self) -> None:
         """Starts scanning the caches."""
         self._tasks.start(self._watch())
+        if self._hub.url:
+            self._tasks.start(self._keep_confirming())
 
     async def close(self) -> None:
         """Stops scanning."""
@@ -68,6 +75,32 @@ class LoadedModels:
             self._node.announcer.wake()
         return time.thread_time() - began
 
+    async def _keep_confirming(self) -> None:
+        while True:
+            await asyncio.sleep(CONFIRM_S)
+            await in_daemon_thread(self._confirm)
+
+    def _confirm(self) -> None:
+        """Asks without a token about the commits that were loaded with one during a rate limit. Blocks."""
+        hub = self._hub
+        for repo, commit_id, mark in hub.answers.unconfirmed():
+            try:
+                hub.check_here()
+                commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit_id)  # not a kept answer
+                if not commit.is_restricted:
+                    for oid in self._share(hub, repo, commit):
+                        self._node.open_up(oid)  # also a file that still arrives, or is in no cache
+                    self._others.note(repo, commit)
+                    self._node.announcer.wake()
+            except HubLimitError:
+                return
+            except TemporaryError:
+                continue
+            except MegalfsError as error:
+                log.info("%s stays private: %s", repo.path, error)
+            with suppress(OSError):
+                mark.unlink()
+
     def was_asked_for(self, hub: KnownHub, repo: HfRepo, revision: str) -> None:
         """A client loads this revision, and may have all its files already."""
         if (repo, revision) not in self._asked:
@@ -83,7 +116,12 @@ class LoadedModels:
             commit = hub.commit(repo, revision)
             self._others.note(repo, commit)
             if not commit.is_restricted:
-                files = hub.files(repo, commit.id)
-                for file in files:
-                    self._found.look_for(repo, commit.id, file)
-                self._node.give_out([file.oid for file in files if file.oid is not None])
+                self._share(hub, repo, commit)
+
+    def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> list[Oid]:
+        """Shares the found files of a public commit. Returns the oids of all its large files. Blocks."""
+        files = hub.files(repo, commit.id)
+        for file in files:
+            self._found.look_for(repo, commit.id, file)
+        self._node.give_out(oids := [file.oid for file in files if file.oid is not None])
+        return oids

@@ -13,9 +13,9 @@ from threading import Event
 from typing import Any
 
 import pytest
-from hub_nodes import block_cache, fill_cache, get, hub_node, oid_of
+from hub_nodes import block_cache, fill_cache, get, has, hub_node, oid_of
 from nodes import until
-from stand_in_hub import READER, StandInHub
+from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.core.growing import SIZE_MIN
 from megalfs.errors import OriginRefusedError
@@ -365,6 +365,32 @@ def test_a_token_gets_the_new_commit_while_others_are_limited(
         upstream.is_down = True
         assert (await get(node, config, token=READER)).body == b"newest"
 
+    play(scene)
+
+
+@pytest.mark.parametrize("then", ["public", "gated", "private"])
+def test_a_model_that_only_a_token_could_fetch_opens_when_the_hub_calls_it_public(
+    tmp_path: Path, play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    """No client asks again, and the node restarts meanwhile."""
+    monkeypatch.setattr("megalfs.node.hf.loaded.CONFIRM_S", 0.01)
+    upstream.refuses, upstream.refuses_below, upstream.spares_tokens = ALWAYS, "/api/", True
+    repository, oid = upstream.repositories["models/acme/minilm"], oid_of(WEIGHTS)
+    marks = tmp_path / "ann" / "root"
+
+    async def load(node: PeerNode) -> None:
+        assert (await get(node, FILE, token=OWNER)).body == WEIGHTS
+
+    async def scene(node: PeerNode) -> None:
+        refuses = upstream.refuses
+        await until(lambda: upstream.refuses < refuses - 1)
+        assert not node.may_read(None, oid)
+        repository.is_gated, repository.is_private, upstream.refuses = then == "gated", then == "private", 0
+        await until(lambda: not any(marks.rglob("unconfirmed/*")))
+        async with hub_node(tmp_path / "stranger") as stranger:
+            assert await has(stranger, node, WEIGHTS) == (then == "public")
+
+    play(load)
     play(scene)
 
 
