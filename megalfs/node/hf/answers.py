@@ -293,6 +293,14 @@ def revision_of(path: str) -> tuple[HfRepo, str] | None:
     return None
 
 
+def commit_of_branch(path: str, reply: Reply) -> str | None:
+    """The commit in an answer about a branch or tag. Clients move their ref to it."""
+    if _OF_BRANCH.match(path):
+        with suppress(MegalfsError):
+            return reply.read(_Revision).sha
+    return None
+
+
 def _is_masked(reply: Reply) -> bool:
     """Whether the Hub hides hashes, as it does in the list of a gated repository."""
     return f'"{MASK}"'.encode() in reply.body

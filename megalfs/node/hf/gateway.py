@@ -37,7 +37,7 @@ from megalfs.net import reach
 from megalfs.net.hf import HubAbsentError, HubHangError, HubLimitError, HubRefusalError, next_page
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
-from megalfs.node.hf.answers import HubAnswers, KnownHub, revision_of
+from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.gguf import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
@@ -49,6 +49,7 @@ from megalfs.node.http.requests import status_of
 from megalfs.node.http.sending import range_of, send_range
 from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.files import write_atomic
+from megalfs.store.hf_cache import HfCache
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,7 +58,6 @@ if TYPE_CHECKING:
     from megalfs.net.http import Reply
     from megalfs.node.http.requests import Handler
     from megalfs.node.node import PeerNode
-    from megalfs.store.hf_cache import HfCache
 
 log = logging.getLogger(__name__)
 
@@ -214,9 +214,25 @@ class HubGateway:
             self._proxies,
             answers=self._answers,
             cached=partial(self._cached, request),
-            own_commit=lambda *asked: self._cache.commit(*asked) if _is_owner(request) else None,
+            own_commit=partial(self._own_commit, request),
             is_owner=partial(_is_owner, request),
         )
+
+    def _own_commit(self, request: web.Request, repo: HfRepo, revision: str) -> str | None:
+        """The commit of a branch in a local client's cache. For another user, it is the last one they were told."""
+        refs = self._cache if _is_owner(request) else self._told(request)
+        return None if refs is None else refs.commit(repo, revision)
+
+    def _told(self, request: web.Request) -> HfCache | None:
+        """The node's copy of another local user's refs, since it does not read that user's cache. Blocks."""
+        if (uid := uid_of(request)) is None or _is_owner(request):
+            return None
+        return HfCache(self._others.directory / "told" / str(uid))
+
+    def _note_told(self, request: web.Request, repo: HfRepo, revision: str, commit: str) -> None:
+        if (refs := self._told(request)) is not None:
+            with suppress(MegalfsError, OSError):
+                refs.set_ref(repo, revision, commit)
 
     def _cached(self, request: web.Request, repo: HfRepo, revision: str) -> CachedCommit | None:
         """A revision from a cache in the cluster or in `hub_caches`, while the Hub is away or limits the rate. Blocks.
@@ -246,6 +262,8 @@ class HubGateway:
             reply = await in_daemon_thread(hub.ask, path)
         if (asked := revision_of(path)) is not None:
             self._loaded.was_asked_for(hub, *asked)
+            if (commit := commit_of_branch(path, reply)) is not None:
+                await for_asker(self._note_told, request, *asked, commit)
         return _answer(request, self._url, reply)
 
     async def _question(self, request: web.Request) -> web.StreamResponse:
@@ -265,6 +283,8 @@ class HubGateway:
         repo, path = HfRepo.parse(asked["repo"]), asked["path"]
         async with _signs_of_life(request):
             commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
+        if asked["revision"] != commit.id:
+            await for_asker(self._note_told, request, repo, asked["revision"], commit.id)
         headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": "bytes"}
         if file is None:
             error_headers = {"X-Error-Code": "EntryNotFound", "X-Error-Message": "Entry not found"}

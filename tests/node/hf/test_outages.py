@@ -513,3 +513,33 @@ def test_a_hub_that_hangs_for_good_makes_no_client_wait(
         assert (await get(node, FILE)).status == 523
 
     play(scene)
+
+
+@pytest.mark.parametrize("first", ["/api/models/acme/minilm/revision/main", FILE])
+def test_another_user_stays_at_the_commit_that_the_node_told_them(
+    play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    """The node cannot read that user's cache. It restarts before the outage."""
+    monkeypatch.setattr("megalfs.node.hf.answers.FRESH_S", -1.0)
+    info, older = "/api/models/acme/minilm/revision/main", upstream.repositories["models/acme/minilm"].commit
+
+    def become(user: int) -> None:
+        monkeypatch.setattr(gateway, "uid_of", lambda _: os.getuid() + user)
+
+    async def before(node: PeerNode) -> None:
+        await get(node, FILE, method="HEAD")  # the node keeps the list of files
+        become(1)
+        await get(node, first)
+        upstream.add("acme/minilm", {"config.json": b"2"})
+        become(2)
+        await get(node, info)
+
+    async def during(node: PeerNode) -> None:
+        upstream.is_down = True
+        assert (await get(node, info)).json()["sha"] == upstream.repositories["models/acme/minilm"].commit
+        become(1)
+        assert (await get(node, info)).json()["sha"] == older
+        assert (await get(node, FILE, method="HEAD")).headers["x-repo-commit"] == older
+
+    play(before)
+    play(during)
