@@ -10,6 +10,7 @@ The token goes to the Hub and nowhere else: not to the host that a redirect lead
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -31,7 +32,9 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import Oid
 from megalfs.net.http import HttpClient, Reply, check_status, shown_url
-from megalfs.net.webseed import wanted_pause_s
+from megalfs.net.webseed import BUSY_MAX, LIMIT_S_MAX, wanted_pause_s
+
+log = logging.getLogger(__name__)
 
 TIMEOUT_S = 8.0  # clients wait 10 s for a node
 BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # retries must fit into those 10 s too
@@ -200,6 +203,20 @@ class Hub(Struct, frozen=True):
             if not (path := next_page(self.url, reply)):
                 return
         raise RemoteProtocolError(f"{self.url} sends a list with too many pages")
+
+
+def despite_limits(read: Callable[[], bytes]) -> bytes:
+    """Repeats a read after a rate limit that is too long for `Hub` to wait for. Blocks."""
+    for _ in range(BUSY_MAX):
+        try:
+            return read()
+        except HubLimitError as error:
+            pause_s = wanted_pause_s(error.reply)
+            if pause_s is None or not BUSY_S_MAX < pause_s <= LIMIT_S_MAX:
+                raise
+            log.warning("%s limits the rate of requests; waiting %.0f s", shown_url(error.reply.url), pause_s)
+        time.sleep(pause_s)
+    return read()
 
 
 def next_page(hub_url: str, reply: Reply) -> str:

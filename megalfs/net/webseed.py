@@ -66,6 +66,7 @@ EXPIRED = frozenset({400, 401, 403, 404, 410})  # the statuses of an expired sig
 # Other connections may have used up a new link, so retry. A link that always fails will not recover.
 RENEWALS_MAX = 4
 BUSY_MAX = 3  # how often one request obeys Retry-After
+LIMIT_S_MAX = 300.0  # the longest pause that a pull sits out; the Hub counts requests per five minutes
 SHORT_PAUSE_S = 1.0  # a request may wait this long in a swarm, which repeats it only after a longer silence
 # RFC 9110 section 14.1: range units are case-insensitive.
 _CONTENT_RANGE = re.compile(r"bytes (\d+)-(\d+)/(\d+|\*)\s*\Z", re.IGNORECASE)

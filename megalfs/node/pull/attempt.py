@@ -32,7 +32,7 @@ from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.http import RETRY_AFTER_S_MAX, shown_url
-from megalfs.net.webseed import PausingLink
+from megalfs.net.webseed import LIMIT_S_MAX, PausingLink
 from megalfs.node.driver import SwarmDriver
 from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.prover import Prover
@@ -60,9 +60,6 @@ ORIGIN_PATIENCE_S = 1.0
 FIND_BYTES_PER_S = 64 << 20
 FIND_READ_S = 0.25  # the limit while a client waits for the bytes
 SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
-LIMIT_S_MAX = (
-    300.0  # the longest rate limit that is sat out; the Hub counts requests in windows of five minutes
-)
 EXCHANGED_MAX = 200
 READABLE_CHUNKS_MAX = 64  # chunks examined in one call of `readable`
 RECONNECT_S_MIN = 0.5

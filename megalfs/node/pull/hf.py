@@ -11,6 +11,7 @@ import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -22,6 +23,7 @@ from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.ids import Oid
+from megalfs.net.hf import despite_limits
 from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile
@@ -369,7 +371,8 @@ class HfPull:
         """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
         wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
-        content = self._answers.outlasting(wanted.hub, lambda: self._others.read_small(wanted))
+        read = partial(self._others.read_small, wanted)
+        content = self._answers.outlasting(wanted.hub, lambda: despite_limits(read))
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)

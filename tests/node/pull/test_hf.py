@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from stand_in_hub import READER, StandInHub
 
 from megalfs.config import Settings
 from megalfs.core.hf import HfRepo
-from megalfs.errors import MegalfsError, PartialError, TemporaryError, UsageError
+from megalfs.errors import MegalfsError, OriginRefusedError, PartialError, TemporaryError, UsageError
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf_target import HfAccess, HfTarget
 from megalfs.node.pull.request import PullOptions, PullSummary
@@ -424,3 +425,15 @@ def test_a_pull_waits_for_a_hub_that_hangs(
     options = PullOptions(hf=access, dest=tmp_path / "here")
     pull(tmp_path / "root", "hf://acme/minilm/*.json", options, hub_upstream=hub.url if is_upstream else None)
     assert (tmp_path / "here" / "config.json").read_bytes() == b"{}"
+
+
+@pytest.mark.parametrize("refusals", [1, 100])
+def test_a_pull_sits_out_a_few_long_rate_limits_on_a_small_file(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, refusals: int
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.BUSY_S_MAX", -1.0)  # every pause is long
+    hub.refuses, hub.refuses_below, hub.limit_headers = refusals, "/acme/", {"Retry-After": "0"}
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
+    with nullcontext() if refusals == 1 else pytest.raises(OriginRefusedError):
+        pull(tmp_path / "root", "hf://acme/minilm/*.json", PullOptions(hf=access, dest=tmp_path / "here"))
+    assert (tmp_path / "here" / "config.json").exists() == (refusals == 1)
