@@ -36,7 +36,7 @@ from megalfs.store.state import FileState, best_states, place_state
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     import numpy as np
     from numpy.typing import NDArray
@@ -202,6 +202,17 @@ class Store:
         except OSError:
             return None
         return self.index.oid_at(path.absolute(), stamp)
+
+    def oid_among(
+        self, path: Path, sizes: Mapping[Oid, int | None], progress: Callable[[int], None] | None = None
+    ) -> Oid | None:
+        """Which of some blobs a file holds. A file that is touched or unknown is hashed, but not recorded."""
+        from megalfs.store.verify import stamp_holding
+
+        if (known := self.oid_at(path)) is not None:
+            return known if known in sizes else None
+        held = (oid for oid, size in sizes.items() if stamp_holding(path, oid, size=size, progress=progress))
+        return next(held, None)
 
     def open(self, oid: Oid, *, changed: list[tuple[Oid, Path]] | None = None) -> OpenBlob:
         """Opens the first file that holds a blob. Files that turn out to have changed are withdrawn.

@@ -25,7 +25,7 @@ from megalfs.store.path_marks import is_found
 from megalfs.store.target import Directory, make_parent
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from megalfs.store.blobs import Store
     from megalfs.store.hf_found import FoundModels
@@ -78,8 +78,8 @@ class TreeDirectory:
             self.directory = Directory(self.path)
         # A file is where a directory must be now, or the other way round.
         self._remove(
-            (path, oids)
-            for path, oids in self._dropped(earlier).items()
+            (path, sizes)
+            for path, sizes in self._dropped(earlier).items()
             if self._is_folder(path) or not self._files.keys().isdisjoint(parents_of(path))
         )
 
@@ -174,25 +174,26 @@ class TreeDirectory:
                 hint="free some space and run the same command again",
             )
 
-    def _dropped(self, earlier: Iterable[Oid]) -> dict[str, set[Oid]]:
-        """The paths that only earlier versions have, each with its blobs in those versions."""
-        found: dict[str, set[Oid]] = {}
+    def _dropped(self, earlier: Iterable[Oid]) -> dict[str, dict[Oid, int]]:
+        """The paths that only earlier versions have, each with its blobs in those versions and their sizes."""
+        found: dict[str, dict[Oid, int]] = {}
         for oid in set(earlier) - {self.oid}:
             with suppress(MegalfsError):
                 for entry in Tree.decode(self._store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries:
                     if entry.path not in self._files:
-                        found.setdefault(entry.path, set()).add(entry.oid)
+                        found.setdefault(entry.path, {})[entry.oid] = entry.size
         return found
 
-    def _remove(self, dropped: Iterable[tuple[str, set[Oid]]]) -> None:
+    def _remove(self, dropped: Iterable[tuple[str, Mapping[Oid, int]]]) -> None:
         """Removes the unchanged files of earlier versions, and the directories that become empty."""
         assert self.directory is not None
         removed, folders = [], set[str]()
-        for path, oids in dropped:
+        for path, sizes in dropped:
             file = self.path / path
-            oid = self._store.oid_at(file)
             with suppress(OSError, MegalfsError):
-                if oid is not None and oid in oids and not is_found(self._store.root, file):
+                is_link = file.is_symlink()  # its target stays
+                oid = self._store.oid_among(Path(os.path.realpath(file)) if is_link else file, sizes)
+                if oid is not None and (is_link or not is_found(self._store.root, file)):
                     self.directory.remove(file, os.unlink)
                     removed.append((file, oid))
             folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file

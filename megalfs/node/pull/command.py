@@ -411,7 +411,7 @@ class PullSet:
 
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
-        store, target, oid = self._node.store, job.target, job.wanted.oid
+        target = job.target
         if job.found is not None and self._is_cached(job, job.found):
             if job.found in {Path(os.path.realpath(place)) for place in (target, job.path)}:
                 return self._found_here(job, job.found.stat().st_size)
@@ -419,12 +419,30 @@ class PullSet:
             raise job.refusal
         elif job.is_pointer and job.shown is not None and (job.found is not None or self._options.force):
             drop_link(target)  # or cached bytes that other models use would be written over
-        # A symlink that leads to the blob counts as one that megalfs made.
-        is_link = self._node.settings.link == "sym" and target.is_symlink()
-        if is_link and store.oid_at(target.resolve()) == oid:
-            return self._found_here(job, target.stat().st_size)
+        if self._node.settings.link == "sym":
+            return among_other_pulls(target, lambda: self._keeps_link(job) or self._fill(job, group))
+        return self._fill(job, group)
+
+    def _keeps_link(self, job: Job) -> bool:
+        """Whether the target is a symlink to the blob. Removes an outdated symlink that `link = "sym"` has made."""
+        store, target = self._node.store, job.target
+        try:
+            goal = target.readlink()
+        except OSError:
+            return False
+        real, sizes = Path(os.path.realpath(target)), {job.wanted.oid: job.wanted.size}
+        if not _is_in_own_tree(job, goal) and store.oid_among(real, sizes, self._stop.go_on) is not None:
+            return self._found_here(job, real.stat().st_size)
+        if goal.is_absolute() and (store.index.place_at(goal) is not None or not os.path.lexists(goal)):
+            with held_target(target, job.below) as place, map_os_errors(f"cannot replace {str(target)!r}"):
+                place.unlink(missing_ok=True)
+        return False
+
+    def _fill(self, job: Job, group: LocalGroup | None) -> bool:
+        """As `_is_here`, for a target that is absent or a regular file."""
+        target = job.target
         if not check_target(target):
-            note_writing(store.root, target)
+            note_writing(self._node.store.root, target)
             try:
                 return self._link_from_disk(job, group, stands=False)
             except PolicyError:
@@ -477,6 +495,10 @@ class PullSet:
         # `link = "hard"` would make the source read-only.
         keeps_mode = self._node.settings.link == "hard" and self._has_found_inode(oid, source)
         mode = "auto" if unedited is not None or keeps_mode else self._node.settings.link
+        if mode == "sym" and _is_in_own_tree(job, source):
+            mode = "auto"
+        if _needs_own_mode(job, source):
+            mode = "copy"
         if group is not None:
             is_copy = mode == "copy" or (mode == "auto" and not (is_ours or is_cached))
             if is_copy and not stands and group.copy(job):
@@ -543,10 +565,21 @@ class PullSet:
         ):
             found = place.lstat()
             is_wrong = job.is_executable != bool(found.st_mode & stat.S_IXUSR)
-            if not is_wrong or found.st_nlink > 1 or not stat.S_ISREG(found.st_mode):
-                return  # an inode with other hard links keeps its mode
-            if is_found(self._node.store.root, target):
+            if not is_wrong or not stat.S_ISREG(found.st_mode) or is_found(self._node.store.root, target):
                 return
+            if found.st_nlink > 1:  # the other hard links keep their mode
+                if not _needs_own_mode(job, place):
+                    return
+                durable, go_on = self._node.settings.durable, self._stop.go_on
+                link_file(
+                    place,
+                    place,
+                    mode="copy",
+                    to_work_tree=True,
+                    replace=True,
+                    durable=durable,
+                    progress=go_on,
+                )
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
         self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
 
@@ -603,6 +636,19 @@ class PullSet:
                 *(note for pull in pulls for note in pull.notes),
             ],
         )
+
+
+def _is_in_own_tree(job: Job, path: Path) -> bool:
+    """Whether a path is in the directory of a job's tree. A symlink to it could go wrong with the next version."""
+    return job.below is not None and path.is_relative_to(job.below.path)
+
+
+def _needs_own_mode(job: Job, source: Path) -> bool:
+    """Whether a file cannot share its source's mode. A needless executable bit is not worth a large copy."""
+    with suppress(OSError):
+        is_different = job.is_executable not in {None, bool(source.stat().st_mode & stat.S_IXUSR)}
+        return is_different and (job.is_executable or is_small(job))
+    return False
 
 
 def _is_tree(job: Job) -> bool:

@@ -1,0 +1,101 @@
+"""A directory gets a new version, however its files were placed, linked or touched."""
+
+import subprocess
+from contextlib import closing
+
+import pytest
+from processes import Megalfs
+
+# A text that ends with "*" is in an executable file, without the star.
+OLD = {"a": "twin", "b": "twin", "dropped": "11", "becomes a file/part": "2", "mode": "same", "kept": "3"}
+NEW = {"a": "other", "b": "twin", "becomes a file": "4", "mode": "same*", "plain": "same", "kept": "3"}
+
+
+@pytest.fixture
+def node(tmp_path):
+    with closing(Megalfs(tmp_path / "ann")) as made:
+        yield made
+
+
+def publish(node, version, files):
+    for name, text in files.items():
+        (path := node.directory / version / "data" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text.removesuffix("*"))
+        path.chmod(0o755 if text.endswith("*") else 0o644)
+    return node.ok("publish", f"{version}/data").out.strip()
+
+
+def state(directory):
+    files = [path for path in directory.rglob("*") if not path.is_dir()]
+    return {
+        str(path.relative_to(directory)): (path.read_text(), bool(path.stat().st_mode & 0o100))
+        for path in files
+    }
+
+
+def pull(node, link, *argv):
+    done = node.ok("pull", link, "--no-discover", "-o", "place", *argv)
+    assert "not in this version" not in done.err
+    return state(node.directory / "place")
+
+
+@pytest.mark.parametrize("way", ["auto", "hard", "sym"])
+def test_versions_follow_each_other_with_every_kind_of_link(node, way):
+    links = {"old": publish(node, "old", OLD), "new": publish(node, "new", NEW)}
+    originals = {version: state(node.directory / version / "data") for version in links}
+    for version in ("old", "new", "old"):
+        assert pull(node, links[version], "--link", way) == originals[version]
+    assert {version: state(node.directory / version / "data") for version in links} == originals
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "chmod -R o-r place",
+        "cp -al place backup",
+        "touch place/dropped",
+        "cp -r place x; rm -r place; mv x place",
+    ],
+)
+def test_files_of_the_old_version_go_also_if_they_were_touched(node, command):
+    pull(node, publish(node, "old", OLD))
+    subprocess.run(["sh", "-ec", command], cwd=node.directory, check=True)
+    backup = state(node.directory / "backup")
+    assert pull(node, publish(node, "new", NEW)) == state(node.directory / "new" / "data")
+    assert state(node.directory / "backup") == backup
+
+
+def test_an_edited_file_of_the_old_version_stays(node):
+    pull(node, publish(node, "old", OLD))
+    (edited := node.directory / "place" / "dropped").write_text("me")
+    assert "'dropped'" in node.ok("pull", publish(node, "new", NEW), "--no-discover", "-o", "place").err
+    assert edited.read_text() == "me"
+
+
+@pytest.mark.parametrize("is_linked", [False, True], ids=["by this pull", "by an earlier pull"])
+def test_no_symlink_leads_to_a_file_that_the_next_version_replaces(node, tmp_path, is_linked):
+    place = node.directory / "place"
+    with closing(Megalfs(tmp_path / "bob")) as bob:
+        publish(bob, "old", OLD)
+        old = bob.seed("old/data")
+        pull(node, old.link, "--peer", old.address, "--link", "sym")
+        (place / "b").unlink()
+        if is_linked:
+            (place / "b").symlink_to(place / "a")
+        else:
+            pull(node, old.link, "--peer", old.address, "--link", "sym")
+        old.stop()
+        publish(bob, "new", NEW)
+        new = bob.seed("new/data")
+        assert pull(node, new.link, "--peer", new.address, "--link", "sym") == state(
+            bob.directory / "new" / "data"
+        )
+
+
+def test_a_users_symlink_to_an_unknown_file_is_not_replaced(node):
+    pull(node, publish(node, "old", OLD), "--link", "sym")
+    (mine := node.directory / "mine").write_text("mine")
+    (link := node.directory / "place" / "a").unlink()
+    link.symlink_to(mine)
+    done = node.run("pull", publish(node, "new", NEW), "--no-discover", "-o", "place", "--link", "sym")
+    assert (done.code, link.readlink()) == (9, mine)
