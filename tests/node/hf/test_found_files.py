@@ -21,7 +21,7 @@ from megalfs.node.announcer import Announcer
 from megalfs.node.api import run_pull
 from megalfs.node.hf import others
 from megalfs.node.hf.kept_copy import KeptCopy
-from megalfs.node.pull import command
+from megalfs.node.pull import from_disk
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.store.blobs import Store
@@ -161,12 +161,12 @@ def test_a_file_that_is_replaced_while_it_is_hashed_is_hashed_again(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def replaced_meanwhile(_store: Store, path: Path, *_: object, **__: object) -> bool:
-        monkeypatch.setattr(command, "take_up_found", take_up_found)
+        monkeypatch.setattr(from_disk, "take_up_found", take_up_found)
         (tmp_path / "new").write_bytes(WEIGHTS)
         (tmp_path / "new").replace(path)
         return False
 
-    monkeypatch.setattr(command, "take_up_found", replaced_meanwhile)
+    monkeypatch.setattr(from_disk, "take_up_found", replaced_meanwhile)
     assert pull(tmp_path, hub).tally.bytes_fetched == 0
 
 

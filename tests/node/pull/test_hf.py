@@ -373,7 +373,7 @@ def test_another_pull_creates_the_targets_meanwhile(
             inodes[target] = target.stat().st_ino
         return stands
 
-    for module in ("command", "job"):
+    for module in ("from_disk", "job"):
         monkeypatch.setattr(f"megalfs.node.pull.{module}.check_target", check_too_early)
     pull(tmp_path / "root", "hf://acme/minilm", PullOptions(hf=access, dest=place))
     assert inodes == {place / path: (place / path).stat().st_ino for path in FILES}

@@ -1,0 +1,247 @@
+"""Finishes a job without the network: its target is right already, or another file of this disk has the blob."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.core.tally import Tally
+from megalfs.errors import MegalfsError, NotFoundError, PolicyError
+from megalfs.formats.ids import Oid
+from megalfs.node.pull.job import Job
+from megalfs.node.pull.request import PullOptions
+from megalfs.node.pull.small import is_small
+from megalfs.node.threads import StopSignal
+from megalfs.store.files import map_os_errors, mode_with_x
+from megalfs.store.hf_cache import drop_link
+from megalfs.store.hf_found import is_in_cache, take_up_found
+from megalfs.store.index import Place
+from megalfs.store.ingest import take_up
+from megalfs.store.link_file import link_file
+from megalfs.store.path_marks import is_found, note_writing
+from megalfs.store.stamp import ChangedError, Stamp, stamp_of
+from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
+
+if TYPE_CHECKING:
+    from megalfs.node.node import PeerNode
+    from megalfs.node.pull.local_group import LocalGroup
+
+
+class FromDisk:
+    """Serves the jobs of one command. Methods block."""
+
+    def __init__(self, node: PeerNode, options: PullOptions, stop: StopSignal) -> None:
+        self._node = node
+        self._options = options
+        self._stop = stop
+        self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
+
+    def settle(self, job: Job, group: LocalGroup | None = None) -> bool:
+        """Tries to finish a job without the network. Returns True if it is done or has failed."""
+        try:
+            if not self._is_here(job, group):
+                return False
+            if job.is_settled:  # else the group copies it
+                self._fit_mode(job)
+        except MegalfsError as error:
+            job.error = error
+        return True
+
+    def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
+        """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
+        target = job.target
+        if job.found is not None and self._is_cached(job, job.found):
+            if job.found in {Path(os.path.realpath(place)) for place in (target, job.path)}:
+                return self._found_here(job, job.found.stat().st_size)
+        elif job.refusal is not None:
+            raise job.refusal
+        elif job.is_pointer and job.shown is not None and (job.found is not None or self._options.force):
+            drop_link(target)  # or cached bytes that other models use would be written over
+        if self._node.settings.link == "sym":
+            return among_other_pulls(target, lambda: self._keeps_link(job) or self._fill(job, group))
+        return self._fill(job, group)
+
+    def _keeps_link(self, job: Job) -> bool:
+        """Whether the target is a symlink to the blob. Removes an outdated symlink that `link = "sym"` has made."""
+        store, target = self._node.store, job.target
+        try:
+            goal = target.readlink()
+        except OSError:
+            return False
+        real, sizes = Path(os.path.realpath(target)), {job.wanted.oid: job.wanted.size}
+        if not _is_in_own_tree(job, goal) and store.oid_among(real, sizes, self._stop.go_on) is not None:
+            return self._found_here(job, real.stat().st_size)
+        if goal.is_absolute() and (store.index.place_at(goal) is not None or not os.path.lexists(goal)):
+            with held_target(target, job.below) as place, map_os_errors(f"cannot replace {str(target)!r}"):
+                place.unlink(missing_ok=True)
+        return False
+
+    def _fill(self, job: Job, group: LocalGroup | None) -> bool:
+        """As `_is_here`, for a target that is absent or a regular file."""
+        target = job.target
+        if not check_target(target):
+            note_writing(self._node.store.root, target)
+            try:
+                return self._link_from_disk(job, group, stands=False)
+            except PolicyError:
+                if not check_target(target):  # else another pull has just created it
+                    raise
+        return among_other_pulls(target, lambda: self._keep_or_replace(job, group))
+
+    def _keep_or_replace(self, job: Job, group: LocalGroup | None) -> bool:
+        """As `_is_here`, for a target that is a regular file."""
+        store, target, oid = self._node.store, job.target, job.wanted.oid
+        if store.oid_at(target) == oid:
+            return self._found_here(job, target.stat().st_size)
+        fits = job.wanted.size in {None, target.stat().st_size}
+        may_replace = (job.is_pointer and not fits) or store.may_replace(target)
+        if fits and not may_replace and self._holds(target, oid):
+            return self._found_here(job, target.stat().st_size)
+        if not (may_replace or job.is_pointer or self._options.force):
+            raise in_the_way(target)
+        note_writing(store.root, target)
+        return self._link_from_disk(job, group, stands=True)
+
+    def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
+        """Links or copies the blob from another file of this disk; False if there is none."""
+        store, target, oid = self._node.store, job.target, job.wanted.oid
+        if group is not None and oid in group.absent:
+            return False
+        is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
+        if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)):
+            models = self._node.found
+            if models is None or not models.take_up(oid, self._stop.go_on):
+                if group is not None:
+                    group.absent.add(oid)
+                return False
+        try:
+            with store.open(oid) as opened:
+                source, size = opened.path, opened.size
+        except (NotFoundError, ChangedError):
+            return False  # it has vanished or changed since the last check
+        if store.oid_at(target) == oid:  # another pull has just finished it
+            return self._found_here(job, size)
+        # A file outside the root may be edited, so it must not share an inode with a published file.
+        is_ours = target.is_relative_to(store.root.path)
+        is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
+        unedited = self._options.unedited
+        if unedited is not None:
+            is_unedited = (
+                source.is_relative_to(unedited) or is_in_cache(source) or is_found(store.root, source)
+            )
+            is_ours = target.is_relative_to(unedited) and is_unedited
+        # `link = "hard"` would make the source read-only.
+        keeps_mode = self._node.settings.link == "hard" and self._has_found_inode(oid, source)
+        mode = "auto" if unedited is not None or keeps_mode else self._node.settings.link
+        if mode == "sym" and _is_in_own_tree(job, source):
+            mode = "auto"
+        if _needs_own_mode(job, source):
+            mode = "copy"
+        if group is not None:
+            is_copy = mode == "copy" or (mode == "auto" and not (is_ours or is_cached))
+            if is_copy and not stands and group.copy(job):
+                return True
+            group.linked_into.add(target.parent)
+        with held_target(target, job.below) as place:
+            link_file(
+                source,
+                place,
+                mode=mode,
+                to_work_tree=not (is_ours or is_cached),
+                replace=stands,
+                durable=self._node.settings.durable,
+                syncs_name=group is None,
+                progress=self._stop.go_on,
+            )
+        if not target.is_symlink():
+            with map_os_errors(f"cannot add {str(target)!r} to the index"):
+                store.add_place(Place(target.absolute(), Stamp.of(target.lstat())), oid)
+        return self._found_here(job, size)
+
+    def _has_found_inode(self, oid: Oid, source: Path) -> bool:
+        """Whether a file is a found file, or a hard link to one, such as a kept copy."""
+        store, models = self._node.store, self._node.found
+        if is_found(store.root, source):
+            return True
+        try:
+            own = source.stat()
+        except OSError:
+            return False
+        if own.st_nlink == 1:
+            return False
+        if oid not in self._found_files:
+            paths = (place.path for place in store.index.each_place(oid))
+            self._found_files[oid] = [path for path in paths if is_found(store.root, path)]
+        for path in self._found_files[oid] + ([] if models is None else models.foreign_files(oid)):
+            with suppress(OSError):
+                if os.path.samestat(own, path.stat()):
+                    return True
+        return False
+
+    def _is_cached(self, job: Job, found: Path) -> bool:
+        """Whether a file in a Hub client's cache is the wanted blob. The client still owns it."""
+        store, oid = self._node.store, job.wanted.oid
+        for _ in range(TRIES_MAX):
+            before = stamp_of(found)
+            if take_up_found(store, found, oid, progress=self._stop.go_on, is_shared=True):
+                return True
+            if stamp_of(found) == before:
+                break
+        return False
+
+    def _fit_mode(self, job: Job) -> None:
+        """Sets the executable bits of an existing file as its tree specifies."""
+        target = job.target
+        if job.is_executable is None:
+            return
+        with suppress(OSError):
+            if job.is_executable == bool(target.lstat().st_mode & stat.S_IXUSR):
+                return
+        with (
+            held_target(target, job.below) as place,
+            map_os_errors(f"cannot set the mode of {str(target)!r}"),
+        ):
+            found = place.lstat()
+            is_wrong = job.is_executable != bool(found.st_mode & stat.S_IXUSR)
+            if not is_wrong or not stat.S_ISREG(found.st_mode) or is_found(self._node.store.root, target):
+                return
+            if found.st_nlink > 1:  # the other hard links keep their mode
+                if not _needs_own_mode(job, place):
+                    return
+                durable, go_on = self._node.settings.durable, self._stop.go_on
+                link_file(
+                    place,
+                    place,
+                    mode="copy",
+                    to_work_tree=True,
+                    replace=True,
+                    durable=durable,
+                    progress=go_on,
+                )
+            place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
+        self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
+
+    def _holds(self, target: Path, oid: Oid) -> bool:
+        """Hashes an unknown file, and adds it to the store if it has this oid."""
+        return take_up(self._node.store, target, oid, progress=self._stop.go_on)
+
+    @staticmethod
+    def _found_here(job: Job, size: int) -> bool:
+        job.done(size, Tally(bytes_reused=size))
+        return True
+
+
+def _is_in_own_tree(job: Job, path: Path) -> bool:
+    """Whether a path is in the directory of a job's tree. A symlink to it could go wrong with the next version."""
+    return job.below is not None and path.is_relative_to(job.below.path)
+
+
+def _needs_own_mode(job: Job, source: Path) -> bool:
+    """Whether a file cannot share its source's mode. A needless executable bit is not worth a large copy."""
+    with suppress(OSError):
+        is_different = job.is_executable not in {None, bool(source.stat().st_mode & stat.S_IXUSR)}
+        return is_different and (job.is_executable or is_small(job))
+    return False
