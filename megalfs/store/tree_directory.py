@@ -76,12 +76,7 @@ class TreeDirectory:
             self._write([*(oid for oid in earlier if oid != self.oid), self.oid])
             self.path.mkdir(parents=True, exist_ok=True)
             self.directory = Directory(self.path)
-        # A file is where a directory must be now, or the other way round.
-        self._remove(
-            (path, sizes)
-            for path, sizes in self._dropped(earlier).items()
-            if self._is_folder(path) or not self._files.keys().isdisjoint(parents_of(path))
-        )
+        self._remove(self._obstacles(earlier))
 
     def make_targets(self) -> list[Path]:
         """Makes the subdirectories. Returns the path of each file, in the order of the tree.
@@ -100,7 +95,7 @@ class TreeDirectory:
 
     def finish(self) -> list[str]:
         """Removes files that only earlier versions had, after the pull. Returns a warning about extra files."""
-        self._remove(self._dropped(self._earlier()).items())
+        self._remove(each for each in self._outdated(self._earlier()).items() if each[0] not in self._files)
         self._write([self.oid])
         if any("/" in path for path in self._paths):
             self._unregister_directories()
@@ -174,13 +169,24 @@ class TreeDirectory:
                 hint="free some space and run the same command again",
             )
 
-    def _dropped(self, earlier: Iterable[Oid]) -> dict[str, dict[Oid, int]]:
-        """The paths that only earlier versions have, each with its blobs in those versions and their sizes."""
+    def _obstacles(self, earlier: Iterable[Oid]) -> Iterator[tuple[str, Mapping[Oid, int]]]:
+        """The outdated files that a pull could not replace."""
+        for path, sizes in self._outdated(earlier).items():
+            if path in self._files:  # a killed pull may have written it without a record
+                if (recorded := self._store.index.place_at(self.path / path)) is not None:
+                    sizes.pop(recorded[0], None)
+                if sizes:
+                    yield path, sizes
+            elif self._is_folder(path) or not self._files.keys().isdisjoint(parents_of(path)):
+                yield path, sizes  # a file is where a directory must be now, or the other way round
+
+    def _outdated(self, earlier: Iterable[Oid]) -> dict[str, dict[Oid, int]]:
+        """The paths that have other blobs in earlier versions than in this one, with those blobs and their sizes."""
         found: dict[str, dict[Oid, int]] = {}
         for oid in set(earlier) - {self.oid}:
             with suppress(MegalfsError):
                 for entry in Tree.decode(self._store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries:
-                    if entry.path not in self._files:
+                    if entry.path not in self._files or self._files[entry.path].oid != entry.oid:
                         found.setdefault(entry.path, {})[entry.oid] = entry.size
         return found
 
