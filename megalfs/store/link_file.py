@@ -15,9 +15,9 @@ from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from megalfs.errors import PolicyError, StoreError, UsageError
+from megalfs.errors import PolicyError, UsageError
 from megalfs.store.files import fsync_dir, map_os_errors, nonce, rename_new, sync, write_all
-from megalfs.store.stamp import Stamp, open_regular
+from megalfs.store.stamp import ChangedError, Stamp, open_regular
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
@@ -50,6 +50,7 @@ def link_file(
     mode: LinkMode,
     to_work_tree: bool,
     replace: bool,
+    stamp: Stamp | None = None,
     durable: bool = False,
     syncs_name: bool = True,
     progress: Callable[[int], None] | None = None,
@@ -60,6 +61,7 @@ def link_file(
         mode: `auto` follows the policy above; `reflink` fails if the file system has no reflinks.
         to_work_tree: users and programs may edit the target.
         replace: replace an existing regular file.
+        stamp: the stamp of the source when its content was known.
         durable: the bytes, and then the name, survive a power cut.
         syncs_name: False if the caller syncs the directory after many files.
         progress: called with bytes copied. If it raises, the incomplete copy is removed.
@@ -67,12 +69,15 @@ def link_file(
     Raises:
         UsageError: the file system does not support `mode`.
         PolicyError: the target exists and must not be replaced.
+        ChangedError: the source was edited or replaced. The target is as it was.
     """
     check_target(target)
     beside = target.with_name(f".{target.name[:100]}.{nonce()}.megalfs-link")
     with map_os_errors(f"cannot link {str(source)!r} to {str(target)!r}"):
         try:
             linked = _link(source, beside, mode, to_work_tree=to_work_tree, progress=progress)
+            if stamp is not None and not stamp.is_untouched(Stamp.of(source.stat())):
+                raise ChangedError(f"{str(source)!r} changed before it was copied")
             if durable and linked in {Linked.COPY, Linked.REFLINK}:
                 _sync(beside)
             if replace:
@@ -185,7 +190,7 @@ def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None
     """Copies inside the kernel where it can; returns the source's stamp, equal before and after.
 
     Raises:
-        StoreError: the source changed meanwhile.
+        ChangedError: the source changed meanwhile.
     """
     fd = open_regular(source)
     try:
@@ -200,7 +205,7 @@ def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None
             os.close(new)
         if Stamp.of_fd(fd) != before:
             target.unlink()
-            raise StoreError(f"{str(source)!r} changed while it was copied")
+            raise ChangedError(f"{str(source)!r} changed while it was copied")
     finally:
         os.close(fd)
     return before

@@ -19,7 +19,7 @@ from megalfs.git.lfs_settings import storage_at
 from megalfs.store.files import map_os_errors
 from megalfs.store.index import Place
 from megalfs.store.ingest import Published, publish, publish_many
-from megalfs.store.link_file import link_file
+from megalfs.store.link_file import LinkMode, link_file
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
@@ -88,9 +88,8 @@ class Objects:
             return True
         try:
             with self._store.open(oid) as opened:
-                link_file(
-                    opened.path, own, mode="auto" if may_copy else "reflink", to_work_tree=True, replace=True
-                )
+                mode: LinkMode = "auto" if may_copy else "reflink"
+                link_file(opened.path, own, mode=mode, to_work_tree=True, replace=True, stamp=opened.stamp)
                 opened.check()
         except MegalfsError:
             return False

@@ -267,7 +267,13 @@ class WorkTreePull(Struct, frozen=True):
             if str(path) not in targets and pointer_at(path) == file.pointer:
                 with suppress(NotFoundError, ChangedError), store.open(oid) as opened:
                     link_file(
-                        opened.path, path, mode="auto", to_work_tree=True, replace=True, durable=self.durable
+                        opened.path,
+                        path,
+                        mode="auto",
+                        to_work_tree=True,
+                        replace=True,
+                        stamp=opened.stamp,
+                        durable=self.durable,
                     )
                     store.record(Place(path, Stamp.of(path.lstat())), oid, None)
             if (blob := store.at(path)) is None or blob.oid != oid:

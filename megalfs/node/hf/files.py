@@ -44,6 +44,7 @@ from megalfs.store.files import sync
 from megalfs.store.hf_found import is_foreign, is_in_cache
 from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import note_writing
+from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
@@ -184,10 +185,14 @@ class HubFiles:
                 with store.open(file.oid) as opened:
                     source = opened.path
                 try:
-                    link_file(source, target, mode="reflink", to_work_tree=True, replace=False)
+                    link_file(
+                        source, target, mode="reflink", to_work_tree=True, replace=False, stamp=opened.stamp
+                    )
                 except UsageError:
                     if is_in_cache(source) or not source.stat().st_mode & 0o222:
                         os.link(source, target)  # no program edits such a file
+                        if opened.stamp is None or not opened.stamp.is_untouched(Stamp.of(target.lstat())):
+                            target.unlink()  # but a new version has just replaced it
                 if blob.manifests and target.exists():
                     store.adopt(target, store.load_manifest(blob.manifests[0], file.oid))
             if self._cache.blob(repo, file).exists():

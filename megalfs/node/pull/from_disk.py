@@ -107,6 +107,13 @@ class FromDisk:
 
     def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
+        for _ in range(TRIES_MAX):
+            # The source may be replaced at any time, also by this pull if a new version renames files.
+            with suppress(NotFoundError, ChangedError):
+                return self._link_once(job, group, stands=stands)
+        return False
+
+    def _link_once(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         store, target, oid = self._node.store, job.target, job.wanted.oid
         if group is not None and oid in group.absent:
             return False
@@ -117,11 +124,8 @@ class FromDisk:
                 if group is not None:
                     group.absent.add(oid)
                 return False
-        try:
-            with store.open(oid) as opened:
-                source, size = opened.path, opened.size
-        except (NotFoundError, ChangedError):
-            return False  # it has vanished or changed since the last check
+        with store.open(oid) as opened:
+            source, size = opened.path, opened.size
         if store.oid_at(target) == oid:  # another pull has just finished it
             return self._found_here(job, size)
         # A file outside the root may be edited, so it must not share an inode with a published file.
@@ -152,6 +156,7 @@ class FromDisk:
                 mode=mode,
                 to_work_tree=not (is_ours or is_cached),
                 replace=stands,
+                stamp=opened.stamp,
                 durable=self._node.settings.durable,
                 syncs_name=group is None,
                 progress=self._stop.go_on,

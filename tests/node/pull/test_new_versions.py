@@ -1,10 +1,19 @@
 """A directory gets a new version, however its files were placed, linked or touched."""
 
+import asyncio
 import subprocess
 from contextlib import closing
 
 import pytest
 from processes import Megalfs
+
+from megalfs.config import Settings
+from megalfs.node.api import run_pull
+from megalfs.node.pull import from_disk
+from megalfs.node.pull.request import PullOptions
+from megalfs.store.blobs import Store
+from megalfs.store.link_file import link_file
+from megalfs.store.root import Root
 
 # A text that ends with "*" is in an executable file, without the star.
 OLD = {"a": "twin", "b": "twin", "dropped": "11", "becomes a file/part": "2", "mode": "same", "kept": "3"}
@@ -63,6 +72,48 @@ def test_files_of_the_old_version_go_also_if_they_were_touched(node, command):
     backup = state(node.directory / "backup")
     assert pull(node, publish(node, "new", NEW)) == state(node.directory / "new" / "data")
     assert state(node.directory / "backup") == backup
+
+
+def test_a_new_version_replaces_the_files_that_a_killed_pull_did_not_record(node):
+    pull(node, publish(node, "old", OLD))
+    with Store(Root.open(node.root, create=False)) as store:
+        for path, oid in store.index.below(node.directory / "place"):
+            store.drop_place(oid, path)
+    assert pull(node, publish(node, "new", NEW)) == state(node.directory / "new" / "data")
+
+
+@pytest.mark.parametrize("way", ["auto", "hard", "sym"])
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced", "removed"])
+def test_a_source_that_changes_before_it_is_copied_is_not_used(node, monkeypatch, way, is_replaced):
+    """A new version may give a file's name to other bytes, while another job takes the old bytes from it."""
+    sources = [node.directory / name for name in ("one", "two")]
+    for source in sources:
+        source.write_text("right")
+    link, spoiled = node.ok("publish", *sources).out.split()[0], []
+
+    def spoil_and_link(source, *arguments, **options):
+        if not spoiled:
+            spoiled.append(source)
+            (other := source.with_name("other")).write_text("wrong")
+            other.replace(source) if is_replaced else source.unlink()
+        return link_file(source, *arguments, **options)
+
+    async def work(store):
+        await run_pull(
+            [link],
+            PullOptions(dest=node.directory / "copy"),
+            store=store,
+            settings=Settings(discover=False, share=False, link=way),
+            cwd=node.directory,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+
+    monkeypatch.setattr(from_disk, "link_file", spoil_and_link)
+    with Store(Root.open(node.root, create=False)) as store:
+        asyncio.run(work(store))
+    assert spoiled
+    assert (node.directory / "copy").read_text() == "right"
 
 
 def test_an_edited_file_of_the_old_version_stays(node):
