@@ -34,9 +34,10 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
-from megalfs.store.ingest import publish_many
+from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
-from megalfs.store.target import make_parent
+from megalfs.store.stamp import ChangedError
+from megalfs.store.target import TRIES_MAX, make_parent
 
 if TYPE_CHECKING:
     from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo
@@ -129,10 +130,19 @@ class HfPull:
         for job in jobs + made:
             if job.error is None and job.pull is None:  # an excerpt sets its readers once it has an oid
                 self._set_readers(commit, job.wanted.oid)
-        done = [job.target for job in jobs + made if job.final is not None]
-        for _ in publish_many(self._node.store, done):
-            pass
+        self._record([job for job in jobs + made if job.final is not None])
         return jobs + made
+
+    def _record(self, jobs: list[Job]) -> None:
+        """Adds small files to the index. Another pull or a client may replace one meanwhile."""
+        store = self._node.store
+        try:
+            list(publish_many(store, [job.target for job in jobs]))
+        except (ChangedError, NotFoundError):
+            for job in jobs:
+                for _ in range(TRIES_MAX):
+                    if take_up(store, job.target.resolve(), job.wanted.oid):
+                        break
 
     def finish(self) -> None:
         """Links the pulled files into the snapshot, and writes the ref."""

@@ -14,6 +14,7 @@ from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.targets import Wanted
 from megalfs.store.files import map_os_errors, write_atomic, write_new
+from megalfs.store.stamp import stamp_of
 from megalfs.store.target import among_other_pulls, check_target, in_the_way
 
 if TYPE_CHECKING:
@@ -203,7 +204,7 @@ def small_job(
     read_once = cache(read)
 
     def write() -> tuple[bytes, Tally]:
-        stands, tally = check_target(target), Tally()
+        before, stands, tally = stamp_of(target), check_target(target), Tally()
         if stands and target.stat().st_size <= SMALL_BYTES_MAX:
             with map_os_errors(f"cannot read {str(target)!r}"):
                 found = target.read_bytes()
@@ -212,6 +213,8 @@ def small_job(
         if stands and not may_replace():
             raise in_the_way(target)
         content = read_once()
+        if stamp_of(target) != before:  # another pull was faster, and has recorded its file
+            raise in_the_way(target)
         with map_os_errors(f"cannot write {str(target)!r}"):
             if stands:
                 write_atomic(target, content, mode=0o644)

@@ -1,0 +1,84 @@
+"""Several tasks pull one model of the Hub to one place. Each test puts another task's step at the critical point."""
+
+import asyncio
+from random import Random
+
+import pytest
+from stand_in_hub import StandInHub
+
+from megalfs.config import Settings
+from megalfs.node.api import run_pull
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.job import small_job
+from megalfs.node.pull.request import PullOptions
+from megalfs.store import ingest
+from megalfs.store.blobs import Store
+from megalfs.store.root import Root
+
+NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
+FILES = {"config.json": CONFIG, "model.bin": WEIGHTS}
+
+
+@pytest.fixture
+def hub():
+    with StandInHub().running() as stand_in:
+        yield stand_in
+
+
+def store_of(home, root="root"):
+    return Store(Root.open(home / root, create=True))
+
+
+def pull(home, hub, root="root", **options):
+    """Runs a pull in this process. All roots share the cache in `home`."""
+    access = HfAccess.of({"HF_HOME": str(home), "HF_ENDPOINT": hub.url}, None, proxies={})
+    with store_of(home, root) as store:
+        work = run_pull(
+            [f"hf://{NAME}"],
+            PullOptions(hf=access, **options),
+            store=store,
+            settings=Settings(discover=False, share=False, hub_upstream=hub.url),
+            cwd=home,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+        return asyncio.run(work)
+
+
+def put(target, content):
+    """Replaces a file as a pull does, and returns its inode."""
+    (part := target.with_name("other")).write_bytes(content)
+    return part.replace(target).stat().st_ino
+
+
+def before(monkeypatch, owner, name, step):
+    """Runs `step` before the first call of a function."""
+    original = getattr(owner, name)
+
+    def call(*arguments, **keywords):
+        monkeypatch.setattr(owner, name, original)
+        step()
+        return original(*arguments, **keywords)
+
+    monkeypatch.setattr(owner, name, call)
+
+
+def test_a_small_file_that_arrives_during_its_download_stays(tmp_path):
+    put(target := tmp_path / "config.json", b"old")
+    inodes = []
+
+    def read():
+        inodes.append(put(target, CONFIG))
+        return CONFIG
+
+    small_job(target, read, CONFIG.__eq__, may_replace=lambda: True, source="hub")
+    assert [target.stat().st_ino] == inodes
+
+
+def test_a_small_file_may_be_replaced_while_it_is_recorded(tmp_path, hub, monkeypatch):
+    hub.add(NAME, {"config.json": CONFIG})
+    target = tmp_path / "job" / "config.json"
+    before(monkeypatch, ingest, "_hash_one_chunk", lambda: put(target, CONFIG))
+    [file] = pull(tmp_path, hub, dest=target.parent).files
+    with store_of(tmp_path) as store:
+        assert store.oid_at(target) == file.oid
