@@ -83,6 +83,7 @@ class HfPull:
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
         self._marked: list[Path] = []  # see `_is_users`
+        self._rehashed: set[Path] = set()  # see `_follows_the_hub`
         self.notes: list[str] = []
 
     def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
@@ -288,8 +289,14 @@ class HfPull:
         """
         assert self._directory is not None
         store, place = self._node.store, self._directory / file.path
-        is_unedited = is_found(store.root, place) and store.oid_at(place) is not None
-        return is_unedited and not is_local_download(self._directory, file.path)
+        if not is_found(store.root, place) or is_local_download(self._directory, file.path):
+            return False
+        if store.oid_at(place) is None and place not in self._rehashed:
+            self._rehashed.add(place)  # a simultaneous pull may have written the recorded bytes again
+            known = store.index.place_at(place.absolute())
+            if known is not None and known[0] != file.oid and known[1].stamp.size == _size_of(place):
+                take_up(store, place, known[0])
+        return store.oid_at(place) is not None
 
     def _is_here(self, file: HfFile) -> bool:
         assert self._listing is not None

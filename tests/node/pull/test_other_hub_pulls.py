@@ -1,12 +1,14 @@
 """Several tasks pull one model of the Hub to one place. Each test puts another task's step at the critical point."""
 
 import asyncio
+from contextlib import nullcontext
 from random import Random
 
 import pytest
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
+from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.job import small_job
@@ -82,3 +84,17 @@ def test_a_small_file_may_be_replaced_while_it_is_recorded(tmp_path, hub, monkey
     [file] = pull(tmp_path, hub, dest=target.parent).files
     with store_of(tmp_path) as store:
         assert store.oid_at(target) == file.oid
+
+
+@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_found_file_that_another_machine_wrote_again_is_updated(tmp_path, hub, name, is_edited):
+    hub.add(NAME, {name: FILES[name]})
+    target = tmp_path / "job" / name
+    for root in ("first", "second"):
+        pull(tmp_path, hub, root, dest=target.parent)
+    put(target, content := FILES[name].swapcase() if is_edited else FILES[name])
+    hub.add(NAME, {name: FILES[name][::-1]})
+    with pytest.raises(PolicyError) if is_edited else nullcontext():
+        pull(tmp_path, hub, "second", dest=target.parent)
+    assert target.read_bytes() == (content if is_edited else content[::-1])
