@@ -99,7 +99,8 @@ class HfCache(Struct, frozen=True):
         """
         with suppress(OSError, ValueError):
             place = Path(os.path.realpath(self.snapshot(repo, commit) / file.path))
-            if place.is_file() and place != Path(os.path.realpath(self.blob(repo, file))):
+            # Another pull may have just made the symlink that `realpath` did not see.
+            if stat.S_ISREG(place.lstat().st_mode) and place != Path(os.path.realpath(self.blob(repo, file))):
                 return place
         return None
 

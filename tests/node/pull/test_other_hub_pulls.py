@@ -1,13 +1,16 @@
 """Several tasks pull one model of the Hub to one place. Each test puts another task's step at the critical point."""
 
 import asyncio
+import os
 from contextlib import nullcontext
 from random import Random
 
 import pytest
+from hub_nodes import fill_cache, oid_of
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.hf import HfFile, HfRepo
 from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf_target import HfAccess
@@ -15,6 +18,7 @@ from megalfs.node.pull.job import small_job
 from megalfs.node.pull.request import PullOptions
 from megalfs.store import ingest
 from megalfs.store.blobs import Store
+from megalfs.store.hf_cache import HfCache
 from megalfs.store.root import Root
 
 NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
@@ -98,3 +102,23 @@ def test_a_found_file_that_another_machine_wrote_again_is_updated(tmp_path, hub,
     with pytest.raises(PolicyError) if is_edited else nullcontext():
         pull(tmp_path, hub, "second", dest=target.parent)
     assert target.read_bytes() == (content if is_edited else content[::-1])
+
+
+def test_a_symlink_that_another_pull_has_just_made_is_not_a_stray_file(tmp_path, hub, monkeypatch):
+    repository = hub.add(NAME, FILES)
+    shown = fill_cache(tmp_path, NAME, repository) / "model.bin"
+    goal, realpath = shown.readlink(), os.path.realpath
+    shown.unlink()
+
+    def resolve_then_link(path):
+        found = realpath(path)
+        if path == shown:
+            shown.symlink_to(goal)
+        return found
+
+    stored = repository.files["model.bin"]
+    file = HfFile("model.bin", stored.size, stored.git_id, oid_of(WEIGHTS))
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, "realpath", resolve_then_link)
+        assert HfCache(tmp_path).stray(HfRepo.parse(NAME), repository.commit, file) is None
+    assert shown.is_symlink()
