@@ -21,7 +21,7 @@ from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import note_writing
 from megalfs.store.stamp import Stamp
-from megalfs.store.target import check_target, in_the_way
+from megalfs.store.target import among_other_pulls, check_target, in_the_way
 from megalfs.store.verify import stamp_holding
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ class ExcerptPull:
             oid = Oid(hasher.digest())
             if self._is_private:
                 self._node.restrict(oid)
-            stamp = self._give_name(partial, oid)
+            stamp = among_other_pulls(target, lambda: self._give_name(partial, oid))
             store.adopt_bare(target, oid, stamp=stamp)
             self._named(oid)
         finally:
@@ -121,8 +121,7 @@ class ExcerptPull:
 
     def _is_here(self) -> bool:
         """Whether an earlier run built the same file, and it is unchanged."""
-        found = self._node.store.at(self._target)
-        if found is None or not self._looks_equal():
+        if not self._looks_equal() or (found := self._node.store.at(self._target)) is None:
             return False
         self._named(found.oid)
         self._written = found.size
@@ -141,9 +140,8 @@ class ExcerptPull:
 
     def _give_name(self, partial: Partial, oid: Oid) -> Stamp:
         """Renames the finished file to its target; an identical file from another pull stays there."""
-        may_replace = (
-            self._may_replace()
-        )  # asked first, since another pull may put its file there at any time
+        # Asked first, since another pull may put its file there at any time.
+        may_replace = check_target(self._target) and self._may_replace()
         found = stamp_holding(self._target, oid, size=self._excerpt.size, progress=self._stop.go_on)
         if found is None:
             return partial.commit(replace=may_replace, durable=self._node.settings.durable)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from megalfs.core.excerpt import Excerpt
+from megalfs.errors import NotFoundError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import HEADER_BYTES_MAX, Tensor
 from megalfs.node.pull.excerpt import ExcerptPull
@@ -93,15 +95,19 @@ class HfShare:
         return job
 
     def _drop(self, path: Path) -> None:
-        """Removes the excerpt that an earlier command wrote at this path."""
-        if self._node.store.at(path) is None:
+        """Removes the excerpt that an earlier command wrote at this path. Another pull may be faster."""
+        store = self._node.store
+        if store.index.place_at(path.absolute()) is None or path.is_symlink():
             return
-        with path.open("rb") as file:
-            length = int.from_bytes(file.read(safetensors.LENGTH_BYTES), "little")
-            file.seek(0)
-            header = file.read(safetensors.LENGTH_BYTES + min(length, HEADER_BYTES_MAX))
-        if SOURCE_KEY in safetensors.read_metadata(header):
-            remove(self._node.store, path, is_forced=True)
+        with suppress(FileNotFoundError, NotFoundError):
+            if store.at(path) is None and not (path.is_file() and store.may_replace(path)):
+                return
+            with path.open("rb") as file:
+                length = int.from_bytes(file.read(safetensors.LENGTH_BYTES), "little")
+                file.seek(0)
+                header = file.read(safetensors.LENGTH_BYTES + min(length, HEADER_BYTES_MAX))
+            if SOURCE_KEY in safetensors.read_metadata(header):
+                remove(store, path, is_forced=True)
 
     def _index_job(self, index: HfFile, chosen: dict[str, list[Tensor]]) -> Job:
         size = sum(tensor.length for tensors in chosen.values() for tensor in tensors)

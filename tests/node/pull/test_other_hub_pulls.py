@@ -1,28 +1,39 @@
 """Several tasks pull one model of the Hub to one place. Each test puts another task's step at the critical point."""
 
 import asyncio
+import json
 import os
 from contextlib import nullcontext
 from random import Random
 
+import numpy as np
 import pytest
+import safetensors.numpy
+from adversaries import litter
 from hub_nodes import fill_cache, oid_of
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
+from megalfs.node.pull import hf_share
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.job import small_job
 from megalfs.node.pull.request import PullOptions
-from megalfs.store import ingest
+from megalfs.store import ingest, verify
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
+from megalfs.store.holdings import remove
+from megalfs.store.partial import Partial
 from megalfs.store.root import Root
 
 NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
 FILES = {"config.json": CONFIG, "model.bin": WEIGHTS}
+LAYERS = {f"model.layers.{layer}.weight": f"{layer}.safetensors" for layer in range(2)}
+SHARDS = {file: safetensors.numpy.save({name: np.ones(1000)}) for name, file in LAYERS.items()}
+SHARDS["model.safetensors.index.json"] = json.dumps({"weight_map": LAYERS}).encode()
 
 
 @pytest.fixture
@@ -122,3 +133,43 @@ def test_a_symlink_that_another_pull_has_just_made_is_not_a_stray_file(tmp_path,
         patch.setattr(os.path, "realpath", resolve_then_link)
         assert HfCache(tmp_path).stray(HfRepo.parse(NAME), repository.commit, file) is None
     assert shown.is_symlink()
+
+
+def pull_layer(home, hub, layer):
+    """Pulls one layer of a model with a shard for each of its two layers. Returns the directory."""
+    hub.add(NAME, SHARDS)
+    pull(home, hub, dest=home / "job", share=Share(layers=Numbers.parse(str(layer))))
+    return home / "job"
+
+
+def test_an_equal_excerpt_that_arrives_before_the_rename_stays(tmp_path, hub, monkeypatch):
+    content = (pull_layer(tmp_path / "other", hub, 0) / "0.safetensors").read_bytes()
+    target, inodes = tmp_path / "job" / "0.safetensors", []
+    before(monkeypatch, Partial, "commit", lambda: inodes.append(put(target, content)))
+    pull_layer(tmp_path, hub, 0)
+    assert [target.stat().st_ino] == inodes
+    assert litter(target.parent) == []
+
+
+def test_an_equal_excerpt_may_be_replaced_while_it_is_compared(tmp_path, hub, monkeypatch):
+    content = (pull_layer(tmp_path / "other", hub, 0) / "0.safetensors").read_bytes()
+    (target := tmp_path / "job" / "0.safetensors").parent.mkdir()
+    put(target, content)
+    before(monkeypatch, verify, "sha256_of_fd", lambda: put(target, content))
+    pull_layer(tmp_path, hub, 0)
+    assert (target.read_bytes(), litter(target.parent)) == (content, [])
+
+
+@pytest.mark.parametrize("other", ["removes it too", "wrote it again"])
+def test_an_excerpt_of_other_layers_is_removed(tmp_path, hub, monkeypatch, other):
+    old = pull_layer(tmp_path, hub, 0) / "0.safetensors"
+
+    def remove_first():
+        with store_of(tmp_path) as store:
+            remove(store, old)
+
+    if other == "removes it too":
+        before(monkeypatch, hf_share, "remove", remove_first)
+    else:
+        put(old, old.read_bytes())
+    assert [path.name for path in pull_layer(tmp_path, hub, 1).glob("*.safetensors")] == ["1.safetensors"]
