@@ -31,9 +31,9 @@ from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
-from megalfs.store.path_marks import is_found, note_found
+from megalfs.store.path_marks import is_found, note_found, pulled_at
 from megalfs.store.root import REPOS_NAME
-from megalfs.store.stamp import Stamp
+from megalfs.store.stamp import Stamp, stamp_of
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
@@ -315,7 +315,8 @@ def take_up_found(
     """
 
     def coming(oids: Sequence[Oid]) -> None:
-        note_found(store.root, path)
+        if not _is_written_here(store, path, oid):
+            note_found(store.root, path)
         if not is_shared and store.find(oid) is None:
             from megalfs.store.repos import Repos  # most pulls need none of its many modules
 
@@ -328,6 +329,14 @@ def take_up_found(
                 repos.close()
 
     return take_up(store, path, oid, progress=progress, coming=coming)
+
+
+def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
+    """Whether a pull is about to record this file, or the index has it. A pull removes its mark after the record."""
+    if is_in_cache(path) and pulled_at(store.root, path) == oid:
+        return True
+    known, stamp = store.index.place_at(path), stamp_of(path)
+    return known is not None and stamp is not None and known[0] == oid and known[1].stamp.is_untouched(stamp)
 
 
 def give_out(store: Store, oids: Iterable[Oid]) -> None:

@@ -307,13 +307,13 @@ class HfPull:
     def _job(self, file: HfFile) -> Job:
         assert self._listing is not None
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
+        root = self._node.store.root
         # A large file is hashed by its job. The owner is checked first, since another pull may add the blob meanwhile.
         is_guarded = file.oid is not None and self._directory is None and not self._options.force
         theirs = self._foreign_copy(file) if is_guarded else None
         found = cache.find(repo, commit, file)
         if self._directory is None:
             shown = cache.snapshot(repo, commit) / file.path
-            is_of_client = file.oid is None  # a large file is marked as found when it is hashed
             if (stray := cache.stray(repo, commit, file)) is not None:
                 found = stray if _size_of(stray) == file.size else None
                 target = shown if theirs is not None else self._stray_target(file, found)
@@ -324,6 +324,9 @@ class HfPull:
             else:
                 is_right = file.has_content(found.read_bytes())
                 target = found if is_right else cache.make_blob(repo, file)
+            # A large file is marked as found when it is hashed.
+            is_of_client = file.oid is None and target.is_file() and pulled_at(root, target) is None
+            self._marked.append(target)
         else:
             target, shown = make_parent(self._directory, file.path), None
             is_of_client = self._is_users(file, target) or is_local_download(self._directory, file.path)
@@ -334,7 +337,7 @@ class HfPull:
             ):
                 drop_link(target)  # huggingface_hub before 0.23 linked large files to the cache
         if is_of_client and target.is_file() and self._node.store.index.place_at(target.absolute()) is None:
-            note_found(self._node.store.root, target)
+            note_found(root, target)
         is_replaceable = self._directory is None or self._follows_the_hub(file)
         if file.oid is None:
             was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
@@ -393,6 +396,8 @@ class HfPull:
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)
+        if self._directory is None:  # only now, since a client may take over after an interrupted pull
+            mark_pulled(self._node.store.root, target, Oid(bytes(32)))
         return content
 
 

@@ -18,7 +18,7 @@ from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
-from megalfs.node.pull import hf_share
+from megalfs.node.pull import hf, hf_share
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.job import small_job
 from megalfs.node.pull.request import PullOptions
@@ -27,6 +27,7 @@ from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.holdings import remove
 from megalfs.store.partial import Partial
+from megalfs.store.path_marks import is_found, pulled_at
 from megalfs.store.root import Root
 
 NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
@@ -173,3 +174,29 @@ def test_an_excerpt_of_other_layers_is_removed(tmp_path, hub, monkeypatch, other
     else:
         put(old, old.read_bytes())
     assert [path.name for path in pull_layer(tmp_path, hub, 1).glob("*.safetensors")] == ["1.safetensors"]
+
+
+def blob_of(home):
+    return home / "hub" / HfRepo.parse(NAME).folder / "blobs" / str(oid_of(WEIGHTS))
+
+
+def found_blobs(home):
+    with store_of(home) as store:
+        return [blob.name for blob in home.glob("hub/*/blobs/*") if is_found(store.root, blob)]
+
+
+def test_a_small_blob_that_another_pull_has_not_recorded_yet_is_not_found(tmp_path, hub, monkeypatch):
+    hub.add(NAME, FILES)
+    before(monkeypatch, hf, "publish_many", lambda: pull(tmp_path, hub))
+    pull(tmp_path, hub)
+    assert found_blobs(tmp_path) == []
+    with store_of(tmp_path) as store:  # a mark would claim a client's later download
+        assert [pulled_at(store.root, blob) for blob in tmp_path.glob("hub/*/blobs/*")] == [None, None]
+
+
+def test_a_blob_that_another_task_has_linked_is_not_found(tmp_path, hub):
+    hub.add(NAME, FILES)
+    pull(tmp_path, hub)
+    os.link(blob_of(tmp_path), tmp_path / "kept")
+    pull(tmp_path, hub)
+    assert found_blobs(tmp_path) == []
