@@ -22,6 +22,7 @@ from megalfs.store.files import nonce
 from megalfs.store.partial_state import PartialState, overwrite, read_state
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from megalfs.formats.ids import Oid
@@ -123,6 +124,25 @@ def _abandoned(target: Path, wanted: PartialState) -> list[tuple[Path, PartialSt
         if (state is None or state.oid == wanted.oid) and is_abandoned(entry, state, wanted.owner):
             found.append((entry, state))
     return sorted(found, key=lambda pair: -(pair[1].bits().count if pair[1] else 0))
+
+
+def remove_overtaken(targets: Iterable[tuple[Path, Oid]], here: Owner) -> None:
+    """Removes the partials that dead processes left of finished targets. No pull would resume them.
+
+    Those of other machines stay: a silent process may still run there.
+    """
+    stems: dict[Path, set[str]] = {}
+    for target, oid in targets:
+        stems.setdefault(target.parent, set()).add(_stem(target, oid))
+    for directory, finished in stems.items():
+        with suppress(OSError):
+            for name in _names(directory, ".", STATE_SUFFIX):
+                own = name.removesuffix(STATE_SUFFIX)
+                state = read_state(directory / name) if f"{own.rpartition('.')[0]}." in finished else None
+                if state is not None and state.owner.is_alive(here) is False:
+                    with suppress(OSError):  # another process has claimed or removed it
+                        (directory / name).unlink()
+                        (directory / f"{own}{PART_SUFFIX}").unlink()
 
 
 def is_abandoned(path: Path, state: PartialState | None, here: Owner) -> bool:

@@ -32,6 +32,7 @@ from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
+from megalfs.store.claim import remove_overtaken
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many, take_up
@@ -150,6 +151,8 @@ class HfPull:
         assert self._listing is not None
         for target in self._marked:
             unmark_pulled(self._node.store.root, target)
+        done = [(job.target, job.wanted.oid) for _, job in self._jobs if job.final is not None]
+        remove_overtaken(done, self._node.store.root.owner())
         if self._directory is not None:
             return
         cache, repo, commit = self._access.cache, self._target.repo, self._listing.commit

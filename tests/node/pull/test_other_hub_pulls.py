@@ -200,3 +200,20 @@ def test_a_blob_that_another_task_has_linked_is_not_found(tmp_path, hub):
     os.link(blob_of(tmp_path), tmp_path / "kept")
     pull(tmp_path, hub)
     assert found_blobs(tmp_path) == []
+
+
+@pytest.mark.parametrize("owner", ["killed", "running", "elsewhere"])
+def test_the_partial_of_a_killed_task_goes_once_its_file_is_there(tmp_path, hub, owner):
+    hub.add(NAME, FILES)
+    pull(tmp_path, hub)
+    root = Root.open(tmp_path / "other", create=True, machine="e" * 32 if owner == "elsewhere" else None)
+    with (
+        Partial.create_or_resume(blob_of(tmp_path), None, root=root, oid=oid_of(WEIGHTS)) as partial,
+        Partial.create_or_resume(blob_of(tmp_path), None, root=root, oid=oid_of(b"unfinished")) as other,
+    ):
+        other.close()
+        if owner != "running":
+            partial.close()
+        pull(tmp_path, hub)
+        assert (partial.path.exists(), other.path.exists()) == (owner != "killed", True)
+        assert len(litter(tmp_path / "hub")) == (2 if owner == "killed" else 4)
