@@ -16,6 +16,7 @@ import os
 import stat
 import sys
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from megalfs.store.target import Directory
 
 _PUNCH_HOLE = 0x01 | 0x02  # <linux/falloc.h>: FALLOC_FL_PUNCH_HOLE requires FALLOC_FL_KEEP_SIZE
+BEAT_S = 1.0  # the interval of the heartbeat without a manifest
 RESERVE_BYTES = 64 << 20  # left free for others; a disk filled to the last block breaks more than one pull
 
 
@@ -81,6 +83,7 @@ class Partial:
         self._directory_fd = os.dup(directory_fd)
         self._lock = threading.Lock()
         self._is_changed = False
+        self._beat_due = 0.0
         self._begin(manifest)
 
     def _begin(self, manifest: Manifest | None) -> None:
@@ -297,6 +300,7 @@ class Partial:
         while block := os.pread(self.fd, 1 << 20, offset):
             hasher.update(block)
             offset += len(block)
+            self._beat()
             if progress is not None:
                 progress(len(block))
         return hasher, offset
@@ -371,6 +375,15 @@ class Partial:
         except OSError:  # the message is built only now: this runs a thousand times a second
             with map_os_errors(f"cannot write {str(self.path)!r}"):
                 raise
+        if self.manifest is None:
+            self._beat()
+
+    def _beat(self) -> None:
+        """Shows other machines that the pull is alive. Without a manifest, no driver calls `flush`."""
+        if (now := time.monotonic()) >= self._beat_due:
+            self._beat_due = now + BEAT_S
+            with suppress(OSError):
+                os.utime(self._state_fd)
 
     def mark(self, first: int, count: int) -> int:
         """Notes that chunks are verified and written; returns how many of them are new."""

@@ -217,3 +217,15 @@ def test_the_partial_of_a_killed_task_goes_once_its_file_is_there(tmp_path, hub,
         pull(tmp_path, hub)
         assert (partial.path.exists(), other.path.exists()) == (owner != "killed", True)
         assert len(litter(tmp_path / "hub")) == (2 if owner == "killed" else 4)
+
+
+def test_a_download_without_a_manifest_is_not_taken_over_by_another_machine(tmp_path):
+    here, there = (Root.open(tmp_path / name, create=True, machine=name * 32) for name in "ab")
+    target, oid = tmp_path / "model.bin", oid_of(WEIGHTS)
+    with Partial.create_or_resume(target, None, root=here, oid=oid) as partial:
+        [sidecar] = tmp_path.glob(".*.megalfs-state")
+        os.utime(sidecar, (0, 0))  # the download began long ago
+        partial.write(0, WEIGHTS)
+        Partial.create_or_resume(target, None, root=there, oid=oid).discard()
+        partial.commit(replace=False)
+    assert target.read_bytes() == WEIGHTS
