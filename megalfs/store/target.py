@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 from megalfs.core.pathrules import escape_for_terminal, path_fault
 from megalfs.errors import MegalfsError, PolicyError
 from megalfs.store.files import kind_of, map_os_errors, rename_new
-from megalfs.store.stamp import stamp_of
+from megalfs.store.stamp import ChangedError, stamp_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -77,7 +77,7 @@ def in_the_way(target: Path) -> PolicyError:
 
 
 def among_other_pulls(target: Path, step: Callable[[], T]) -> T:
-    """Runs a step that may refuse its target. Runs it again if the target changed meanwhile.
+    """Runs a step that may refuse or hash its target. Runs it again if the target changed meanwhile.
 
     The tasks of a job array pull to one place, and none knows the files that the others have just written.
     """
@@ -85,7 +85,7 @@ def among_other_pulls(target: Path, step: Callable[[], T]) -> T:
         before = stamp_of(target)
         try:
             return step()
-        except PolicyError:
+        except (PolicyError, ChangedError):
             if stamp_of(target) == before:
                 raise
     return step()

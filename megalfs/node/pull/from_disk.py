@@ -53,6 +53,8 @@ class FromDisk:
     def _is_here(self, job: Job, group: LocalGroup | None) -> bool:
         """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
         target = job.target
+        if (arrived := _arrived(job)) is not None and self._is_cached(job, arrived):
+            return self._found_here(job, arrived.stat().st_size)
         if job.found is not None and self._is_cached(job, job.found):
             if job.found in {Path(os.path.realpath(place)) for place in (target, job.path)}:
                 return self._found_here(job, job.found.stat().st_size)
@@ -237,6 +239,14 @@ class FromDisk:
     def _found_here(job: Job, size: int) -> bool:
         job.done(size, Tally(bytes_reused=size))
         return True
+
+
+def _arrived(job: Job) -> Path | None:
+    """The file that a client or another pull has put into the Hub's cache since the job was made."""
+    if job.shown is None or job.found is not None or job.refusal is not None or not is_in_cache(job.target):
+        return None
+    stamp = stamp_of(job.target)
+    return Path(os.path.realpath(job.target)) if stamp and stamp.size == job.wanted.size else None
 
 
 def _is_in_own_tree(job: Job, path: Path) -> bool:

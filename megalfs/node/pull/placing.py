@@ -6,7 +6,9 @@ This holds whatever else the pull tries, and however it ends.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence, Set
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -21,8 +23,10 @@ from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainPull
 from megalfs.node.threads import StopSignal
+from megalfs.store.hf_found import is_in_cache
 from megalfs.store.ingest import publish_many
 from megalfs.store.partial import Partial
+from megalfs.store.path_marks import mark_pulled, note_found, unmark_pulled
 from megalfs.store.stamp import Stamp
 from megalfs.store.target import among_other_pulls
 from megalfs.store.verify import stamp_holding
@@ -97,8 +101,8 @@ class Placement:
 
     def commit(self, attempt: Attempt, signatures: Sequence[ManifestSignature]) -> None:
         """Renames and records the file of a proven attempt."""
-        store, target = self._node.store, self._request.target
         stamp = self._give_name(attempt.partial)
+        store, target = self._node.store, self._recorded_path()
         own = Stamp.of_fd(attempt.source.fileno())
         attempt.source.settle(stamp if own.ino == stamp.ino else own)
         if isinstance(attempt.prover, GrowingProver):
@@ -106,6 +110,7 @@ class Placement:
             store.adopt(target, attempt.prover.computed, stamp=stamp, is_computed=True)
         else:
             store.adopt(target, attempt.manifest, stamp=stamp, signatures=signatures)
+        self._unmark()
         self.partial = None
 
     def commit_plain(self, plain: PlainPull) -> None:
@@ -114,12 +119,34 @@ class Placement:
         if plain.readers:
             self._node.inherit_readers(map(NodeKey.parse, plain.readers), request.oid)
         self._give_name(plain.partial)
-        list(publish_many(self._node.store, [request.target], progress=self.stop.go_on))
+        among_other_pulls(
+            request.target,
+            lambda: list(publish_many(self._node.store, [self._recorded_path()], progress=self.stop.go_on)),
+        )
+        self._unmark()
         self._is_done = True
 
     def _give_name(self, partial: Partial) -> Stamp:
         """Renames the proven file to its target; an identical file from another pull stays there."""
-        return among_other_pulls(self._request.target, lambda: self._rename(partial))
+        target = self._request.target
+        if is_in_cache(target) and not target.exists():  # or other pulls would take it for a client's file
+            mark_pulled(self._node.store.root, target, self._request.oid)
+        return among_other_pulls(target, lambda: self._rename(partial))
+
+    def _unmark(self) -> None:
+        if is_in_cache(self._request.target):
+            unmark_pulled(self._node.store.root, self._request.target)
+
+    def _real_path(self) -> Path:
+        """The target. In the Hub's cache, a client may have put a symlink to its own download there."""
+        target = self._request.target
+        return Path(os.path.realpath(target)) if is_in_cache(target) and target.is_symlink() else target
+
+    def _recorded_path(self) -> Path:
+        """As `_real_path`, for the index. A client's file stays the user's."""
+        if (path := self._real_path()) != self._request.target:
+            note_found(self._node.store.root, path)
+        return path
 
     def _rename(self, partial: Partial) -> Stamp:
         request = self._request
@@ -140,7 +167,7 @@ class Placement:
         known = self._node.store.at(request.target)
         if known is not None and known.oid != request.oid:
             return None
-        return stamp_holding(request.target, request.oid, size=request.size, progress=self.stop.go_on)
+        return stamp_holding(self._real_path(), request.oid, size=request.size, progress=self.stop.go_on)
 
     def put_away(self, partial: Partial) -> None:
         """Closes a partial, unless it became the file. Deletes it if a later pull could not use it."""

@@ -18,19 +18,21 @@ from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
-from megalfs.node.pull import hf, hf_share
+from megalfs.node.pull import hf, hf_share, placing
+from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.job import small_job
 from megalfs.node.pull.request import PullOptions
 from megalfs.store import ingest, verify
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
+from megalfs.store.hf_found import SHARED_MARKER
 from megalfs.store.holdings import remove
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import is_found, pulled_at
 from megalfs.store.root import Root
 
-NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
+NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(300_000)
 FILES = {"config.json": CONFIG, "model.bin": WEIGHTS}
 LAYERS = {f"model.layers.{layer}.weight": f"{layer}.safetensors" for layer in range(2)}
 SHARDS = {file: safetensors.numpy.save({name: np.ones(1000)}) for name, file in LAYERS.items()}
@@ -229,3 +231,41 @@ def test_a_download_without_a_manifest_is_not_taken_over_by_another_machine(tmp_
         Partial.create_or_resume(target, None, root=there, oid=oid).discard()
         partial.commit(replace=False)
     assert target.read_bytes() == WEIGHTS
+
+
+def finish_as_client(home, *, is_shared):
+    """Puts the large blob into the cache. With Xet, it is a symlink to a file that repositories share."""
+    blob = blob_of(home)
+    if not is_shared:
+        put(blob, WEIGHTS)
+        return blob
+    (shared := home / "hub" / "blobs" / "ab" / "cd").parent.mkdir(parents=True)
+    (home / "hub" / "blobs" / SHARED_MARKER).touch()
+    shared.write_bytes(WEIGHTS)
+    (link := blob.with_name("other")).symlink_to(shared)
+    link.replace(blob)
+    return shared
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["plain", "shared"])
+@pytest.mark.parametrize(
+    ("owner", "step"),
+    [(PullSet, "_run_all"), (Partial, "commit"), (ingest, "hash_file")],
+    ids=["before the download", "before the rename", "before the record"],
+)
+def test_a_client_may_finish_the_same_blob(tmp_path, hub, monkeypatch, owner, step, is_shared):
+    hub.add(NAME, {"model.bin": WEIGHTS})
+    theirs = []
+    before(monkeypatch, owner, step, lambda: theirs.append(finish_as_client(tmp_path, is_shared=is_shared)))
+    [file] = pull(tmp_path, hub).files
+    assert ([file.path.resolve()], file.path.read_bytes(), litter(tmp_path / "hub")) == (theirs, WEIGHTS, [])
+    with store_of(tmp_path) as store:
+        assert store.oid_at(theirs[0]) == file.oid
+        assert is_found(store.root, theirs[0]) == (is_shared or owner is PullSet)
+
+
+def test_a_large_blob_that_another_pull_has_not_recorded_yet_is_not_found(tmp_path, hub, monkeypatch):
+    hub.add(NAME, FILES)
+    before(monkeypatch, placing, "publish_many", lambda: pull(tmp_path, hub))
+    pull(tmp_path, hub)
+    assert found_blobs(tmp_path) == []
