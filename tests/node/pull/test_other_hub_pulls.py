@@ -18,12 +18,12 @@ from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
-from megalfs.node.pull import hf, hf_share, placing
+from megalfs.node.pull import from_disk, hf, hf_share, placing
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.job import small_job
 from megalfs.node.pull.request import PullOptions
-from megalfs.store import ingest, verify
+from megalfs.store import ingest, link_file, verify
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_found import SHARED_MARKER
@@ -269,3 +269,16 @@ def test_a_large_blob_that_another_pull_has_not_recorded_yet_is_not_found(tmp_pa
     before(monkeypatch, placing, "publish_many", lambda: pull(tmp_path, hub))
     pull(tmp_path, hub)
     assert found_blobs(tmp_path) == []
+
+
+@pytest.mark.parametrize("step", ["link_file", "_copy_bytes"], ids=["before the copy", "during the copy"])
+def test_the_source_of_a_local_copy_may_be_replaced(tmp_path, hub, monkeypatch, step):
+    hub.add(NAME, {"old.bin": WEIGHTS})
+    place = tmp_path / "job"
+    pull(tmp_path, hub, dest=place)
+    hub.add(NAME, {"new.bin": WEIGHTS})
+    monkeypatch.setattr(link_file, "_reflink", lambda *_: False)
+    owner = from_disk if step == "link_file" else link_file
+    before(monkeypatch, owner, step, lambda: put(place / "old.bin", WEIGHTS[::-1]))
+    pull(tmp_path, hub, dest=place)
+    assert ((place / "new.bin").read_bytes() == WEIGHTS, litter(place)) == (True, [])
