@@ -18,6 +18,7 @@ from megalfs.core.excerpt import Excerpt
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.threads import StopSignal, in_daemon_thread
+from megalfs.store.claim import remove_overtaken
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import note_writing
 from megalfs.store.stamp import Stamp
@@ -94,13 +95,14 @@ class ExcerptPull:
 
     def _make(self) -> None:
         store, target, excerpt = self._node.store, self._target, self._excerpt
+        name = Oid(hashlib.sha256(excerpt.header).digest())  # it names the original, and the tensors
         if self._is_here():
             self._ranges.tally.bytes_reused += excerpt.size
+            remove_overtaken([(target, name)], store.root.owner())
             return
         if not self._may_replace() and not self._looks_equal():
             raise in_the_way(target)
         note_writing(store.root, target)
-        name = Oid(hashlib.sha256(excerpt.header).digest())  # it names the original, and the tensors
         partial = Partial.create_or_resume(target, None, root=store.root, oid=name, size=excerpt.size)
         try:
             hasher, self._written = partial.rehash_prefix(self._stop.go_on)
@@ -115,6 +117,7 @@ class ExcerptPull:
             stamp = among_other_pulls(target, lambda: self._give_name(partial, oid))
             store.adopt_bare(target, oid, stamp=stamp)
             self._named(oid)
+            remove_overtaken([(target, name)], store.root.owner())
         finally:
             self.bytes_kept = self._written
             partial.close()

@@ -282,3 +282,12 @@ def test_the_source_of_a_local_copy_may_be_replaced(tmp_path, hub, monkeypatch, 
     before(monkeypatch, owner, step, lambda: put(place / "old.bin", WEIGHTS[::-1]))
     pull(tmp_path, hub, dest=place)
     assert ((place / "new.bin").read_bytes() == WEIGHTS, litter(place)) == (True, [])
+
+
+def test_the_partial_of_a_killed_excerpt_goes_too(tmp_path, hub):
+    target = pull_layer(tmp_path, hub, 0) / "0.safetensors"
+    content = target.read_bytes()
+    header = content[: 8 + int.from_bytes(content[:8], "little")]
+    with store_of(tmp_path) as store:
+        Partial.create_or_resume(target, None, root=store.root, oid=oid_of(header)).close()
+    assert litter(pull_layer(tmp_path, hub, 0)) == []
