@@ -23,6 +23,8 @@ from megalfs.store.target import check_target
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from megalfs.store.blobs import Store
+
 LinkMode = Literal["auto", "reflink", "hard", "sym", "copy"]
 
 _FICLONE = 0x40049409  # _IOW(0x94, 9, int) of linux/fs.h
@@ -92,6 +94,15 @@ def link_file(
             with suppress(FileNotFoundError):
                 beside.unlink()  # renaming a hard link over another name of its inode does nothing
     return linked
+
+
+def is_own_link(store: Store, path: Path) -> bool:
+    """Whether mode `sym` may have made a symlink: it is absolute, and leads to a known file or to none any more."""
+    with suppress(OSError):
+        if path.readlink().is_absolute():
+            real = Path(os.path.realpath(path))
+            return not real.is_file() or store.index.place_at(real) is not None
+    return False
 
 
 def can_link(source: Path, directory: Path) -> bool:

@@ -21,6 +21,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, read_json, write_json
+from megalfs.store.link_file import is_own_link
 from megalfs.store.path_marks import is_found
 from megalfs.store.target import Directory, make_parent
 
@@ -197,9 +198,10 @@ class TreeDirectory:
         for path, sizes in dropped:
             file = self.path / path
             with suppress(OSError, MegalfsError):
-                is_link = file.is_symlink()  # its target stays
-                oid = self._store.oid_among(Path(os.path.realpath(file)) if is_link else file, sizes)
-                if oid is not None and (is_link or not is_found(self._store.root, file)):
+                oid = self._store.oid_among(file, sizes)
+                if path not in self._files and is_own_link(self._store, file):
+                    self.directory.remove(file, os.unlink)
+                elif oid is not None and not is_found(self._store.root, file):
                     self.directory.remove(file, os.unlink)
                     removed.append((file, oid))
             folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file

@@ -20,7 +20,7 @@ from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_in_cache, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
-from megalfs.store.link_file import link_file
+from megalfs.store.link_file import is_own_link, link_file
 from megalfs.store.path_marks import is_found, note_writing
 from megalfs.store.stamp import ChangedError, Stamp, stamp_of
 from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
@@ -74,9 +74,11 @@ class FromDisk:
         except OSError:
             return False
         real, sizes = Path(os.path.realpath(target)), {job.wanted.oid: job.wanted.size}
-        if not _is_in_own_tree(job, goal) and store.oid_among(real, sizes, self._stop.go_on) is not None:
+        is_own = is_own_link(store, target)
+        needs_copy = is_own and (_is_in_own_tree(job, goal) or _needs_own_mode(job, real))
+        if not needs_copy and store.oid_among(real, sizes, self._stop.go_on) is not None:
             return self._found_here(job, real.stat().st_size)
-        if goal.is_absolute() and (store.index.place_at(goal) is not None or not os.path.lexists(goal)):
+        if is_own and (job.tree is not None or not real.exists() or real.is_file()):
             with held_target(target, job.below) as place, map_os_errors(f"cannot replace {str(target)!r}"):
                 place.unlink(missing_ok=True)
         return False

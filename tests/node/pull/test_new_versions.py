@@ -1,6 +1,7 @@
 """A directory gets a new version, however its files were placed, linked or touched."""
 
 import asyncio
+import shutil
 import subprocess
 from contextlib import closing
 
@@ -141,6 +142,13 @@ def test_no_symlink_leads_to_a_file_that_the_next_version_replaces(node, tmp_pat
         assert pull(node, new.link, "--peer", new.address, "--link", "sym") == state(
             bob.directory / "new" / "data"
         )
+
+
+def test_symlinks_whose_files_are_gone_make_way_for_a_new_version(node):
+    pull(node, publish(node, "old", OLD), "--link", "sym")
+    shutil.rmtree(node.directory / "old")
+    (node.directory / "old" / "data" / "a").mkdir(parents=True)
+    assert pull(node, publish(node, "new", NEW), "--link", "sym") == state(node.directory / "new" / "data")
 
 
 def test_a_users_symlink_to_an_unknown_file_is_not_replaced(node):
