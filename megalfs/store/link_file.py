@@ -56,8 +56,8 @@ def link_file(
     durable: bool = False,
     syncs_name: bool = True,
     progress: Callable[[int], None] | None = None,
-) -> Linked:
-    """Gives `target` the content of `source`, atomically.
+) -> Stamp:
+    """Gives `target` the content of `source`, atomically. Returns the stamp of the new file, for its record.
 
     Args:
         mode: `auto` follows the policy above; `reflink` fails if the file system has no reflinks.
@@ -82,6 +82,7 @@ def link_file(
                 raise ChangedError(f"{str(source)!r} changed before it was copied")
             if durable and linked in {Linked.COPY, Linked.REFLINK}:
                 _sync(beside)
+            made = Stamp.of(beside.lstat())
             if replace:
                 beside.replace(target)
             else:
@@ -93,7 +94,8 @@ def link_file(
         finally:
             with suppress(FileNotFoundError):
                 beside.unlink()  # renaming a hard link over another name of its inode does nothing
-    return linked
+        found = Stamp.of(target.lstat())
+    return found if made.is_untouched(found) else made  # another pull may have put other bytes there
 
 
 def is_own_link(store: Store, path: Path) -> bool:

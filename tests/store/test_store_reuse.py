@@ -14,10 +14,11 @@ from megalfs.core.manifest import Manifest
 from megalfs.errors import CancelledByUserError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.blobs import Store
-from megalfs.store.link_file import Linked, link_file
+from megalfs.store.link_file import _reflink, link_file
 from megalfs.store.partial import Partial
 from megalfs.store.reuse import ReusePlan, chunk_file, copy, plan
 from megalfs.store.root import Root
+from megalfs.store.stamp import Stamp
 
 TENSORS = {f"layer{index}": random_bytes(MIB + 100 * index, seed=index) for index in range(8)}
 OLD = safetensors_bytes(TENSORS)
@@ -173,23 +174,35 @@ def test_auto_copies_into_a_work_tree_and_links_between_stores(tmp_path: Path) -
     source.write_bytes(OLD)
     source.chmod(0o755)
     copied = link_file(source, tmp_path / "copy", mode="auto", to_work_tree=True, replace=False)
-    assert copied in (Linked.COPY, Linked.REFLINK)
+    assert copied == Stamp.of((tmp_path / "copy").lstat())
     assert (tmp_path / "copy").read_bytes() == OLD
     assert (tmp_path / "copy").stat().st_ino != source.stat().st_ino
     assert (tmp_path / "copy").stat().st_mode & 0o111
     linked = link_file(source, tmp_path / "linked", mode="auto", to_work_tree=False, replace=False)
-    assert linked in (Linked.HARD, Linked.REFLINK)
+    assert linked.ino == source.stat().st_ino or _reflink(source, tmp_path / "probe")
     assert (tmp_path / "linked").read_bytes() == OLD
 
 
 def test_hard_and_sym_on_request(tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.write_bytes(b"content")
-    assert link_file(source, tmp_path / "h", mode="hard", to_work_tree=True, replace=False) is Linked.HARD
+    link_file(source, tmp_path / "h", mode="hard", to_work_tree=True, replace=False)
     assert (tmp_path / "h").stat().st_ino == source.stat().st_ino
     assert source.stat().st_mode & 0o222 == 0  # one inode: read-only, so that no editor damages the seed
-    assert link_file(source, tmp_path / "s", mode="sym", to_work_tree=True, replace=False) is Linked.SYM
+    link_file(source, tmp_path / "s", mode="sym", to_work_tree=True, replace=False)
     assert (tmp_path / "s").readlink() == source
+
+
+def test_the_stamp_of_a_copy_is_not_that_of_a_later_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, other, target = (tmp_path / name for name in ("source", "other", "target"))
+    source.write_bytes(b"right")
+    other.write_bytes(b"wrong")
+    monkeypatch.setattr("megalfs.store.link_file.fsync_dir", lambda _: other.replace(target))
+    stamp = link_file(source, target, mode="copy", to_work_tree=True, replace=False, durable=True)
+    assert target.read_bytes() == b"wrong"
+    assert not stamp.is_untouched(Stamp.of(target.lstat()))
 
 
 def test_a_link_never_replaces_unasked(tmp_path: Path) -> None:
@@ -211,10 +224,8 @@ def test_an_unsupported_link_mode_is_an_error(tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.write_bytes(b"content")
     try:
-        assert (
-            link_file(source, tmp_path / "r", mode="reflink", to_work_tree=True, replace=False)
-            is Linked.REFLINK
-        )
+        link_file(source, tmp_path / "r", mode="reflink", to_work_tree=True, replace=False)
+        assert _reflink(source, tmp_path / "probe")
     except UsageError as error:
         assert "no reflinks" in str(error)  # noqa: PT017 - which of the two depends on the file system
         assert not (tmp_path / "r").exists()

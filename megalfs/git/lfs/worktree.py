@@ -266,7 +266,7 @@ class WorkTreePull(Struct, frozen=True):
             path, oid = file.path, file.pointer.oid
             if str(path) not in targets and pointer_at(path) == file.pointer:
                 with suppress(NotFoundError, ChangedError), store.open(oid) as opened:
-                    link_file(
+                    stamp = link_file(
                         opened.path,
                         path,
                         mode="auto",
@@ -275,7 +275,7 @@ class WorkTreePull(Struct, frozen=True):
                         stamp=opened.stamp,
                         durable=self.durable,
                     )
-                    store.record(Place(path, Stamp.of(path.lstat())), oid, None)
+                    store.record(Place(path, stamp), oid, None)
             if (blob := store.at(path)) is None or blob.oid != oid:
                 continue
             objects.give(oid, self.tree.storage)

@@ -22,7 +22,7 @@ from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import is_own_link, link_file
 from megalfs.store.path_marks import is_found, note_writing
-from megalfs.store.stamp import ChangedError, Stamp, stamp_of
+from megalfs.store.stamp import ChangedError, stamp_of
 from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
 
 if TYPE_CHECKING:
@@ -154,7 +154,7 @@ class FromDisk:
                 return True
             group.linked_into.add(target.parent)
         with held_target(target, job.below) as place:
-            link_file(
+            stamp = link_file(
                 source,
                 place,
                 mode=mode,
@@ -165,9 +165,8 @@ class FromDisk:
                 syncs_name=group is None,
                 progress=self._stop.go_on,
             )
-        if not target.is_symlink():
-            with map_os_errors(f"cannot add {str(target)!r} to the index"):
-                store.add_place(Place(target.absolute(), Stamp.of(target.lstat())), oid)
+        if mode != "sym":
+            store.add_place(Place(target.absolute(), stamp), oid)
         return self._found_here(job, size)
 
     def _has_found_inode(self, oid: Oid, source: Path) -> bool:
