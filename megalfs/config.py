@@ -691,8 +691,8 @@ _SECTIONS: dict[str, dict[str, Key]] = {
     "on disk": {
         "link": Key(
             """How `pull` places a file that is already on this disk. "auto": a reflink if the file system supports
-            it, else a copy. "hard" and "sym" link to the same file. It becomes read-only, because a write would
-            damage the served data.""",
+            it, else a copy. "hard" links to the same file and makes it read-only, because a write would damage
+            the served data. "sym" makes a symlink, which shows other bytes once its target is replaced.""",
             _one_of(*get_args(LinkMode)),
         ),
         "durable": _switch(

@@ -2,7 +2,7 @@
 
 Files in the stores of megalfs and git-lfs are never edited, so the order there is reflink, hard link, copy. A work tree
 gets a reflink or a copy, because writing to a hard-linked file would damage the stored object. `--link hard` and
-`--link sym` are for users who want one inode anyway, and make the file read-only.
+`--link sym` are for users who want one inode anyway. `hard` makes the file read-only.
 """
 
 from __future__ import annotations
