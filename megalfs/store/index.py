@@ -6,7 +6,7 @@ record log, written before the commit. A damaged, missing or older database is r
 Several processes write one index, in short IMMEDIATE transactions. The index uses a rollback journal, because SQLite
 before 3.51.3 can corrupt a WAL database when two connections write, and we write only once per blob. `index.sqlite` is
 a symlink to the current generation of the database. SQLite names the journal after the real file, so a rebuilt database
-never gets the old one's hot journal.
+never gets the old one's hot journal. A transaction and a rebuild exclude each other with `index.lock`.
 
 If the root's file system has no locks or links (Lustre, some NFS, FUSE), the index is in a private local directory.
 Without such a directory, it is in memory.
@@ -35,7 +35,7 @@ from megalfs.store.files import map_os_errors, nonce
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import add_small_tables, select_in, take_records
 from megalfs.store.stamp import Stamp
-from megalfs.store.turns import Turns, first_in_queue
+from megalfs.store.turns import POLL_S, Turns, first_in_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -156,6 +156,7 @@ class Index:
         self._writes = 0
         self._turns = Turns()
         self._depth = 0
+        self._lock_fd: int | None = None  # `index.lock`, during a transaction
         self._connection: sqlite3.Connection | None = None
         self._ino = 0
         self._filling = False
@@ -377,8 +378,7 @@ class Index:
         """One IMMEDIATE transaction; nested calls join it. The records of `oids` are written before its commit."""
         with self._lock:
             if self._depth == 0:
-                with nullcontext() if self._filling else first_in_queue(self._lock_path):
-                    self._execute("BEGIN IMMEDIATE", ())
+                self._begin()
                 self._turns.begin()
                 self._writes += 1
                 self._changed = set()
@@ -399,6 +399,29 @@ class Index:
             must_pause = self._depth == 0 and not self._filling and self._turns.end()
         if must_pause:
             self._turns.pause()
+
+    def _begin(self) -> None:
+        """Starts a transaction in the current generation. A commit to a replaced generation would be lost."""
+        while True:
+            with nullcontext() if self._filling else first_in_queue(self._lock_path):
+                self._execute("BEGIN IMMEDIATE", ())
+            if self._filling or self.directory is None:
+                return
+            try:
+                with map_os_errors(f"cannot use the index {str(self._path)!r}"):
+                    self._lock_fd = self._open_lock()
+                    _wait_for_rebuild(self._lock_fd, self._path)
+                    if self._current_ino() == self._ino:
+                        return
+            except BaseException:
+                self._roll_back()
+                raise
+            self._roll_back()
+
+    def _unlock(self) -> None:
+        lock, self._lock_fd = self._lock_fd, None
+        if lock is not None:
+            os.close(lock)
 
     def _write_records(self) -> None:
         records = self._guarded(lambda connection: take_records(connection, self._changed))
@@ -437,11 +460,13 @@ class Index:
                 self._path.unlink()  # the database is now behind the sidecars
             self._move_on(cause)
             self._depth += 1
+        self._unlock()
 
     def _roll_back(self) -> None:
         if self._connection is not None:
             with suppress(sqlite3.Error):
                 self._connection.execute("ROLLBACK")
+        self._unlock()
 
     def put_blob(self, oid: Oid, size: int, *, is_pinned: bool = False, added_s: int | None = None) -> None:
         """Adds a blob. An existing blob keeps its pin and its date."""
@@ -566,11 +591,15 @@ class Index:
                 self._move_on(error)
         return self._open_in_memory()
 
-    def _open_file(self) -> sqlite3.Connection:
+    def _current_ino(self) -> int:
+        """The inode of the current generation, or 0 if there is none."""
         try:
-            ino = self._path.stat().st_ino
+            return self._path.stat().st_ino
         except FileNotFoundError:
-            ino = 0
+            return 0
+
+    def _open_file(self) -> sqlite3.Connection:
+        ino = self._current_ino()
         if self._connection is None or ino != self._ino:
             self.close()
             self._check_locks()
@@ -580,9 +609,12 @@ class Index:
         assert self._connection is not None
         return self._connection
 
+    def _open_lock(self) -> int:
+        return os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+
     def _check_locks(self) -> None:
         """Probes both kinds of lock. Without lock support, SQLite would wait as if the file were locked."""
-        lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        lock = self._open_lock()
         try:
             ask_for_locks(lock)
         finally:
@@ -624,6 +656,7 @@ class Index:
         return self._connection
 
     def _open(self) -> None:
+        ino = self._current_ino()  # first, so that a later rebuild is noticed
         connection = _connect(self._path)
         try:
             is_good = connection.execute("PRAGMA user_version").fetchone()[0] == SCHEMA_VERSION
@@ -636,14 +669,14 @@ class Index:
         if not is_good:
             connection.close()
             self._build(replaces=self._generation())
+            ino = self._current_ino()
             connection = _connect(self._path)
         try:
             add_small_tables(connection, self.log)
         except BaseException:
             connection.close()
             raise
-        self._connection = connection
-        self._ino = self._path.stat().st_ino
+        self._connection, self._ino = connection, ino
 
     @property
     def _path(self) -> Path:
@@ -682,8 +715,8 @@ class Index:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Keeps other processes from building a database in this directory."""
-        lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        """Keeps other processes from building or changing a database in this directory."""
+        lock = self._open_lock()
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
@@ -743,6 +776,17 @@ def _connect(path: Path) -> sqlite3.Connection:
     connection.execute("PRAGMA synchronous = NORMAL")
     connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
     return connection
+
+
+def _wait_for_rebuild(lock: int, path: Path) -> None:
+    """Takes the shared lock that keeps other processes from building a new generation."""
+    deadline = time.monotonic() + BUSY_TIMEOUT_S
+    while True:
+        with suppress(BlockingIOError):
+            return fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        if time.monotonic() > deadline:
+            raise BusyError(f"the index is being rebuilt: {str(path)!r}", hint="try again")
+        time.sleep(POLL_S)
 
 
 def _is_corrupt(error: sqlite3.Error) -> bool:
