@@ -326,14 +326,17 @@ class Store:
                 text = format_signatures(
                     _one_per_key(*self.signatures(manifest.id, manifest.oid), *signatures)
                 )
-            self.adopt_small([HashedFile(str(path), manifest, stamp, is_computed, text)])
-            blob = self.index.blob(manifest.oid, only=path)
+            with self._changing():
+                self.adopt_small([HashedFile(str(path), manifest, stamp, is_computed, text)])
+                blob = self.index.blob(manifest.oid, only=path)
             assert blob is not None
             return blob
-        self.sidecars.write_manifest(manifest.id, manifest.oid, manifest.encode())
-        self.sidecars.add_signatures(manifest.id, manifest.oid, signatures)
+        encoded = manifest.encode()
         known = KnownManifest(manifest.id, manifest.oid, manifest.chunk_count, is_computed)
-        return self.record(Place(path, stamp), manifest.oid, known)
+        with self.index.change():  # `gc` and `forget` remove a manifest whose blob has no record
+            self.sidecars.write_manifest(manifest.id, manifest.oid, encoded)
+            self.sidecars.add_signatures(manifest.id, manifest.oid, signatures)
+            return self.record(Place(path, stamp), manifest.oid, known)
 
     def adopt_small(self, files: Sequence[HashedFile], *, is_signed: bool = False) -> None:
         """As `adopt`, for many files of up to 1 MiB in one transaction.
@@ -380,7 +383,7 @@ class Store:
             if known is not None:
                 self.index.put_manifest(known)
                 self._needs_sidecar.add(oid)
-        blob = self.index.blob(oid, only=place.path)
+            blob = self.index.blob(oid, only=place.path)
         assert blob is not None
         return blob
 
@@ -556,16 +559,16 @@ class Store:
 
     def forget(self, oid: Oid) -> int:
         """Removes a blob's record and sidecars, but not the user's files. Returns the bytes freed."""
+        freed = 0
         with self._changing():
             self.index.drop_blob(oid)
             self.sidecars.drop_blob(oid)
-        freed = 0
-        if self.sidecars.has_shared_files(oid) and not self._is_used_by_other_host(oid):
-            freed = self.sidecars.forget_manifests(oid)
-            with suppress(FileNotFoundError):
-                owned = self.root.blob_path(oid)
-                freed += owned.stat().st_blocks * 512
-                owned.unlink()
+            if self.sidecars.has_shared_files(oid) and not self._is_used_by_other_host(oid):
+                freed = self.sidecars.forget_manifests(oid)
+                with suppress(FileNotFoundError):
+                    owned = self.root.blob_path(oid)
+                    freed += owned.stat().st_blocks * 512
+                    owned.unlink()
         return freed
 
     def orphans(self) -> list[Oid]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from binascii import unhexlify
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 PARTIAL_AGE_S = 7 * 86400.0  # an abandoned partial is worth resuming for a week
 TEMPORARY_AGE_S = 60.0  # `write_atomic` needs milliseconds
-TREE_AGE_S = 60.0  # a pull stores a tree before it has a directory or files
+TREE_AGE_S = 60.0  # a command stores a tree before its record, its directory and its files
 FORGOTTEN_AT_ONCE = 1024  # in one transaction
 _TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}\.tmp\Z")
 _GONE = frozenset({FileState.CHANGED, FileState.MISSING})
@@ -76,12 +76,10 @@ def collect(store: Store, *, is_dry: bool = False) -> GcReport:
     _remove_unfinished_stdin(store.root, report)
     blobs = store.blobs()
     for start in range(0, len(blobs), FORGOTTEN_AT_ONCE):
-        some = blobs[start : start + FORGOTTEN_AT_ONCE]
-        gone = [[each.path for each in blob.places if place_state(each, blob.size) in _GONE] for blob in some]
-        has_work = any(gone) or not all(blob.places for blob in some)  # a replaced blob has no files
-        with store.index.change() if has_work and not is_dry else nullcontext():
-            for blob, paths in zip(some, gone, strict=True):
-                _forget_gone_files(store, blob, paths, report)
+        if oids := [blob.oid for blob in blobs[start : start + FORGOTTEN_AT_ONCE] if _has_losses(blob)]:
+            with _deciding(store, report):
+                for blob in store.blobs(oids):
+                    _forget_gone_files(store, blob, report)
     _forget_earlier_versions(store, blobs, report)
     if not is_dry:
         store.index.compact()
@@ -107,7 +105,22 @@ def _remove_unfinished_stdin(root: Root, report: GcReport) -> None:
                 report.remove(path)
 
 
-def _forget_gone_files(store: Store, blob: Blob, gone: list[Path], report: GcReport) -> None:
+def _deciding(store: Store, report: GcReport) -> AbstractContextManager[None]:
+    """Excludes other writers. Read the records again inside: another command may have changed them."""
+    return nullcontext() if report.is_dry else store.index.change()
+
+
+def _gone_files(blob: Blob) -> list[Path]:
+    return [each.path for each in blob.places if place_state(each, blob.size) in _GONE]
+
+
+def _has_losses(blob: Blob) -> bool:
+    """Whether a blob has lost a file or a directory. A replaced blob has no files."""
+    return not blob.places or bool(_gone_files(blob)) or not all(map(os.path.lexists, blob.directories))
+
+
+def _forget_gone_files(store: Store, blob: Blob, report: GcReport) -> None:
+    gone = _gone_files(blob)
     report.places += gone
     if not report.is_dry:
         for path in gone:
@@ -128,7 +141,6 @@ def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) 
     loose = {oid for _, oid in store.index.below(store.root.blobs)} - {*store.trees(), *report.forgotten}
     if not loose:
         return
-    loose -= {blob.oid for blob in blobs if blob.is_pinned}
     known, forgotten = {blob.oid for blob in blobs}, set(report.forgotten)
     begun = _begun_trees(store.root)
     for oid in [oid for oid in loose if str(oid) not in begun]:
@@ -136,8 +148,10 @@ def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) 
             listed = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
             files = {Oid(unhexlify(each)) for each, _, _ in listed}
             if files & forgotten or (files - known and silence_s(store.root.blob_path(oid)) > TREE_AGE_S):
-                report.freed_bytes += 0 if report.is_dry else store.forget(oid)
-                report.forgotten.append(oid)
+                with _deciding(store, report):
+                    if (blob := store.find(oid)) is not None and not (blob.directories or blob.is_pinned):
+                        report.freed_bytes += 0 if report.is_dry else store.forget(oid)
+                        report.forgotten.append(oid)
 
 
 def _begun_trees(root: Root) -> set[str]:
@@ -151,8 +165,10 @@ def _begun_trees(root: Root) -> set[str]:
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
     """Removes manifests and small blobs that no host's place record and no resumable pull refers to."""
-    for oid in store.orphans():
-        if oid not in begun and store.find(oid) is None:
+    for oid in store.index.unknown(store.orphans()) - begun:
+        with _deciding(store, report):
+            if store.find(oid) is not None or _is_new_tree(store.root, oid):
+                continue
             for path in store.sidecars.files_of(oid):
                 # this empty mark keeps a wrong manifest from being trusted again
                 if path.suffix != ".refuted":
@@ -160,6 +176,13 @@ def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
             if not report.is_dry:
                 with suppress(OSError):
                     (store.root.manifests / str(oid)).rmdir()
+
+
+def _is_new_tree(root: Root, oid: Oid) -> bool:
+    """Whether a running command may be about to record a tree that it has stored."""
+    with suppress(OSError):
+        return root.blob_path(oid).exists() and silence_s(root.blob_path(oid)) <= TREE_AGE_S
+    return False
 
 
 class HalfDone(Struct, frozen=True):

@@ -92,7 +92,10 @@ def publish_tree(
     tree = Tree.of(small.entries + entries)
     confirm()
     blob = publish_bytes(store, tree.encode(), is_signed=is_signed, coming=coming)
-    store.record_directory(blob.oid, directory)
+    with store.index.change():
+        if not store.holds(blob.oid):  # another command has forgotten it, since it had no directory yet
+            blob = publish_bytes(store, tree.encode(), is_signed=is_signed)
+        store.record_directory(blob.oid, directory)
     return PublishedTree(blob, tree.entries)
 
 

@@ -81,8 +81,9 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
         forget_files(store, files)
         for directory, oid in trees.items():
             store.drop_directory(oid, directory)
-        for oid in {*trees.values(), *earlier} - set(store.trees()):
-            store.forget(oid)
+        with store.index.change():
+            for oid in {*trees.values(), *earlier} - set(store.trees()):
+                store.forget(oid)
     listing = tuple(dict.fromkeys(parents)) if files or kept else ()
     return Unpublished(path, tuple(sorted(files)), tuple(sorted(copies)), listing)
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
 import pytest
-from helpers_store import make_store, published, random_bytes
+from helpers_store import MIB, make_store, published, random_bytes
 
 from megalfs.errors import BusyError
-from megalfs.store import index
+from megalfs.store import index, ingest, publish_tree
 from megalfs.store.blobs import Store
+from megalfs.store.gc import collect
 from megalfs.store.ingest import publish
+from megalfs.store.publishing import publish_path
 from megalfs.store.unpublishing import unpublish
 
 HEAD_START_S = 0.2  # a second command that has not ended by then waits for the first
@@ -77,3 +80,75 @@ def test_a_writer_gives_up_on_a_rebuild_that_hangs(
     with store.index._locked(), pytest.raises(BusyError):
         other.pin(oid)
     other.pin(oid)
+
+
+def assert_served(store: Store, path: Path) -> None:
+    """Checks the record of a file or directory, its bytes and its manifest."""
+    oid = store.index.directory_at(path) or store.oid_at(path)
+    assert oid is not None
+    assert store.holds(oid)
+    assert store.encoded_manifest(store.manifests(oid)[0], oid)
+
+
+def test_gc_keeps_a_file_that_is_published_meanwhile(store: Store, other: Store, tmp_path: Path) -> None:
+    published(store, path := tmp_path / "file", b"old")
+    overlap(lambda: collect(store), after=(store, "blobs"), second=lambda: published(other, path, b"newer"))
+    assert_served(store, path)
+
+
+def test_gc_keeps_the_manifest_of_a_file_that_is_being_recorded(
+    store: Store, other: Store, tmp_path: Path
+) -> None:
+    with make_store(tmp_path, "theirs") as theirs:
+        manifest = published(theirs, path := tmp_path / "file", random_bytes(MIB + 1))
+    after = store.sidecars, "write_manifest"
+    overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: collect(other))
+    assert_served(store, path)
+
+
+@pytest.mark.parametrize("after", [(ingest, "write_new"), (publish_tree, "publish_bytes")])
+def test_gc_keeps_the_tree_of_a_running_publish(
+    store: Store, other: Store, tmp_path: Path, after: tuple[object, str]
+) -> None:
+    (directory := tmp_path / "data").mkdir()
+    (directory / "kept").write_bytes(b"kept")
+    (directory / "log").write_bytes(b"log")
+
+    def delete_and_collect() -> None:
+        (directory / "log").unlink()
+        collect(other)
+
+    overlap(lambda: publish_path(store, directory), after=after, second=delete_and_collect)
+    assert_served(store, directory)
+
+
+def test_gc_removes_the_tree_of_a_killed_publish_later(store: Store) -> None:
+    (path := store.root.blobs / ("a" * 64)).write_bytes(b"megalfs tree 1\n")
+    collect(store)
+    assert path.exists()
+    os.utime(path, (0, 0))
+    collect(store)
+    assert not path.exists()
+
+
+def test_a_file_that_is_published_while_its_twin_is_forgotten_has_a_manifest(
+    store: Store, other: Store, tmp_path: Path
+) -> None:
+    oid = published(store, tmp_path / "first", b"equal").oid
+    overlap(
+        lambda: store.forget(oid),
+        after=(store, "_is_used_by_other_host"),
+        second=lambda: published(other, tmp_path / "second", b"equal"),
+    )
+    assert_served(store, tmp_path / "second")
+
+
+@pytest.mark.parametrize("size", [10, MIB + 1])
+def test_a_file_may_be_unpublished_right_after_its_commit(
+    store: Store, other: Store, tmp_path: Path, size: int
+) -> None:
+    manifest = published(store, path := tmp_path / "file", random_bytes(size))
+    store.forget(manifest.oid)
+    after = store.index, "_commit"
+    overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: unpublish(other, path))
+    assert store.find(manifest.oid) is None
