@@ -18,6 +18,7 @@ import errno
 import fcntl
 import logging
 import os
+import re
 import sqlite3
 import threading
 import time
@@ -87,6 +88,7 @@ _REFUSALS = frozenset(
 _REFUSED = frozenset(
     {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_PROTOCOL}
 )
+_RAW_OID = re.compile(rb".{32}", re.DOTALL)
 TRIES_MAX = 4
 PLACES_AT_ONCE = 16
 CACHE_KIB = 16 << 10  # a transaction whose pages do not fit writes them several times
@@ -424,11 +426,28 @@ class Index:
             os.close(lock)
 
     def _write_records(self) -> None:
+        unfinished = self._note_changed()
         records = self._guarded(lambda connection: take_records(connection, self._changed))
+        records = dict.fromkeys(unfinished) | records
         if records and self.log.append(records):
             self.compact()
         for oid in self._changed:
             self._on_changed(Oid(oid), records.get(oid) is not None)
+
+    def _note_changed(self) -> set[bytes]:
+        """Lists the changed blobs in `index.lock` until the commit, since their records are written before it.
+
+        Returns:
+            The blobs of an earlier transaction that never committed. They count as changed, which undoes their records.
+        """
+        unfinished: set[bytes] = set()
+        if (lock := self._lock_fd) is not None:
+            with suppress(OSError):  # a full disk must not stop `rm`
+                noted = os.pread(lock, os.fstat(lock).st_size, 0)
+                unfinished = set(_RAW_OID.findall(noted))
+                self._changed |= unfinished
+                os.pwrite(lock, b"".join(self._changed), 0)
+        return unfinished
 
     def complete_log(self) -> None:
         """Logs the blobs that an older version forgot, and the files that a damaged log has lost.
@@ -460,6 +479,9 @@ class Index:
                 self._path.unlink()  # the database is now behind the sidecars
             self._move_on(cause)
             self._depth += 1
+        if self._lock_fd is not None:
+            with suppress(OSError):
+                os.ftruncate(self._lock_fd, 0)
         self._unlock()
 
     def _roll_back(self) -> None:
