@@ -389,8 +389,7 @@ class Store:
 
     def add_place(self, place: Place, oid: Oid) -> None:
         """Records one more file of a blob, without reading its other files."""
-        previous = self.index.place_at(place.path)
-        with self._changing(oid, oid if previous is None else previous[0]):
+        with self._changing(oid):
             self.index.put_blob(oid, place.stamp.size)
             self.index.put_place(oid, place)
 

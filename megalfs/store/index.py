@@ -499,6 +499,7 @@ class Index:
 
     def put_place(self, oid: Oid, place: Place) -> None:
         """Records that a file holds a blob; a file holds one at a time."""
+        self._note_holder(place.path)
         row = (*place.stamp.fields(), place.is_suspect + place.is_refuted)
         query = "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
         self._execute(query, (os.fsencode(place.path), oid.raw, *row))
@@ -562,7 +563,14 @@ class Index:
 
     def drop_place(self, path: Path) -> None:
         """Forgets that a file holds anything."""
+        self._note_holder(path)
         self._execute("DELETE FROM places WHERE path = ?", (os.fsencode(path),))
+
+    def _note_holder(self, path: Path) -> None:
+        """Counts the blob that a file is recorded to hold as changed. The caller may know the file as another blob."""
+        if not self._filling:
+            rows = self._ask("SELECT oid FROM places WHERE path = ?", (os.fsencode(path),))
+            self._changed.update(oid for (oid,) in rows)
 
     def drop_blob(self, oid: Oid) -> None:
         """Forgets a blob, its places and its manifests."""

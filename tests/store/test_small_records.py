@@ -149,6 +149,27 @@ def test_every_change_survives_a_rebuild(tmp_path: Path) -> None:
             assert_rebuilt_alike(store)
 
 
+def test_a_removed_link_takes_its_republished_target_out_of_the_records(tmp_path: Path) -> None:
+    (target := tmp_path / "target").write_bytes(b"old")
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "link").symlink_to(target)
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        published(store, target, b"newer")
+        remove(store, tmp_path / "data", is_forced=True)
+        assert_rebuilt_alike(store)
+
+
+def test_a_file_that_is_moved_over_another_takes_its_record(tmp_path: Path) -> None:
+    with make_store(tmp_path) as store:
+        oid = published(store, tmp_path / "old", b"first").oid
+        published(store, tmp_path / "new", b"other")
+        (tmp_path / "old").replace(tmp_path / "new")
+        (tmp_path / "old").symlink_to("new")
+        assert store.recheck(oid)
+        assert_rebuilt_alike(store)
+
+
 @pytest.mark.parametrize("damage", ["torn", "flipped", "zeros"])
 def test_a_damaged_line_costs_one_record(tmp_path: Path, damage: str) -> None:
     oids = make_files(tmp_path / "data", 10).values()
