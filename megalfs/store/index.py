@@ -423,6 +423,8 @@ class Index:
     def _unlock(self) -> None:
         lock, self._lock_fd = self._lock_fd, None
         if lock is not None:
+            with suppress(OSError):
+                fcntl.flock(lock, fcntl.LOCK_UN)  # a child that was forked meanwhile has the descriptor too
             os.close(lock)
 
     def _write_records(self) -> None:
