@@ -332,7 +332,7 @@ class HubGateway:
     def _look_up(self, hub: KnownHub, repo: HfRepo, revision: str, path: str) -> tuple[Commit, HfFile | None]:
         """Resolves a revision, and finds the path in its commit. Blocks."""
         commit = hub.commit(repo, revision)  # raises if the client may not see the repository
-        self._others.note(repo, commit)
+        self._others.note(hub, repo, commit)
         files = self._lists.get((repo, commit.id))
         if files is None:
             files = {file.path: file for file in hub.files(repo, commit.id)}

@@ -107,7 +107,7 @@ class HubNames:
         if not commit.is_current and self._others.is_closed(target.repo):
             # An earlier run may have kept a newer commit than the cache has. For a public model, its answer is on disk.
             raise TemporaryError(f"{self._access.hub.url} did not answer")
-        self._others.note(target.repo, commit)
+        self._others.note(self._access.hub, target.repo, commit)
         read = each_in_daemon_thread(
             lambda file: self._entry(target, commit, file), loaded_files(files), at_once=READ_AT_ONCE
         )

@@ -29,7 +29,7 @@ from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.net.hf import HubLimitError
+from megalfs.net.hf import Hub, HubLimitError
 from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
 from megalfs.store.files import write_atomic
@@ -115,10 +115,18 @@ class Others:
             for path in self.directory.glob(f"*/{_OPEN}"):
                 self._announce(path.parent.name)
 
-    def note(self, repo: HfRepo, commit: Commit) -> None:
-        """Records whether the Hub says that a repository is public."""
+    def note(self, hub: Hub, repo: HfRepo, commit: Commit) -> None:
+        """As `mark`, for an answer that may be a kept one. Only a new answer makes a closed repository public again."""
         if not commit.is_current:
             return
+        with suppress(MegalfsError):
+            if not commit.is_restricted and self.is_closed(repo):
+                hub.check_here()
+                commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit.id)
+            self.mark(repo, commit)
+
+    def mark(self, repo: HfRepo, commit: Commit) -> None:
+        """Records whether the Hub says that a repository is public."""
         folder = self.directory / repo.folder
         right, wrong = (_CLOSED, _OPEN) if commit.is_restricted else (_OPEN, _CLOSED)
         with suppress(OSError):

@@ -111,7 +111,7 @@ class HfPull:
         self._listing, self._target, commit = listing, listing.target, listing.commit
         files = list(self._allowed(listing.files))
         if self._is_upstream:
-            self._others.note(self._target.repo, commit)
+            self._others.note(self._access.hub, self._target.repo, commit)
         for file in files:
             self._found.look_for(self._target.repo, commit.id, file)
         made: list[Job] = []

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node, oid_of, state_of
-from stand_in_hub import StandInHub
+from stand_in_hub import READER, StandInHub
 
 from megalfs.config import Settings
 from megalfs.errors import NotFoundError, PartialError, PolicyError
@@ -331,6 +332,30 @@ def test_strangers_get_only_small_files_of_a_public_list(tmp_path: Path, hub: St
                 await read(b"secret")
 
     asyncio.run(run())
+
+
+def test_an_old_answer_does_not_make_a_gated_model_public_again(tmp_path: Path, hub: StandInHub) -> None:
+    """The list of a gated model is public, so anyone knows the git ids of its small files."""
+    old = f"/acme/minilm/resolve/{hub.add('acme/minilm', FILES).commit}/config.json"
+
+    async def shares(path: str, token: str = "") -> bool:
+        """Whether a stranger gets the newest configuration after a client's request."""
+        git_id = hub.repositories["models/acme/minilm"].files["config.json"].git_id
+        query = others._HubQuery("models--acme--minilm", git_id, 0)
+        async with hub_node(tmp_path, hub.url) as node, hub_node(tmp_path / "stranger") as stranger:
+            assert (await get(node, path, token=token)).status == 200
+            with suppress(NotFoundError):
+                await stranger.calls.ask(HostPort("127.0.0.1", node.port), "hub", query, others._Part)
+                return True
+            return False
+
+    assert asyncio.run(shares(old))
+    gated = hub.add("acme/minilm", FILES | {"config.json": b"secret"}, is_gated=True)
+    assert not asyncio.run(shares(FILE + "config.json", READER))
+    hub.is_down = True
+    assert not asyncio.run(shares(old))
+    hub.is_down = gated.is_gated = False
+    assert asyncio.run(shares(FILE + "config.json"))
 
 
 def test_a_model_that_became_private_is_not_public_while_the_hub_is_away(
