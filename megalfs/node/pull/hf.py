@@ -343,19 +343,8 @@ class HfPull:
             note_found(root, target)
         is_replaceable = self._directory is None or self._follows_the_hub(file)
         if file.oid is None:
-            was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
-            job = small_job(
-                target,
-                lambda: self._read_small(file, target),
-                file.has_content,
-                may_replace=lambda: (
-                    is_replaceable or self._options.force or self._node.store.may_replace(target)
-                ),
-                source=self._access.hub.url,
-            )
+            job = self._small_job(file, target, is_replaceable=is_replaceable)
             job.shown = shown
-            if was_cached:
-                self._small_found.add(job.wanted.oid)
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
         located = Located() if self._access.is_offline else Located(origins={url: self._access.hub.headers})
@@ -363,8 +352,30 @@ class HfPull:
         wanted = Wanted(oid=file.oid, name=name, size=file.size, located=located, is_secret=is_secret)
         with suppress(OSError):
             self._blob_links[target] = target.readlink()
+            if is_guarded and theirs is None and _size_of(target) != file.size:
+                drop_link(target)  # it leads to an empty file, or to a damaged one that megalfs wrote
         refusal = None if theirs is None else self._refusal(file, theirs)
         return Job(wanted, target, is_pointer=is_replaceable, shown=shown, found=found, refusal=refusal)
+
+    def _small_job(self, file: HfFile, target: Path, *, is_replaceable: bool) -> Job:
+        """Writes a small file, unless the target has its content."""
+        assert self._listing is not None
+        repo, commit = self._target.repo, self._listing.commit.id
+        was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
+        read = partial(self._read_small, file, target)
+        if self._directory is None and target.is_symlink():  # the blob was moved, and has other content now
+            read = partial(bytes, read())  # the link stays if the file cannot be read
+            drop_link(target)
+        job = small_job(
+            target,
+            read,
+            file.has_content,
+            may_replace=lambda: is_replaceable or self._options.force or self._node.store.may_replace(target),
+            source=self._access.hub.url,
+        )
+        if was_cached:
+            self._small_found.add(job.wanted.oid)
+        return job
 
     def _is_users(self, file: HfFile, target: Path) -> bool:
         """Whether a file in the directory is the user's, unless the index knows it.

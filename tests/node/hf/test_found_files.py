@@ -15,7 +15,7 @@ from hub_nodes import fill_cache, get, hub_node, oid_of, state_of
 from stand_in_hub import READER, StandInHub
 
 from megalfs.config import Settings
-from megalfs.errors import NotFoundError, PartialError, PolicyError
+from megalfs.errors import NotAuthorisedError, NotFoundError, PartialError, PolicyError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.node.announcer import Announcer
@@ -200,6 +200,40 @@ def test_a_pulled_file_is_not_taken_for_a_deleted_one_with_its_inode(
     pull(tmp_path, hub)
     (tmp_path / "deleted").replace(blob)  # as if the file system had reused the inode
     assert not is_found(Root.open(tmp_path / "root", create=False), blob)
+
+
+def move_and_link(path: Path, goal: Path) -> Path:
+    """Moves a blob as to another disk, where it gets a new inode, and links it back."""
+    blob = path.resolve()
+    goal.write_bytes(blob.read_bytes())
+    blob.unlink()
+    blob.symlink_to(goal)
+    return goal
+
+
+def test_force_replaces_an_edited_small_file_that_was_moved(
+    tmp_path: Path, hub: StandInHub, snapshot: Path
+) -> None:
+    moved = move_and_link(snapshot / "config.json", tmp_path / "moved")
+    moved.write_bytes(b"edited")
+    with pytest.raises(PartialError, match="did not write it"):
+        pull(tmp_path, hub)
+    hub.refuses, hub.refusal, hub.refuses_below = 1, 403, "/acme/"
+    with pytest.raises(NotAuthorisedError):
+        pull(tmp_path, hub, force=True)
+    assert (snapshot / "config.json").read_bytes() == b"edited"
+    pull(tmp_path, hub, force=True)
+    assert ((snapshot / "config.json").read_bytes(), moved.read_bytes()) == (CONFIG, b"edited")
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_pull_replaces_an_empty_file_that_was_moved(
+    tmp_path: Path, hub: StandInHub, snapshot: Path, name: str
+) -> None:
+    moved = move_and_link(snapshot / name, tmp_path / "moved")
+    moved.write_bytes(b"")
+    pull(tmp_path, hub)
+    assert ((snapshot / name).read_bytes(), moved.read_bytes()) == (FILES[name], b"")
 
 
 def test_rm_refuses_a_small_found_file(tmp_path: Path, hub: StandInHub, snapshot: Path) -> None:
