@@ -136,7 +136,12 @@ class HubFiles:
             return None
         opened = await for_asker(open_whole, store, oid)
         if opened is None and await in_daemon_thread(self._take_up, wanted):
-            return await for_asker(open_whole, store, oid)
+            opened = await for_asker(open_whole, store, oid)
+        if opened is not None:
+            with contextlib.ExitStack() as stack:
+                stack.enter_context(opened)
+                wanted.check_size(opened.size)
+                stack.pop_all()
         return opened
 
     def _take_up(self, wanted: WantedFile) -> bool:

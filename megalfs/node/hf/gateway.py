@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, HfRepo, is_provisional, merged
+from megalfs.core.hf import MASK, CachedCommit, HfRepo, best_of, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import (
     MegalfsError,
@@ -249,7 +249,7 @@ class HubGateway:
             found = merged([found, self._found.listing(repo, revision, besides=self._cache)])
         if found is None or found.is_closed:
             return None
-        return merged([own, found])
+        return found if own is None else best_of([own, found])
 
     # --- the API ---------------------------------------------------------------------------------------------
 
@@ -469,6 +469,7 @@ class HubGateway:
         A file that is in the cache stays as it is: users edit files such as `config.json` there.
         """
         content = self._others.read_small(wanted, prefers_nodes=True)
+        wanted.check_size(len(content))
         cache, repo, commit, file = self._cache, wanted.repo, wanted.commit.id, wanted.file
         with suppress(MegalfsError, OSError):
             if cache.find(repo, commit, file) is None and not cache.has_bytes(repo, file):

@@ -44,6 +44,13 @@ class WantedFile(Struct, frozen=True):
             return not self.commit.is_current
         return True
 
+    def check_size(self, size: int) -> None:
+        """Raises TemporaryError if the proven file has another size. A cache may list an edited file's size."""
+        if size != self.file.size and not self.commit.is_current:
+            raise TemporaryError(
+                f"a cache has a changed {self.file.path!r}, and {self.hub.url} did not answer"
+            )
+
     def upstream(self, limiter: Limiter, *, may_pause: bool = True) -> Upstream:
         """The Hub as a source of its bytes. With `may_pause`, a read sits out a short rate limit."""
         hub = self.hub

@@ -483,6 +483,34 @@ def test_a_merged_list_is_closed_if_one_neighbour_says_so(commit: str) -> None:
     assert best_of([part, whole]) == CachedCommit(whole.id, whole.files, is_closed=True)
 
 
+@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("case", ["list", "no list", "both cut"])
+def test_a_file_is_not_cut_to_the_size_of_an_edited_copy(
+    tmp_path: Path, upstream: StandInHub, secret: str, name: str, case: str
+) -> None:
+    """A cache without a list knows only the sizes on its disk. A second cache has the whole file."""
+    repo, repository = HfRepo.parse("acme/minilm"), upstream.add("acme/minilm", FILES)
+    for home in (tmp_path, tmp_path / "bob"):
+        snapshot = fill_cache(home / "hub", repo.name, repository)
+        if home != tmp_path or case == "both cut":
+            os.truncate(snapshot / name, 1)
+    fill_cache(tmp_path / "srv", repo.name, repository)
+    if case == "list":
+        listed = Hub(upstream.url).files(repo, repository.commit)
+        HfCache(tmp_path / "hub").set_files(repo, repository.commit, listed)
+    upstream.is_down = True
+
+    async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
+        more = {"peers": (HostPort("127.0.0.1", ann.port),), "hub_caches": (str(tmp_path / "srv"),)}
+        async with hub_node(tmp_path / "bob", upstream.url, cluster_secret=secret, **more) as bob:
+            reply = await get(bob, f"/acme/minilm/resolve/main/{name}")
+            assert (reply.status, reply.body == FILES[name]) == (
+                (523, False) if case == "both cut" else (200, True)
+            )
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
 def test_a_neighbours_edit_does_not_replace_the_complete_list() -> None:
     whole = CachedCommit("a" * 40, [HfFile("config.json", 2, "1" * 40)])
     edited = CachedCommit(whole.id, [HfFile("config.json", 30, "2" * 40, xet_hash=MASK)])
