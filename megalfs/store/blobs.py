@@ -29,7 +29,7 @@ from megalfs.store.batches import FILES_MAX
 from megalfs.store.files import map_os_errors, one_spelling, pread_into
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
-from megalfs.store.path_marks import is_found
+from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.sidecars import Sidecars
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 from megalfs.store.state import FileState, best_states, place_state
@@ -534,7 +534,9 @@ class Store:
                 if not self._is_still(oid, path):
                     republished.add(path)
                     continue
-                if found.path != path:
+                if found.path != path:  # the file was moved, and a symlink leads to it
+                    if is_found(self.root, path):
+                        note_found(self.root, found.path)
                     self.index.drop_place(path)
                 self.index.put_place(oid, found)
         return [

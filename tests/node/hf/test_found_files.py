@@ -236,6 +236,22 @@ def test_a_pull_replaces_an_empty_file_that_was_moved(
     assert ((snapshot / name).read_bytes(), moved.read_bytes()) == (FILES[name], b"")
 
 
+@pytest.mark.parametrize("name", FILES)
+def test_a_found_file_stays_the_users_when_its_record_follows_a_symlink(
+    tmp_path: Path, hub: StandInHub, snapshot: Path, name: str
+) -> None:
+    pull(tmp_path, hub)
+    moved, oid = move_and_link(snapshot / name, tmp_path / "moved"), oid_of(FILES[name])
+    with Store(Root.open(tmp_path / "root", create=False)) as store:
+        assert store.recheck(oid)
+        with pytest.raises(PolicyError, match="before megalfs"):
+            remove(store, oid)
+    moved.write_bytes(b"edited")
+    with pytest.raises(PartialError, match="did not write it"):
+        pull(tmp_path, hub)
+    assert (snapshot / name).read_bytes() == b"edited"
+
+
 def test_rm_refuses_a_small_found_file(tmp_path: Path, hub: StandInHub, snapshot: Path) -> None:
     pull(tmp_path, hub)
     with Store(Root.open(tmp_path / "root", create=False)) as store:
