@@ -333,7 +333,9 @@ class PeerNode:
             self._hashing.discard(oid)
 
     def inherit_readers(self, readers: Iterable[NodeKey], oid: Oid) -> None:
-        """Adopts the sender's access list for an incoming blob, unless the blob was already here. Blocks."""
+        """Adopts the sender's access list for an incoming blob, unless it is public or was already here. Blocks."""
+        if self.found is not None and self.found.is_public(oid):
+            return
         if self.may_read(None, oid) and not self.store.holds(oid):
             self.repos.access.set_readers(oid, {self.key.public, *readers})
 

@@ -119,6 +119,7 @@ class FoundModels:
         self._hashing: dict[Oid, threading.Lock] = {}
         self._wrong: dict[Path, Stamp] = {}  # files whose content does not match their name
         self._shared: set[Oid] = set()
+        self._public: set[Oid] = set()  # all files passed to `share`, also those that have yet to arrive
         self._unlinked: dict[Path, tuple[list[int], dict[str, list[Path]]]] = {}  # see `_small_unlinked`
 
     def models(self) -> list[Model]:
@@ -269,6 +270,10 @@ class FoundModels:
         """Whether `share` has made this file public."""
         return oid in self._shared
 
+    def is_public(self, oid: Oid) -> bool:
+        """Whether this process has seen the file in a public model. It need not be here."""
+        return oid in self._public
+
     def is_unshared(self, oid: Oid) -> bool:
         """Whether a file was here before megalfs, and `share` has not made it public."""
         is_theirs = any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
@@ -278,6 +283,7 @@ class FoundModels:
         """Makes found files public. Returns those that were not public before."""
         self._scan_once()
         with self._lock:
+            self._public.update(oids := list(oids))
             fresh = [oid for oid in oids if oid in self._files and oid not in self._shared]
             if fresh:
                 self._shared |= {*fresh, *self._read_shared()}  # commands write the list too

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from hub_nodes import fill_cache, fill_directory, get, has, hub_node, oid_of, state_of
+from msgspec.structs import replace
 from nodes import until, url
 from processes import ask
 from stand_in_hub import OWNER, READER, StandInHub
@@ -116,6 +117,33 @@ def test_a_model_not_confirmed_as_public_stays_in_the_cluster(
         assert not await has(stranger, node, WEIGHTS)
         assert await has(ours, node, WEIGHTS)
         assert not await has(stranger, node, WEIGHTS)
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+def test_a_public_model_is_public_although_a_neighbour_only_found_it(
+    tmp_path: Path, upstream: StandInHub, secret: str
+) -> None:
+    """The neighbour sends its own list of readers with the file."""
+    repository = upstream.add("acme/minilm", FILES)
+    fill_cache(tmp_path / "hub", "acme/minilm", repository)
+    upstream.refuses, upstream.refusal, upstream.refuses_below = 10**6, 503, "/cdn/"
+
+    async def scene(ann: PeerNode, ours: PeerNode, stranger: PeerNode) -> None:
+        assert await has(ours, ann, WEIGHTS)
+        peers, home = (HostPort("127.0.0.1", ann.port),), tmp_path / "bob"
+        async with hub_node(home, upstream.url, cluster_secret=secret, peers=peers) as bob:
+            await run_pull(
+                ["hf://acme/minilm"],
+                PullOptions(hf=HfAccess.of({"HF_HOME": str(home)}, upstream.url, proxies={})),
+                store=bob.store,
+                settings=replace(bob.settings, share=False),
+                cwd=home,
+                on_progress=lambda _: None,
+                stop=asyncio.Event(),
+            )
+            assert await has(stranger, bob, WEIGHTS)
+            assert not await has(stranger, ann, WEIGHTS)
 
     play(tmp_path, upstream.url, secret, scene)
 
