@@ -11,7 +11,19 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 
 from megalfs.cli.arguments import add_command, kept_name, seconds, word
 from megalfs.cli.ui import rate_text, share_text, size_text
-from megalfs.errors import MegalfsError, NotFoundError, PartialError, PolicyError, SpaceError, TemporaryError
+from megalfs.errors import (
+    BusyError,
+    IntegrityError,
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    OriginRefusedError,
+    PartialError,
+    PolicyError,
+    SpaceError,
+    TemporaryError,
+    UsageError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,7 +35,19 @@ Post: TypeAlias = "Callable[..., dict[str, object]]"  # `post_node`, bound to on
 ASK_S_MAX = 60.0
 RETRY_S = 1.0
 _ERRORS: dict[int, type[MegalfsError]] = {
-    each.exit_code: each for each in (NotFoundError, PolicyError, SpaceError, TemporaryError)
+    each.exit_code: each
+    for each in (
+        UsageError,
+        NotFoundError,
+        IntegrityError,
+        TemporaryError,
+        SpaceError,
+        NotAuthorisedError,
+        BusyError,
+        PartialError,
+        PolicyError,
+        OriginRefusedError,
+    )
 }
 
 

@@ -54,6 +54,16 @@ def test_a_model_of_the_hub_is_kept(tmp_path: Path) -> None:
             machine.close()
 
 
+def test_keep_exits_with_the_code_of_the_hubs_refusal(tmp_path: Path) -> None:
+    with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
+        hub.add("acme/gated", {"config.json": b"secret"}, is_gated=True)
+        machine.environ |= {"MEGALFS_HUB_UPSTREAM": hub.url, "HF_TOKEN": ""}
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        assert machine.run("keep", "hf://acme/gated").code == 7
+        hub.refuses, hub.limit_headers = 10**6, {"Retry-After": "600"}
+        assert machine.run("keep", "hf://acme/limited").code == 11
+
+
 def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
     """A removed version takes its tree and its small files with it. Another model may need the same small file."""
     models, cache = tmp_path / "models", tmp_path / "hub"
