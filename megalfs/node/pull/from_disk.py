@@ -137,9 +137,7 @@ class FromDisk:
         is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
         unedited = self._options.unedited
         if unedited is not None:
-            is_unedited = (
-                source.is_relative_to(unedited) or is_in_cache(source) or is_found(store.root, source)
-            )
+            is_unedited = source.is_relative_to(unedited) or self._is_model_data(job, source)
             is_ours = target.is_relative_to(unedited) and is_unedited
         # `link = "hard"` would make the source read-only.
         keeps_mode = self._node.settings.link == "hard" and self._has_found_inode(oid, source)
@@ -168,6 +166,13 @@ class FromDisk:
         if mode != "sym":
             store.add_place(Place(target.absolute(), stamp), oid)
         return self._found_here(job, size)
+
+    def _is_model_data(self, job: Job, source: Path) -> bool:
+        """Whether a file is a large file of a found or cached model. Users edit small ones, such as `config.json`."""
+        models = self._node.found
+        if is_small(job) and (models is None or not models.has(job.wanted.oid)):
+            return False
+        return is_in_cache(source) or is_found(self._node.store.root, source)
 
     def _has_found_inode(self, oid: Oid, source: Path) -> bool:
         """Whether a file is a found file, or a hard link to one, such as a kept copy."""

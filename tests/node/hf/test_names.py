@@ -64,6 +64,18 @@ def test_keep_exits_with_the_code_of_the_hubs_refusal(tmp_path: Path) -> None:
         assert machine.run("keep", "hf://acme/limited").code == 11
 
 
+def test_an_edit_of_a_cached_configuration_does_not_reach_the_kept_model(tmp_path: Path) -> None:
+    files = {"config.json": b"{}", "model.safetensors": b"weights"}
+    with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
+        snapshot = fill_cache(tmp_path / "hub", "acme/minilm", hub.add("acme/minilm", files))
+        machine.environ |= {"MEGALFS_HUB_UPSTREAM": hub.url, "HF_HUB_CACHE": str(tmp_path / "hub")}
+        machine.ok("pull", "hf://acme/minilm")  # the index now lists the small file too
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        place = Path(machine.ok("keep", "hf://acme/minilm").out.strip())
+        (snapshot / "config.json").write_bytes(b"edited")
+        assert {path.name: path.read_bytes() for path in place.iterdir()} == files
+
+
 def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
     """A removed version takes its tree and its small files with it. Another model may need the same small file."""
     models, cache = tmp_path / "models", tmp_path / "hub"
