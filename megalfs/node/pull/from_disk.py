@@ -105,7 +105,12 @@ class FromDisk:
         if fits and not may_replace and self._holds(target, oid):
             return self._found_here(job, target.stat().st_size)
         if not (may_replace or job.is_pointer or self._options.force):
-            raise in_the_way(target)
+            unedited = self._options.unedited
+            if unedited is None or not target.is_relative_to(unedited) or target.stat().st_nlink == 1:
+                raise in_the_way(target)
+            with map_os_errors(f"cannot replace {str(target)!r}"):
+                target.unlink()  # a kept file was edited under its other name, which keeps the edit
+            return self._fill(job, group)
         note_writing(store.root, target)
         return self._link_from_disk(job, group, stands=True)
 

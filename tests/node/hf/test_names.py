@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -74,6 +74,27 @@ def test_an_edit_of_a_cached_configuration_does_not_reach_the_kept_model(tmp_pat
         place = Path(machine.ok("keep", "hf://acme/minilm").out.strip())
         (snapshot / "config.json").write_bytes(b"edited")
         assert {path.name: path.read_bytes() for path in place.iterdir()} == files
+
+
+def test_a_kept_file_is_restored_after_an_edit_of_its_hard_link(tmp_path: Path) -> None:
+    with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
+        hub.add("acme/minilm", {"model.safetensors": b"weights"})
+        machine.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
+        node = machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        kept = Path(machine.ok("keep", "hf://acme/minilm").out.strip()) / "model.safetensors"
+        node.stop()
+        (cached := tmp_path / "cached").hardlink_to(kept)
+        cached.chmod(0o644)
+        cached.write_bytes(b"edited")
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")  # it checks the kept files at once
+        wait_until(lambda: _content(kept) == b"weights", "the kept file is restored")
+        assert cached.read_bytes() == b"edited"
+
+
+def _content(path: Path) -> bytes | None:
+    with suppress(FileNotFoundError):
+        return path.read_bytes()
+    return None
 
 
 def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
