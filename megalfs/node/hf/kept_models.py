@@ -83,7 +83,9 @@ class HubNames:
         self, name: str, tree: Oid, admit: Callable[[Mapping[Oid, int]], Awaitable[None]]
     ) -> None:
         """Stores the tree and the small files of a resolved version, unless `admit` refuses its files."""
-        is_unknown = name.startswith(HUB_NAMES) and name not in self._newest  # after a restart
+        # The tree is unknown after a restart, and after its version was removed.
+        known = self._newest.get(name)
+        is_unknown = name.startswith(HUB_NAMES) and (known is None or tree not in known.unstored)
         if is_unknown and not await asyncio.to_thread(self._node.store.holds, tree):
             await in_daemon_thread(self.newest, name)
         known = self._newest.get(name)

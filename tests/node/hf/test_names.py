@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import subprocess
 from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from hub_nodes import fill_cache, state_of
+from hub_nodes import fill_cache, hub_node, state_of
 from processes import Megalfs, wait_until
 from stand_in_hub import READER, StandInHub, example
+
+from megalfs.node.hf.kept_models import HubNames
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.threads import in_daemon_thread
 
 
 def test_a_model_of_the_hub_is_kept(tmp_path: Path) -> None:
@@ -126,6 +131,24 @@ def test_a_found_model_is_kept_again_after_a_drop(tmp_path: Path) -> None:
         assert state_of(cache) == found
         shutil.rmtree(cache / "models--acme--a")
         assert "models--acme--a" not in machine.ok("ls").out
+
+
+def test_a_removed_tree_is_stored_again_for_the_next_keep(tmp_path: Path) -> None:
+    """After a drop, the next `keep` may fetch the version that the node has resolved before."""
+    name = "hf/acme/minilm"
+
+    async def run(url: str) -> None:
+        async with hub_node(tmp_path, url) as node:
+            names = HubNames(node, HfAccess.of({"HF_HOME": str(tmp_path)}, url, proxies={}))
+            tree = (await in_daemon_thread(names.newest, name)).record.oid
+            for _ in range(2):
+                await names.store(name, tree, lambda _: asyncio.sleep(0))
+                assert node.store.holds(tree)
+                node.store.forget(tree)
+
+    with StandInHub().running() as hub:
+        hub.add("acme/minilm", {"config.json": b"{}"})
+        asyncio.run(run(hub.url))
 
 
 def test_a_found_model_is_kept_without_room_for_a_copy(tmp_path: Path) -> None:
