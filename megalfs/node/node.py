@@ -69,6 +69,7 @@ from megalfs.node.threads import in_daemon_thread
 from megalfs.node.watch import Watch
 from megalfs.store.blobs import Store
 from megalfs.store.root import REPOS_NAME
+from megalfs.store.state import FileState, state_of
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -361,10 +362,11 @@ class PeerNode:
         if not self.is_ready:
             return TemporaryError(f"no {what} here yet: this node is not ready")
         blob = self.store.find(oid) if oid is not None else None
+        is_lost = blob is None or state_of(blob) not in {FileState.WHOLE, FileState.SUSPECT}
+        if oid is not None and is_lost and self._is_being_hashed(oid):  # also if another model has lost it
+            return TemporaryError(f"no {what} here yet: its file is being hashed")
         if blob is not None and self.watch.expects(blob):
             return TemporaryError(f"no {what} here yet: its file changed and is being checked")
-        if oid is not None and self._is_being_hashed(oid):
-            return TemporaryError(f"no {what} here yet: its file is being hashed")
         return NotFoundError(f"no {what} here")
 
     def listen_too(self, listen: HostPort, *, flag: str) -> HostPort:

@@ -121,6 +121,22 @@ def test_a_model_not_confirmed_as_public_stays_in_the_cluster(
     play(tmp_path, upstream.url, secret, scene)
 
 
+def test_a_second_model_supplies_a_file_that_the_first_has_lost(
+    tmp_path: Path, upstream: StandInHub, secret: str
+) -> None:
+    for name in ("acme/minilm", "acme/fork"):
+        fill_cache(tmp_path / "hub", name, upstream.add(name, FILES))
+
+    async def scene(node: PeerNode, ours: PeerNode, _: PeerNode) -> None:
+        assert await has(ours, node, WEIGHTS)
+        (place,) = node.store.index.places(oid_of(WEIGHTS))
+        place.path.unlink()
+        assert "being hashed" in str(node.absence("blob", oid_of(WEIGHTS)))
+        assert await has(ours, node, WEIGHTS)
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
 def test_a_public_model_is_public_although_a_neighbour_only_found_it(
     tmp_path: Path, upstream: StandInHub, secret: str
 ) -> None:
