@@ -128,6 +128,7 @@ def test_a_second_model_supplies_a_file_that_the_first_has_lost(
         fill_cache(tmp_path / "hub", name, upstream.add(name, FILES))
 
     async def scene(node: PeerNode, ours: PeerNode, _: PeerNode) -> None:
+        node.look_after_files()
         assert await has(ours, node, WEIGHTS)
         (place,) = node.store.index.places(oid_of(WEIGHTS))
         place.path.unlink()
