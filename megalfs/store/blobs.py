@@ -391,6 +391,7 @@ class Store:
         """Records one more file of a blob, without reading its other files."""
         with self._changing(oid):
             self.index.put_blob(oid, place.stamp.size)
+            self.index.drop_place(place.path)
             self.index.put_place(oid, place)
 
     def record_directory(self, oid: Oid, directory: Path) -> None:
@@ -538,6 +539,7 @@ class Store:
                     if is_found(self.root, path):
                         note_found(self.root, found.path)
                     self.index.drop_place(path)
+                    self.index.drop_place(found.path)
                 self.index.put_place(oid, found)
         return [
             (oid, place.path, found is not None and not found.is_suspect and place.path not in republished)

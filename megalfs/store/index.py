@@ -500,8 +500,7 @@ class Index:
         )
 
     def put_place(self, oid: Oid, place: Place) -> None:
-        """Records that a file holds a blob; a file holds one at a time."""
-        self._note_holder(place.path)
+        """Records that a file holds a blob; a file holds one at a time. If it may have held another, drop it first."""
         row = (*place.stamp.fields(), place.is_suspect + place.is_refuted)
         query = "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
         self._execute(query, (os.fsencode(place.path), oid.raw, *row))
@@ -564,15 +563,10 @@ class Index:
         self._execute("UPDATE blobs SET pinned = ? WHERE oid = ?", (int(is_pinned), oid.raw))
 
     def drop_place(self, path: Path) -> None:
-        """Forgets that a file holds anything."""
-        self._note_holder(path)
-        self._execute("DELETE FROM places WHERE path = ?", (os.fsencode(path),))
-
-    def _note_holder(self, path: Path) -> None:
-        """Counts the blob that a file is recorded to hold as changed. The caller may know the file as another blob."""
-        if not self._filling:
-            rows = self._ask("SELECT oid FROM places WHERE path = ?", (os.fsencode(path),))
-            self._changed.update(oid for (oid,) in rows)
+        """Forgets that a file holds anything. Its blob counts as changed, since the caller may not know it."""
+        for (oid,) in self._ask("SELECT oid FROM places WHERE path = ?", (os.fsencode(path),)):
+            self._changed.add(oid)
+            self._execute("DELETE FROM places WHERE path = ?", (os.fsencode(path),))
 
     def drop_blob(self, oid: Oid) -> None:
         """Forgets a blob, its places and its manifests."""
