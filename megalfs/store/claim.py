@@ -127,7 +127,7 @@ def _abandoned(target: Path, wanted: PartialState) -> list[tuple[Path, PartialSt
 
 
 def remove_overtaken(targets: Iterable[tuple[Path, Oid]], here: Owner) -> None:
-    """Removes the partials that dead processes left of finished targets. No pull would resume them.
+    """Removes the partials that dead processes left of finished or dropped targets. No pull would resume them.
 
     Those of other machines stay: a silent process may still run there.
     """

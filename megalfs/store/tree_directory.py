@@ -19,7 +19,7 @@ from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
-from megalfs.store.claim import is_own_file
+from megalfs.store.claim import is_own_file, remove_overtaken
 from megalfs.store.files import map_os_errors, read_json, write_json
 from megalfs.store.link_file import is_own_link
 from megalfs.store.path_marks import is_found
@@ -192,9 +192,9 @@ class TreeDirectory:
         return found
 
     def _remove(self, dropped: Iterable[tuple[str, Mapping[Oid, int]]]) -> None:
-        """Removes the unchanged files of earlier versions, and the directories that become empty."""
+        """Removes the unchanged files and the partials of earlier versions, and the directories that become empty."""
         assert self.directory is not None
-        removed, folders = [], set[str]()
+        removed, folders, unwanted = [], set[str](), list[tuple[Path, Oid]]()
         for path, sizes in dropped:
             file = self.path / path
             with suppress(OSError, MegalfsError):
@@ -205,6 +205,9 @@ class TreeDirectory:
                     self.directory.remove(file, os.unlink)
                     removed.append((file, oid))
             folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file
+            if path not in self._files:
+                unwanted += [(file, oid) for oid in sizes]
+        remove_overtaken(unwanted, self._store.root.owner())
         for folder in sorted(folders, reverse=True):
             with suppress(OSError, MegalfsError):
                 if not self._is_folder(folder):

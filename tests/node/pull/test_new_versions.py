@@ -1,6 +1,7 @@
 """A directory gets a new version, however its files were placed, linked or touched."""
 
 import asyncio
+import hashlib
 import shutil
 import subprocess
 from contextlib import closing
@@ -9,11 +10,13 @@ import pytest
 from processes import Megalfs
 
 from megalfs.config import Settings
+from megalfs.formats.ids import Oid
 from megalfs.node.api import run_pull
 from megalfs.node.pull import from_disk
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
 from megalfs.store.link_file import link_file
+from megalfs.store.partial import Partial
 from megalfs.store.root import Root
 
 # A text that ends with "*" is in an executable file, without the star.
@@ -115,6 +118,15 @@ def test_a_source_that_changes_before_it_is_copied_is_not_used(node, monkeypatch
         asyncio.run(work(store))
     assert spoiled
     assert (node.directory / "copy").read_text() == "right"
+
+
+def test_the_partials_of_files_that_a_new_version_drops_are_removed(node):
+    pull(node, publish(node, "old", OLD))
+    root = Root.open(node.root, create=False)
+    for name in ("dropped", "becomes a file/part"):
+        oid = Oid(hashlib.sha256(OLD[name].encode()).digest())
+        Partial.create_or_resume(node.directory / "place" / name, None, root=root, oid=oid).close()
+    assert pull(node, publish(node, "new", NEW)) == state(node.directory / "new" / "data")
 
 
 def test_an_edited_file_of_the_old_version_stays(node):
