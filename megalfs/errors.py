@@ -145,3 +145,9 @@ class CancelledByUserError(MegalfsError):
     def __init__(self, message: str, *, exit_code: int) -> None:
         super().__init__(message)
         self.exit_code = exit_code
+
+
+def error_class(exit_code: int) -> type[MegalfsError]:
+    """The class of an error that another process has reported by its exit code."""
+    own = (each for each in MegalfsError.__subclasses__() if each.__module__ == __name__)
+    return next((each for each in own if each.exit_code == exit_code != 1), MegalfsError)

@@ -12,17 +12,12 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 from megalfs.cli.arguments import add_command, kept_name, seconds, word
 from megalfs.cli.ui import rate_text, share_text, size_text
 from megalfs.errors import (
-    BusyError,
-    IntegrityError,
-    MegalfsError,
-    NotAuthorisedError,
     NotFoundError,
-    OriginRefusedError,
     PartialError,
     PolicyError,
-    SpaceError,
     TemporaryError,
     UsageError,
+    error_class,
 )
 
 if TYPE_CHECKING:
@@ -34,21 +29,6 @@ if TYPE_CHECKING:
 Post: TypeAlias = "Callable[..., dict[str, object]]"  # `post_node`, bound to one node
 ASK_S_MAX = 60.0
 RETRY_S = 1.0
-_ERRORS: dict[int, type[MegalfsError]] = {
-    each.exit_code: each
-    for each in (
-        UsageError,
-        NotFoundError,
-        IntegrityError,
-        TemporaryError,
-        SpaceError,
-        NotAuthorisedError,
-        BusyError,
-        PartialError,
-        PolicyError,
-        OriginRefusedError,
-    )
-}
 
 
 def add_commands(commands: Commands) -> None:
@@ -172,7 +152,7 @@ def _raise_failures(context: Context, post: Post, failed: Sequence[dict[str, obj
     codes = {int(cast("int", each["code"])) or TemporaryError.exit_code for each in failed}
     if len(failed) < count or len(codes) > 1:
         raise PartialError("; ".join(texts))
-    raise _ERRORS.get(codes.pop(), MegalfsError)("; ".join(texts))
+    raise error_class(codes.pop())("; ".join(texts))
 
 
 def _ask(post: Post, names: Sequence[str], *, again: bool, **subscription: object) -> list[dict[str, object]]:
@@ -195,7 +175,6 @@ def _line(kept: dict[str, object]) -> str:
 
 
 def _drop(context: Context) -> int:
-    from megalfs.errors import UsageError
 
     args = context.args
     if not args.names and not args.who:

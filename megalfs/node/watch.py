@@ -25,7 +25,7 @@ from megalfs.store.blobs import LOGGED_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
 from megalfs.store.index import Blob
 from megalfs.store.root import Root
-from megalfs.store.stamp import Stamp
+from megalfs.store.stamp import Stamp, stamp_of
 from megalfs.store.state import FileState, state_of
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class Watch:
 
     def _note_away(self, blob: Blob) -> float:
         """Notes that no file holds a blob. Returns the seconds since its files were last seen to change."""
-        seen, now = tuple(_stamp_at(place.path) for place in blob.places), self._loop.time()
+        seen, now = tuple(stamp_of(place.path) for place in blob.places), self._loop.time()
         before, since = self._away.get(blob.oid, (None, now))
         if seen != before:  # the file is still being written
             since = now
@@ -205,10 +205,3 @@ class Watch:
 def _sweep(root: Root) -> None:
     for path in temporaries(root):
         path.unlink(missing_ok=True)
-
-
-def _stamp_at(path: Path) -> Stamp | None:
-    try:
-        return Stamp.of(path.stat())
-    except OSError:
-        return None

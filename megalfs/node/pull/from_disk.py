@@ -104,15 +104,16 @@ class FromDisk:
         may_replace = (job.is_pointer and not fits) or store.may_replace(target)
         if fits and not may_replace and self._holds(target, oid):
             return self._found_here(job, target.stat().st_size)
-        if not (may_replace or job.is_pointer or self._options.force):
-            unedited = self._options.unedited
-            if unedited is None or not target.is_relative_to(unedited) or target.stat().st_nlink == 1:
-                raise in_the_way(target)
-            with map_os_errors(f"cannot replace {str(target)!r}"):
-                target.unlink()  # a kept file was edited under its other name, which keeps the edit
-            return self._fill(job, group)
-        note_writing(store.root, target)
-        return self._link_from_disk(job, group, stands=True)
+        if may_replace or job.is_pointer or self._options.force:
+            note_writing(store.root, target)
+            return self._link_from_disk(job, group, stands=True)
+        unedited = self._options.unedited
+        is_kept_link = unedited is not None and target.is_relative_to(unedited) and target.stat().st_nlink > 1
+        if not is_kept_link:
+            raise in_the_way(target)
+        with map_os_errors(f"cannot replace {str(target)!r}"):
+            target.unlink()  # the file was edited through its other hard link, which keeps the edit
+        return self._fill(job, group)
 
     def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""
