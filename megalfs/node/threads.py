@@ -58,7 +58,7 @@ def wait_for_loop(
         is_in_no_pool: the caller guarantees that it runs in a dedicated thread.
 
     Raises:
-        RuntimeError: this thread belongs to a pool, which the work may need.
+        RuntimeError: this thread belongs to a pool, which the work may need. Or the loop is closed.
         TimeoutError: the work exceeded `timeout_s`, and is cancelled.
     """
     if not (is_in_no_pool or _thread.is_in_no_pool):
@@ -66,7 +66,11 @@ def wait_for_loop(
         raise RuntimeError(
             "a thread of a pool must not wait for the event loop: await, or use in_daemon_thread"
         )
-    answer = asyncio.run_coroutine_threadsafe(work, loop)  # noqa: TID251 - the only place
+    try:
+        answer = asyncio.run_coroutine_threadsafe(work, loop)  # noqa: TID251 - the only place
+    except RuntimeError:  # the node has stopped, and this thread has outlived it
+        work.close()
+        raise
     try:
         return answer.result(timeout_s)
     finally:
