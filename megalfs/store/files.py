@@ -70,10 +70,11 @@ class map_os_errors:  # noqa: N801 - used like a function; a generator would tak
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if isinstance(error, OSError):
-            raise _mapped(error, self._what) from error
+            raise mapped_error(error, self._what) from error
 
 
-def _mapped(error: OSError, what: str) -> MegalfsError:
+def mapped_error(error: OSError, what: str) -> MegalfsError:
+    """The error that `map_os_errors` raises."""
     line = f"{what}: {(error.strerror or str(error)).lower()}"
     if error.errno == errno.ENOSPC and _lacks_inodes(error, what):
         return SpaceError(

@@ -17,11 +17,12 @@ from msgspec import Struct
 from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.store.blobs import HashedFile
-from megalfs.store.claim import hide_from_git, is_own_file, part_names, silence_s
+from megalfs.store.claim import PART_SUFFIX, hide_from_git, is_own_file, silence_s
 from megalfs.store.files import (
     NO_SYNC,
     call_libc,
     map_os_errors,
+    mapped_error,
     nonce,
     read_json,
     rename_new,
@@ -36,12 +37,15 @@ from megalfs.store.target import check_target, give_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
+    from typing import TypeVar
 
     from megalfs.formats.ids import Oid
     from megalfs.formats.manifest_fields import EncodedManifest
     from megalfs.store.blobs import Store
     from megalfs.store.root import Root
     from megalfs.store.target import Directory
+
+    T = TypeVar("T")
 
 DIRECTORIES_MAX = 128  # open at once
 JOURNAL_AGE_S_MAX = 86400.0  # a group takes seconds
@@ -59,13 +63,15 @@ class NewFile(Struct, frozen=True):
     below: Directory | None = None  # the directory of the file's tree
 
 
-class _TemporaryFile(Struct, frozen=True):
+class _TemporaryFile(Struct, eq=False):
     """The temporary file of a new file, in a directory that is held open."""
 
     file: NewFile
     directory: str
     dir_fd: int
     name: str
+    target_name: str
+    manifest: EncodedManifest | None = None  # unless it follows from the bytes
 
 
 def write_group(
@@ -163,53 +169,74 @@ def _hold(
     held.callback(os.close, fd)
     with suppress(OSError):
         hide_from_git(target.parent if below is None else below.path)
-    directory = str(target.parent.absolute()).rstrip("/")
-    return [_TemporaryFile(file, directory, fd, part_names(file.target, file.oid)[0]) for file in files]
+    directory, stem = str(target.parent.absolute()).rstrip("/"), f".{nonce()}."
+    return [
+        _TemporaryFile(file, directory, fd, f"{stem}{number}{PART_SUFFIX}", file.target.name)
+        for number, file in enumerate(files)
+    ]
 
 
 def _make(
     parts: Sequence[_TemporaryFile], errors: dict[Path, MegalfsError], *, durable: bool
 ) -> list[HashedFile]:
-    written: list[tuple[_TemporaryFile, EncodedManifest, Stamp]] = []
-    named: list[HashedFile] = []
+    """Runs each step for all files. Python code is slower between system calls, so those loops do little else."""
+    named: dict[_TemporaryFile, Stamp] = {}
     try:
-        for part in parts:
-            try:
-                written.append((part, *_write(part)))
-            except MegalfsError as error:
-                errors[part.file.target] = error
+        written = _each(parts, _write, "cannot write beside", errors)
         if durable:
-            _sync((stamp.dev, part.name, part.dir_fd) for part, _, stamp in written)
-        for part, manifest, stamp in written:
-            try:
-                named.append(_name(part, manifest, stamp))
-            except MegalfsError as error:
-                errors[part.file.target] = error
+            _sync((stamp.dev, part.name, part.dir_fd) for part, stamp in written.items())
+        named = _each(written, lambda part: _name(part, written[part]), "cannot finish", errors)
         if durable:
             for fd in {part.dir_fd for part in parts}:
                 sync(fd, is_directory=True)
-        return named
     finally:
         if len(named) < len(parts):
             for part in parts:
                 with suppress(OSError):
                     os.unlink(part.name, dir_fd=part.dir_fd)
+    return [
+        HashedFile(
+            f"{part.directory}/{part.target_name}",
+            part.manifest or one_chunk_manifest(part.file.content, part.file.oid),
+            stamp,
+        )
+        for part, stamp in named.items()
+    ]
 
 
-def _write(part: _TemporaryFile) -> tuple[EncodedManifest, Stamp]:
-    file, size = part.file, len(part.file.content)
-    with map_os_errors(f"cannot write beside {str(file.target)!r}"):
-        fd = os.open(part.name, _NEW, 0o777 if file.is_executable else 0o666, dir_fd=part.dir_fd)
+def _each(
+    parts: Iterable[_TemporaryFile],
+    step: Callable[[_TemporaryFile], T],
+    what: str,
+    errors: dict[Path, MegalfsError],
+) -> dict[_TemporaryFile, T]:
+    """The results of one step. A file that fails goes to `errors` instead."""
+    results = {}
+    for part in parts:
         try:
-            write_all(fd, file.content, 0)
-            is_one_chunk = size <= ONE_CHUNK_BYTES_MAX and os.pread(fd, size, 0) == file.content
-            manifest = one_chunk_manifest(file.content, file.oid) if is_one_chunk else hash_file(fd, size)
-            stamp = Stamp.of_fd(fd)
-        finally:
-            os.close(fd)
-    if manifest.oid != file.oid:
-        raise IntegrityError(f"the disk changed the bytes of {str(file.target)!r}", hint="check the disk")
-    return manifest, stamp
+            results[part] = step(part)
+        except OSError as error:
+            errors[part.file.target] = mapped_error(error, f"{what} {str(part.file.target)!r}")
+        except MegalfsError as error:
+            errors[part.file.target] = error
+    return results
+
+
+def _write(part: _TemporaryFile) -> Stamp:
+    """Writes a temporary file, and reads it back."""
+    file, size = part.file, len(part.file.content)
+    fd = os.open(part.name, _NEW, 0o777 if file.is_executable else 0o666, dir_fd=part.dir_fd)
+    try:
+        write_all(fd, file.content, 0)
+        if size > ONE_CHUNK_BYTES_MAX or os.pread(fd, size, 0) != file.content:
+            part.manifest = hash_file(fd, size)
+            if part.manifest.oid != file.oid:
+                raise IntegrityError(
+                    f"the disk changed the bytes of {str(file.target)!r}", hint="check the disk"
+                )
+        return Stamp.of_fd(fd)
+    finally:
+        os.close(fd)
 
 
 def _sync(files: Iterable[tuple[int, str, int | None]]) -> None:
@@ -231,24 +258,22 @@ def _sync(files: Iterable[tuple[int, str, int | None]]) -> None:
             os.close(fd)
 
 
-def _name(part: _TemporaryFile, manifest: EncodedManifest, written: Stamp) -> HashedFile:
+def _name(part: _TemporaryFile, written: Stamp) -> Stamp:
     """Renames a temporary file to its target."""
-    target, name = part.file.target, part.file.target.name
-    with map_os_errors(f"cannot finish {str(target)!r}"):
-        try:
-            rename_new(part.name, name, dir_fd=part.dir_fd)
-        except FileExistsError:
-            # Ask first. Otherwise another pull could replace the target after the comparison, and this one refuse it.
-            may_replace = check_target(target, dir_fd=part.dir_fd) and part.file.may_replace()
-            if (equal := _equal_target(part)) is not None:
-                os.unlink(part.name, dir_fd=part.dir_fd)
-                return HashedFile(f"{part.directory}/{name}", manifest, equal)
-            give_name(part.name, target, replace=may_replace, dir_fd=part.dir_fd)
-        found = Stamp.of(os.lstat(name, dir_fd=part.dir_fd))
-        stamp = found if written.is_untouched(found) else _equal_target(part)  # a rename changes ctime
+    try:
+        rename_new(part.name, part.target_name, dir_fd=part.dir_fd)
+    except FileExistsError:
+        # Ask first. Otherwise another pull could replace the target after the comparison, and this one refuse it.
+        may_replace = check_target(part.file.target, dir_fd=part.dir_fd) and part.file.may_replace()
+        if (equal := _equal_target(part)) is not None:
+            os.unlink(part.name, dir_fd=part.dir_fd)
+            return equal
+        give_name(part.name, part.file.target, replace=may_replace, dir_fd=part.dir_fd)
+    found = Stamp.of(os.lstat(part.target_name, dir_fd=part.dir_fd))
+    stamp = found if written.is_untouched(found) else _equal_target(part)  # a rename changes ctime
     if stamp is None:
-        raise ChangedError(f"{str(target)!r} was written to right after it was created")
-    return HashedFile(f"{part.directory}/{name}", manifest, stamp)
+        raise ChangedError(f"{str(part.file.target)!r} was written to right after it was created")
+    return stamp
 
 
 def _equal_target(part: _TemporaryFile) -> Stamp | None:
