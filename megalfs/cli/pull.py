@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -98,11 +99,14 @@ def _pull(context: Context) -> int:
     if context.args.dry_run:
         return _dry_run(context)
     settings = context.settings()
+    gc.disable()  # imported objects stay alive, so the collector would scan them in vain
     from megalfs.cli.progress import ProgressBar
     from megalfs.cli.running import run_until_signal
     from megalfs.git.lfs.pull import pull_targets
     from megalfs.store.blobs import store_for_pull
 
+    gc.freeze()
+    gc.enable()
     args = context.args
     with (
         store_for_pull(lambda: context.root_path, context.ui.note) as store,
