@@ -117,9 +117,12 @@ class _Body:
             RemoteProtocolError: the body ends within these bytes.
             TemporaryError: the body arrives too slowly.
         """
-        while len(self._buffer) - self._at < size:
+        found = self._buffer[self._at : self._at + size]
+        self._at += len(found)
+        pieces, missing = [found], size - len(found)
+        while missing:
             part = next(self._parts, b"")
-            if not part and self._at == len(self._buffer):
+            if not part and missing == size:
                 return None
             if not part:
                 raise RemoteProtocolError("the answer ends in the middle of a blob")
@@ -127,9 +130,10 @@ class _Body:
             self._started_s += self._waited(len(part))  # our own limit is not the peer's fault
             if time.monotonic() - self._started_s > TIMEOUT_S + self._bytes / BYTES_PER_S_MIN:
                 raise TemporaryError("small files arrive too slowly")
-            self._buffer, self._at = self._buffer[self._at :] + part, 0
-        self._at += size
-        return self._buffer[self._at - size : self._at]
+            self._buffer, self._at = part, min(missing, len(part))
+            pieces.append(part[: self._at])
+            missing -= self._at
+        return b"".join(pieces)
 
     def end(self) -> None:
         """Checks that no bytes follow, and consumes the end of the body."""

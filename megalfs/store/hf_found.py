@@ -230,6 +230,12 @@ class FoundModels:
         """Whether a file from the last scan may hold the blob."""
         return any(self._candidates(oid))
 
+    def among(self, oids: Iterable[Oid]) -> set[Oid]:
+        """Those of the blobs that `take_up` would look at. Blocks."""
+        self._scan_once()
+        with self._lock:
+            return self._files.keys() & oids
+
     def can_link(self, oid: Oid, directory: Path) -> bool:
         """Whether a blob needs no room in a directory, because its file can be linked there."""
         return any(can_link(path, directory) for path, _ in self._candidates(oid))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,8 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors, one_spelling, read_json, write_atomic, write_json
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from megalfs.store.root import Root
 
 _UNPUBLISHED = "unpublished"
@@ -102,6 +105,20 @@ def note_writing(root: Root, path: Path) -> None:
                 note.unlink(missing_ok=True)
 
 
+def note_creating(root: Root, files: Iterable[tuple[str, str]]) -> None:
+    """As `note_writing`, for many files that do not exist. Each is a directory and a name."""
+    try:
+        notes = {note.name: note for note in (root.host / _FOUND).iterdir()}
+    except OSError:
+        return
+    spelled = cache(lambda directory: {str(Path(directory).absolute()), os.path.realpath(directory)})
+    for directory, name in files:
+        for each in spelled(directory):
+            if (note := notes.get(_mark_name(f"{each}/{name}"))) is not None:
+                with suppress(OSError):
+                    note.unlink()
+
+
 def is_found(root: Root, path: Path) -> bool:
     """Whether a file was there before megalfs, and megalfs has not replaced it."""
     return any(_covers(note, path) for note in _notes_of(root, path))
@@ -121,4 +138,8 @@ def _notes_of(root: Root, path: Path) -> list[Path]:
 
 
 def _mark(root: Root, kind: str, path: Path) -> Path:
-    return root.host / kind / hashlib.sha256(os.fsencode(path)).hexdigest()
+    return root.host / kind / _mark_name(path)
+
+
+def _mark_name(path: Path | str) -> str:
+    return hashlib.sha256(os.fsencode(path)).hexdigest()

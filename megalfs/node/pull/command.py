@@ -320,7 +320,7 @@ class PullSet:
 
     async def _run_small(self, jobs: Sequence[Job], slots: asyncio.Semaphore) -> None:
         """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
-        self._small = SmallJobs(self._node, self._disk.settle, self._request_of, self._may_replace)
+        self._small = SmallJobs(self._node, self._disk, self._request_of, self._may_replace)
         try:
             left = await self._small.run(jobs)
             firsts: dict[Oid, Job] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,11 +22,13 @@ from megalfs.store.hf_found import is_in_cache, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import is_own_link, link_file
-from megalfs.store.path_marks import is_found, note_writing
+from megalfs.store.path_marks import is_found, note_creating, note_writing
 from megalfs.store.stamp import ChangedError, stamp_of
 from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.local_group import LocalGroup
 
@@ -38,6 +41,23 @@ class FromDisk:
         self._options = options
         self._stop = stop
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
+
+    def lacks(self, jobs: Sequence[Job]) -> set[Job]:
+        """The jobs whose targets are absent and whose blobs are unknown. This is quicker than `settle` for each."""
+        store, models = self._node.store, self._node.found
+        names_in = cache(_names_in)
+        places = {job: str(job.target).rpartition("/")[::2] for job in jobs}
+        possible = {
+            job.wanted.oid
+            for job, (directory, name) in places.items()
+            if job.found or job.refusal or (listed := names_in(directory)) is None or name.lower() in listed
+        }
+        unknown = store.index.unknown(job.wanted.oid for job in jobs if job.wanted.oid not in possible)
+        if unknown and models is not None:
+            unknown -= models.among(unknown)
+        lacking = {job: place for job, place in places.items() if job.wanted.oid in unknown}
+        note_creating(store.root, lacking.values())
+        return set(lacking)
 
     def settle(self, job: Job, group: LocalGroup | None = None) -> bool:
         """Tries to finish a job without the network. Returns True if it is done or has failed."""
@@ -251,6 +271,13 @@ class FromDisk:
     def _found_here(job: Job, size: int) -> bool:
         job.done(size, Tally(bytes_reused=size))
         return True
+
+
+def _names_in(directory: str) -> set[str] | None:
+    """The entries of a directory in lower case, since some file systems ignore case. None if it cannot be listed."""
+    with suppress(OSError):
+        return {name.lower() for name in os.listdir(directory)}  # noqa: PTH208 - paths take much longer
+    return None
 
 
 def _arrived(job: Job) -> Path | None:

@@ -38,6 +38,7 @@ from megalfs.store.write_group import NewFile, record_group, remove_left_behind,
 if TYPE_CHECKING:
     from megalfs.core.sources import Sources
     from megalfs.node.node import PeerNode
+    from megalfs.node.pull.from_disk import FromDisk
     from megalfs.node.pull.job import Job
     from megalfs.node.pull.request import PullRequest
     from megalfs.store.blobs import HashedFile
@@ -337,17 +338,17 @@ def is_small(job: Job) -> bool:
 
 
 class SmallJobs:
-    """Pulls jobs in bulk. `settle` says whether a job needs no network, and `request_of` builds its request."""
+    """Pulls jobs in bulk. `request_of` builds the request of a job."""
 
     def __init__(
         self,
         node: PeerNode,
-        settle: Callable[[Job, LocalGroup | None], bool],
+        disk: FromDisk,
         request_of: Callable[[Job], PullRequest],
         may_replace: Callable[[Job], bool],
     ) -> None:
         self._node = node
-        self._settle = settle
+        self._disk = disk
         self._request_of = request_of
         self._may_replace = may_replace
         self._pulls: list[BulkPull] = []
@@ -359,7 +360,9 @@ class SmallJobs:
     async def run(self, jobs: Sequence[Job]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs, or no peer is known."""
         await asyncio.to_thread(remove_left_behind, self._node.store.root)
-        wanted = await self.copy(jobs)
+        lacking = await asyncio.to_thread(self._disk.lacks, jobs)
+        lacking.update(await self.copy([job for job in jobs if job not in lacking]))
+        wanted = [job for job in jobs if job in lacking]
         groups: dict[tuple[Sources, bool], list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
             groups.setdefault((job.wanted.sources, job.wanted.is_secret), []).append(job)
@@ -372,7 +375,7 @@ class SmallJobs:
         left: list[Job] = []
         for batch in batches(jobs, lambda job: job.wanted.oid):
             local = LocalGroup(self._node.store, durable=self._node.settings.durable)
-            left += await asyncio.to_thread(local.run, batch, self._settle)
+            left += await asyncio.to_thread(local.run, batch, self._disk.settle)
         return left
 
     async def _pull(self, jobs: Sequence[Job]) -> None:

@@ -22,8 +22,11 @@ from proxy import proxy
 from warm import PATIENT
 
 from megalfs.core.link import Link
-from megalfs.errors import PolicyError
+from megalfs.errors import PolicyError, RemoteProtocolError
 from megalfs.formats.ids import Oid
+from megalfs.net.bulk import _Body
+from megalfs.store.path_marks import is_found, note_found
+from megalfs.store.root import Root
 from megalfs.store.write_group import NewFile, record_group, write_group
 
 COUNT = 700  # several requests, and more than one group
@@ -285,6 +288,54 @@ def test_an_unknown_local_file_is_kept_and_the_other_files_arrive(stage: Stage) 
     assert found_in(leecher.directory / "many") == contents
 
 
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_files_pulled_to_the_paths_of_deleted_found_files_are_not_found(
+    stage: Stage, is_linked: bool
+) -> None:
+    contents = make_tree(stage.directory / "many", 10)
+    seeder = stage.node("seeder").seed(stage.directory / "many")
+    leecher = stage.node("leecher")
+    root, directory = Root.open(leecher.root, create=True), leecher.directory / "many"
+    (directory / "0").mkdir(parents=True)
+    (directory / "0/7.bin").write_bytes(contents["0/7.bin"])
+    for name in contents:
+        note_found(root, directory / name)
+    if is_linked:
+        directory.symlink_to(directory.rename(stage.directory / "larger-disk"))
+    done = pull_tree(leecher, seeder.link, "--peer", seeder.address)
+    assert done.code == 0, done.err
+    assert [name for name in contents if is_found(root, directory / name)] == ["0/7.bin"]
+
+
+def test_a_file_is_copied_from_an_equal_file_that_was_never_hashed(stage: Stage) -> None:
+    contents = make_tree(stage.directory / "many", 10)
+    seeder = stage.node("seeder").seed(stage.directory / "many")
+    leecher = stage.node("leecher")
+    for name in contents.keys() - {"0/0.copy"}:
+        (leecher.directory / "many" / name).parent.mkdir(parents=True, exist_ok=True)
+        (leecher.directory / "many" / name).write_bytes(contents[name])
+    done = pull_tree(leecher, seeder.link, "--peer", seeder.address)
+    assert done.code == 0, done.err
+    assert found_in(leecher.directory / "many") == contents
+    assert requests_of(seeder) == 0
+
+
+@pytest.mark.parametrize("block_bytes", [1, 3, 4, 7, 100])
+def test_blobs_are_read_across_the_blocks_of_an_answer(block_bytes: int) -> None:
+    blobs = [b"abcd", b"", b"efghijklmno", b"p"]
+
+    def body_of(answer: bytes) -> _Body:
+        return _Body(
+            iter(answer[at : at + block_bytes] for at in range(0, len(answer), block_bytes)), lambda _: 0
+        )
+
+    body = body_of(b"".join(blobs))
+    assert [body.read(len(blob)) for blob in blobs] == blobs
+    assert body.read(4) is None
+    with pytest.raises(RemoteProtocolError, match="in the middle of a blob"):
+        body_of(b"abcde").read(6)
+
+
 @pytest.mark.parametrize("durable", [True, False])
 def test_one_unwritable_file_does_not_stop_its_group(tmp_path: Path, durable: bool) -> None:
     def new(name: str, content: bytes, *, may_replace: bool = False) -> NewFile:
@@ -311,3 +362,20 @@ def test_one_unwritable_file_does_not_stop_its_group(tmp_path: Path, durable: bo
         assert (tmp_path / "stays").read_bytes() == b"old"
         assert store.at(tmp_path / "stays") is None
     assert litter(tmp_path) == []
+
+
+def test_small_files_come_from_the_hubs_cache_of_this_user(stage: Stage) -> None:
+    contents = {"one.safetensors": b"1" * 1000, "two.safetensors": b"2" * 2000}
+    blobs = stage.directory / "hf" / "hub" / "models--acme--tiny" / "blobs"
+    for directory in (blobs, stage.directory / "many"):
+        directory.mkdir(parents=True)
+    for name, content in contents.items():
+        (stage.directory / "many" / name).write_bytes(content)
+        (blobs / str(oid_of(content))).write_bytes(content)
+    seeder = stage.node("seeder").seed(stage.directory / "many")
+    leecher = stage.node("leecher")
+    leecher.environ["HF_HOME"] = str(stage.directory / "hf")
+    done = pull_tree(leecher, seeder.link, "--peer", seeder.address)
+    assert done.code == 0, done.err
+    assert found_in(leecher.directory / "many") == contents
+    assert requests_of(seeder) == 0
