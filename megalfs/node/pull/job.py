@@ -56,6 +56,7 @@ class Job(Struct, eq=False):
     shown: Path | None = None  # the path shown to the user, if it is not the target
     found: Path | None = None  # a local file that may be this blob
     refusal: MegalfsError | None = None  # raised unless `found` is this blob: the target is the user's
+    on_write: Callable[[], None] | None = None  # called before the target is created or replaced
     pull: FileFetcher | None = None
     final: Tally | None = None
     error: MegalfsError | None = None
