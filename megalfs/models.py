@@ -267,7 +267,7 @@ class _RevisionFile(Struct, frozen=True):
             dest=self.directory,
             force=is_forced or self.directory is not None,
             proxies=self.access.hub.proxies,
-            hf=replace(self.access, on_listing=note),
+            hf=replace(self.access, on_listing=note, keeps_dropped=True),
         )
         try:
             summary = await pull_here([self.target], options, settings_with(), on_progress=on_progress)

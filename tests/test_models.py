@@ -308,13 +308,20 @@ def test_an_interrupted_pull_leaves_a_snapshot_for_hf_cache_rm(hub: StandInHub, 
     assert (tmp_path / "hf/hub/models--acme--minilm/trees" / f"{commit}.json").is_file()
 
 
+def test_a_local_dir_keeps_dropped_files_as_with_the_hubs_function(hub: StandInHub, tmp_path: Path) -> None:
+    for name in ("old.json", "new.json"):
+        hub.add("acme/moving", {name: b"{}"})
+        megalfs.snapshot_download("acme/moving", local_dir="model")
+    assert {path.name for path in tmp_path.glob("model/*.json")} == {"old.json", "new.json"}
+
+
 def test_a_local_dir_of_a_client_is_pulled_offline(
     hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`hf download --local-dir` stores the ref in the cache, and the list in the directory."""
     folder = Path(megalfs.snapshot_download("acme/minilm")).parents[1]
     megalfs.snapshot_download("acme/minilm", local_dir="model")
-    (tmp_path / "model/.cache/huggingface").mkdir(parents=True)
+    (tmp_path / "model/.cache/huggingface").mkdir(parents=True, exist_ok=True)
     (folder / "trees").rename(tmp_path / "model/.cache/huggingface/trees")
     for name in ("blobs", "snapshots"):
         shutil.rmtree(folder / name)

@@ -107,7 +107,7 @@ class FromDisk:
         """As `_is_here`, for a target that is absent or a regular file."""
         target = job.target
         if not check_target(target):
-            note_writing(self._node.store.root, target)
+            self._note_writing(job)
             try:
                 return self._link_from_disk(job, group, stands=False)
             except PolicyError:
@@ -125,7 +125,7 @@ class FromDisk:
         if fits and not may_replace and self._holds(target, oid):
             return self._found_here(job, target.stat().st_size)
         if may_replace or job.is_pointer or self._options.force:
-            note_writing(store.root, target)
+            self._note_writing(job)
             return self._link_from_disk(job, group, stands=True)
         unedited = self._options.unedited
         is_kept_link = unedited is not None and target.is_relative_to(unedited) and target.stat().st_nlink > 1
@@ -134,6 +134,11 @@ class FromDisk:
         with map_os_errors(f"cannot replace {str(target)!r}"):
             target.unlink()  # the file was edited through its other hard link, which keeps the edit
         return self._fill(job, group)
+
+    def _note_writing(self, job: Job) -> None:
+        note_writing(self._node.store.root, job.target)
+        if job.on_write is not None:
+            job.on_write()
 
     def _link_from_disk(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
         """Links or copies the blob from another file of this disk; False if there is none."""

@@ -34,6 +34,7 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.claim import remove_overtaken
 from megalfs.store.hf_cache import drop_link
+from megalfs.store.hf_directory import NOTES, HfDirectory
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
@@ -84,7 +85,15 @@ class HfPull:
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
         self._marked: list[Path] = []  # see `_is_users`
-        self._rehashed: set[Path] = set()  # see `_follows_the_hub`
+        self._outdated: dict[str, bool] = {}  # see `_follows_the_hub`
+        self._recorded: dict[
+            str, Oid
+        ] = {}  # by file: what the index has at a target that this pull has not written
+        access = self._access
+        selection = repr(
+            (target.repo.path, target.pattern, access.include, access.exclude, access.keeps_dropped)
+        )
+        self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
 
     def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
@@ -153,7 +162,8 @@ class HfPull:
             unmark_pulled(self._node.store.root, target)
         done = [(job.target, job.wanted.oid) for _, job in self._jobs if job.final is not None]
         remove_overtaken(done, self._node.store.root.owner())
-        if self._directory is not None:
+        if self._written is not None:
+            self._finish_directory(self._written, self._listing)
             return
         cache, repo, commit = self._access.cache, self._target.repo, self._listing.commit
         for file, job in self._jobs:
@@ -168,6 +178,26 @@ class HfPull:
                 cache.set_ref(repo, self._target.revision, commit.id)
         except MegalfsError as error:  # the files are there all the same
             log.warning("%s: programs that are offline may not find %s", error, repo.path)
+
+    def _finish_directory(self, written: HfDirectory, listing: HfListing) -> None:
+        """Updates the directory's notes, and removes the files that a complete new version lacks."""
+        for file, job in self._jobs:
+            if job.error is None:
+                written.forget_others(file)
+                if self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid and not written.has_note(
+                    file
+                ):
+                    note_found(self._node.store.root, job.target)  # its user has put it over a pulled file
+        is_complete = all(job.error is None for _, job in self._jobs)
+        is_listed = listing.commit.is_current and not is_provisional(listing.all_files)
+        is_single = [file.path for file in listing.files] == [self._target.pattern]
+        if is_complete and is_listed and not is_single and not self._access.keeps_dropped:
+            written.remove_dropped({file.path for file in listing.all_files})
+
+    def _note_written(self, file: HfFile) -> None:
+        if self._written is not None:
+            self._recorded.pop(file.path, None)
+            self._written.note(file)
 
     def _drop_stray_link(self, file: HfFile, job: Job) -> None:
         """Removes the user's symlink from the snapshot, unless it leads to the right bytes."""
@@ -225,6 +255,8 @@ class HfPull:
         shown = escape_for_terminal(file.path)
         if (fault := file.fault()) is not None:
             error: MegalfsError = PolicyError(f"the name '{shown}' is refused: {fault}")
+        elif self._written is not None and f"/{NOTES}/" in f"/{file.path}/":
+            error = PolicyError(f"the name '{shown}' is refused: megalfs keeps its notes there")
         elif self._access.is_offline and not self._is_here(file):
             text = f"'{shown}' of {self._target.repo.path} is not on this disk"
             error = NotFoundError(text, hint="HF_HUB_OFFLINE is set, so only this disk is used")
@@ -286,20 +318,11 @@ class HfPull:
         return place
 
     def _follows_the_hub(self, file: HfFile) -> bool:
-        """Whether the directory has a found file that a new version may replace: unedited, and without a client's note.
-
-        Another machine may have pulled it to a shared disk.
-        """
-        assert self._directory is not None
-        store, place = self._node.store, self._directory / file.path
-        if not is_found(store.root, place) or is_local_download(self._directory, file.path):
-            return False
-        if store.oid_at(place) is None and place not in self._rehashed:
-            self._rehashed.add(place)  # a simultaneous pull may have written the recorded bytes again
-            known = store.index.place_at(place.absolute())
-            if known is not None and known[0] != file.oid and known[1].stamp.size == _size_of(place):
-                take_up(store, place, known[0])
-        return store.oid_at(place) is not None
+        """Whether the directory has another version of a file that a pull wrote, perhaps on another machine."""
+        assert self._written is not None
+        if file.path not in self._outdated:
+            self._outdated[file.path] = self._written.is_outdated(file)
+        return self._outdated[file.path]
 
     def _is_here(self, file: HfFile) -> bool:
         assert self._listing is not None
@@ -333,6 +356,8 @@ class HfPull:
         else:
             target, shown = make_parent(self._directory, file.path), None
             is_of_client = self._is_users(file, target) or is_local_download(self._directory, file.path)
+            if (known := self._node.store.index.place_at(target.absolute())) is not None:
+                self._recorded[file.path] = known[0]
             if (
                 self._options.force
                 and (goal := Path(os.path.realpath(target))) != found
@@ -355,7 +380,9 @@ class HfPull:
             if is_guarded and theirs is None and _size_of(target) != file.size:
                 drop_link(target)  # it leads to an empty file, or to a damaged one that megalfs wrote
         refusal = None if theirs is None else self._refusal(file, theirs)
-        return Job(wanted, target, is_pointer=is_replaceable, shown=shown, found=found, refusal=refusal)
+        job = Job(wanted, target, is_pointer=is_replaceable, shown=shown, found=found, refusal=refusal)
+        job.on_write = partial(self._note_written, file)
+        return job
 
     def _small_job(self, file: HfFile, target: Path, *, is_replaceable: bool) -> Job:
         """Writes a small file, unless the target has its content."""
@@ -410,6 +437,7 @@ class HfPull:
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)
+        self._note_written(file)
         if self._directory is None:  # only now, since a client may take over after an interrupted pull
             mark_pulled(self._node.store.root, target, Oid(bytes(32)))
         return content

@@ -86,6 +86,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         is_offline: only this disk is asked.
         directory: the destination, if it is not the cache. A client may have stored a list there.
         may_choose_none: it is no error if the patterns select no file.
+        keeps_dropped: the directory keeps the files that a new version lacks.
         on_listing: called with each resolved target, in the thread that resolves it.
     """
 
@@ -96,6 +97,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     is_offline: bool = False
     directory: Path | None = None
     may_choose_none: bool = False
+    keeps_dropped: bool = False
     on_listing: Callable[[HfListing], None] = lambda _: None
 
     @classmethod

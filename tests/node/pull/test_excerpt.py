@@ -79,7 +79,7 @@ def test_only_the_chosen_tensors_are_fetched(machine: Megalfs, hub: StandInHub, 
     chosen |= {EXPERT.format(*each) for each in product((2, 3), (0, 1))}
     place = machine.directory / "moe"
     check(place, chosen)
-    assert {path.name for path in place.iterdir()} == {*FILES} - {
+    assert {path.name for path in place.iterdir()} == {*FILES, ".cache"} - {
         "consolidated.safetensors",
         "pytorch_model.bin",
     }
@@ -194,7 +194,8 @@ def test_no_file_of_a_private_excerpt_is_served_to_strangers(
     machine.environ["HF_TOKEN"] = OWNER
     machine.ok("pull", "hf://acme/own", "--layers", "0")
     node = machine.serve("node", "start")
-    oids = {path.name: oid_of(path.read_bytes()) for path in (machine.directory / "own").iterdir()}
+    files = filter(Path.is_file, (machine.directory / "own").rglob("*"))
+    oids = {path.name: oid_of(path.read_bytes()) for path in files}
     assert "model.safetensors.index.json" in oids
     with closing(Megalfs(tmp_path / "bob")) as stranger:
         assert stranger.run("pull", *oids.values(), "--peer", node.address).code == 3

@@ -1,0 +1,109 @@
+"""Notes in a directory that say which files `pull hf://... -o DIR` wrote there. All machines that share it read them.
+
+    .cache/huggingface/megalfs/<path>/<size>-<etag>-<selection>
+
+A note is an empty directory. Making one needs no lock, and git and tools that copy files skip it. A pull makes the note
+before the file, so the note survives a kill. It counts only while the file has the noted bytes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Collection, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megalfs.core.hf import HfFile, is_commit
+from megalfs.core.pathrules import parents_of
+from megalfs.errors import MegalfsError
+from megalfs.formats.ids import Oid
+from megalfs.store.hf_found import is_local_download
+from megalfs.store.link_file import is_own_link
+from megalfs.store.target import Directory, check_target
+
+if TYPE_CHECKING:
+    from megalfs.store.blobs import Store
+
+NOTES = ".cache/huggingface/megalfs"
+_NOTE = re.compile(r"([0-9]+)-([0-9a-f]{40}|[0-9a-f]{64})-[0-9a-f]+\Z")
+
+
+class HfDirectory:
+    """The notes of one directory. Methods block. A note that cannot be written only makes later pulls more careful."""
+
+    def __init__(self, store: Store, path: Path, selection: str) -> None:
+        """
+        Args:
+            selection: names the model and the chosen files. Only pulls of one selection remove each other's files.
+        """
+        self._store = store
+        self._path = path.absolute()
+        self._suffix = "-" + hashlib.sha256(os.fsencode(selection)).hexdigest()[:8]
+
+    def note(self, file: HfFile) -> None:
+        """Notes that a pull writes a file."""
+        note = self._path / NOTES / file.path / f"{file.size}-{file.etag}{self._suffix}"
+        with suppress(OSError, MegalfsError), closing(Directory(self._path)) as directory:
+            os.close(directory.open_parent(note / "inside"))
+
+    def has_note(self, file: HfFile) -> bool:
+        """Whether a pull has written these bytes at this path, or is about to."""
+        return any(each.etag == file.etag for _, each in self._notes(file.path))
+
+    def is_outdated(self, file: HfFile) -> bool:
+        """Whether the path has another version that a pull wrote. An unknown file is hashed."""
+        return any(each.etag != file.etag and self._is_there(each) for _, each in self._notes(file.path))
+
+    def forget_others(self, file: HfFile) -> None:
+        """Removes the notes of other versions, once a file is in place."""
+        for name, each in self._notes(file.path):
+            if each.etag != file.etag:
+                self._remove_empty(f"{NOTES}/{file.path}/{name}")
+
+    def remove_dropped(self, paths: Collection[str]) -> None:
+        """Removes the unedited files that this selection wrote, unless the new version has their paths."""
+        top = self._path / NOTES
+        noted = {Path(folder).relative_to(top).as_posix() for folder, names, _ in os.walk(top) if names}
+        for path in sorted(noted.difference(paths)):
+            for name, file in self._notes(path):
+                with suppress(OSError, MegalfsError):
+                    if name.endswith(self._suffix):
+                        self._remove(file)
+                        self._remove_empty(f"{NOTES}/{path}/{name}")
+
+    def _remove(self, file: HfFile) -> None:
+        place, store = self._path / file.path, self._store
+        if not (is_own_link(store, place) or self._is_there(file)):
+            return
+        with closing(Directory(self._path)) as directory:
+            directory.remove(place, os.unlink)
+        if (known := store.index.place_at(place)) is not None:
+            store.drop_place(known[0], place)
+        self._remove_empty(file.path.rpartition("/")[0])
+
+    def _remove_empty(self, folder: str) -> None:
+        """Removes a subdirectory and its parents, as far as they are empty."""
+        with suppress(OSError, MegalfsError), closing(Directory(self._path)) as directory:
+            for each in sorted(filter(None, {folder, *parents_of(folder)}), reverse=True):
+                directory.remove(self._path / each, os.rmdir)
+
+    def _notes(self, path: str) -> Iterator[tuple[str, HfFile]]:
+        """The name and the file of each note for a path."""
+        with suppress(OSError):
+            for found in filter(None, (_NOTE.match(e.name) for e in (self._path / NOTES / path).iterdir())):
+                oid = None if is_commit(found[2]) else Oid.parse(found[2])
+                yield found[0], HfFile(path, int(found[1]), found[2], oid)
+
+    def _is_there(self, file: HfFile) -> bool:
+        """Whether the path has the noted bytes, and `hf download --local-dir` has not taken it over."""
+        place = self._path / file.path
+        with suppress(OSError, MegalfsError):
+            if is_local_download(self._path, file.path) or not check_target(place):
+                return False
+            if file.oid is not None:
+                return self._store.oid_among(place, {file.oid: file.size}) is not None
+            return place.stat().st_size == file.size and file.has_content(place.read_bytes())
+        return False

@@ -1,0 +1,143 @@
+"""New versions of a Hub model in a directory change what megalfs wrote there, from any machine, and nothing else."""
+
+import asyncio
+from random import Random
+
+import pytest
+from hub_nodes import oid_of, state_of
+from stand_in_hub import StandInHub
+
+from megalfs.config import Settings
+from megalfs.errors import PartialError, PolicyError
+from megalfs.node.api import run_pull
+from megalfs.node.pull.hf import HfPull
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.request import PullOptions
+from megalfs.store.blobs import Store
+from megalfs.store.root import Root
+
+NAME = "acme/minilm"
+OLD = {"config.json": b'{"layers": 4}', "model.bin": Random(7).randbytes(100_000)}
+NEW = {name: content[::-1] for name, content in OLD.items()}
+DROPPED = {"onnx/notes.txt": b"notes", "onnx/model.bin": Random(8).randbytes(100_000)}
+
+
+@pytest.fixture
+def hub():
+    with StandInHub().running() as stand_in:
+        yield stand_in
+
+
+@pytest.fixture
+def place(tmp_path):
+    (made := tmp_path / "shared").mkdir()
+    return made
+
+
+@pytest.fixture
+def pull(tmp_path, hub, place):
+    def run(machine="first", target=f"hf://{NAME}", **options):
+        access = HfAccess.of({"HF_HOME": str(tmp_path), "HF_ENDPOINT": hub.url}, None, proxies={})
+        with Store(Root.open(tmp_path / machine, create=True)) as store:
+            work = run_pull(
+                [target],
+                PullOptions(hf=access, **{"dest": place} | options),
+                store=store,
+                settings=Settings(discover=False, share=False, hub_upstream=hub.url),
+                cwd=tmp_path,
+                on_progress=lambda _: None,
+                stop=asyncio.Event(),
+            )
+            return asyncio.run(work)
+
+    return run
+
+
+def write(place, files):
+    for name, content in files.items():
+        (place / name).parent.mkdir(exist_ok=True)
+        (place / name).write_bytes(content)
+
+
+def files_in(place):
+    return {str(path.relative_to(place)): path.read_bytes() for path in place.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("is_over_a_pull", [False, True])
+def test_a_new_version_leaves_the_files_that_a_pull_only_found(hub, place, pull, *, is_over_a_pull):
+    if is_over_a_pull:
+        hub.add(NAME, dict.fromkeys(OLD | DROPPED, b"oldest"))
+        pull()
+    hub.add(NAME, OLD | DROPPED)
+    write(place, OLD | DROPPED)
+    pull()
+    before = state_of(place)
+    hub.add(NAME, NEW)
+    with pytest.raises(PolicyError, match="megalfs did not write it"):
+        pull()
+    assert state_of(place) == before
+    pull(force=True)
+    assert files_in(place) == NEW | DROPPED
+    hub.add(NAME, OLD)
+    pull("second")
+    assert files_in(place) == OLD | DROPPED
+
+
+@pytest.mark.parametrize("machine", ["first", "second"])
+def test_any_machine_updates_and_removes_what_a_pull_wrote(hub, place, pull, machine):
+    hub.add(NAME, OLD | DROPPED)
+    pull()
+    hub.add(NAME, NEW)
+    pull(machine)
+    assert (files_in(place), (place / "onnx").exists()) == (NEW, False)
+    hub.add(NAME, OLD)
+    pull()
+    assert files_in(place) == OLD
+
+
+def test_another_machine_updates_the_files_of_a_killed_pull(hub, place, pull, monkeypatch):
+    hub.add(NAME, OLD)
+    with monkeypatch.context() as patch:
+        patch.setattr(HfPull, "finish", lambda _: None)
+        pull()
+    hub.add(NAME, NEW)
+    pull("second")
+    assert files_in(place) == NEW
+
+
+def test_a_dropped_file_stays_if_it_is_edited(hub, place, pull):
+    hub.add(NAME, OLD | DROPPED)
+    pull()
+    write(place, edited := {name: content[::-1] for name, content in DROPPED.items()})
+    hub.add(NAME, NEW)
+    pull("second")
+    assert files_in(place) == NEW | edited
+
+
+def test_dropped_files_stay_until_the_new_version_is_complete(hub, place, pull):
+    hub.add(NAME, OLD | DROPPED)
+    pull()
+    write(place, {"config.json": b"mine"})
+    hub.add(NAME, NEW)
+    with pytest.raises((PolicyError, PartialError)):
+        pull()
+    assert files_in(place).items() >= DROPPED.items()
+
+
+@pytest.mark.parametrize("other", [f"hf://{NAME}/onnx", "hf://acme/other"])
+def test_a_pull_leaves_the_files_of_another_target(hub, place, pull, other):
+    for name in (NAME, "acme/other"):
+        hub.add(name, DROPPED)
+    pull(target=other)
+    hub.add(NAME, OLD)
+    pull()
+    assert files_in(place) == OLD | DROPPED
+
+
+def test_a_model_cannot_claim_a_file_of_the_user(hub, place, pull):
+    write(place, OLD)
+    note = f".cache/huggingface/megalfs/model.bin/100000-{oid_of(OLD['model.bin'])}-0"
+    hub.add(NAME, {f"{note}/x": b""})
+    with pytest.raises(PolicyError, match="is refused"):
+        pull()
+    assert files_in(place) == OLD
