@@ -159,13 +159,15 @@ def next_step(view: PullView) -> Try | Compare | StreamBlob | Wait | GiveUp:
     """The step between attempts. It prefers a peer's manifest, then a local one, a growing blob, and a stream."""
     if view.ranked:
         return _choose(view)
-    if view.local is not None:
-        return _try_untrusted(view, view.local)
     hashing_s = HASHING_S + view.size / HASHING_BYTES_PER_S
     is_hashing = PeerAnswer.NOT_YET in view.answers.values() and view.age_s < hashing_s
     awaits_tracker = view.is_asking_trackers and view.age_s < GATHER_S
-    if (is_hashing or awaits_tracker) and view.has_origins:
+    # With a local manifest, the origin would send bytes before a peer has had the time to offer them.
+    awaits_peer = view.local is not None and view.is_asking and view.age_s < GATHER_S
+    if (is_hashing or awaits_tracker or awaits_peer) and view.has_origins:
         return Wait()
+    if view.local is not None:
+        return _try_untrusted(view, view.local)
     needs_origin = view.has_origins and not view.is_asking
     may_get_offer = view.idle_s < view.wait_peers_s and _may_find_peer(view, usable=frozenset())
     if view.is_asking_buckets or (may_get_offer and not needs_origin):
