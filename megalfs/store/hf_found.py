@@ -50,6 +50,7 @@ _NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download
 SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
+_SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
 OWN = Oid(hashlib.sha256(b"megalfs:found:v1").digest())
 """The entry for all found files in the table of readers. Its only reader is this machine's key."""
 
@@ -528,6 +529,18 @@ def is_foreign(store: Store, path: Path) -> bool:
 def is_local_download(directory: Path, path: str) -> bool:
     """Whether `hf download --local-dir` has written this file of a directory."""
     return os.path.lexists(directory / _NOTES / f"{path}.metadata")
+
+
+def is_of_client(path: Path) -> bool:
+    """Whether a file is in a cache, or has the note of a `--local-dir` download."""
+    real = os.path.realpath(path)
+    return _SNAPSHOT.search(real) is not None or is_in_cache(Path(real)) or _has_note(real)
+
+
+def _has_note(path: str) -> bool:
+    """Avoids pathlib, since this runs for each of many files."""
+    starts = (at for at, letter in enumerate(path) if letter == "/")
+    return any(os.access(f"{path[:at]}/{_NOTES}{path[at:]}.metadata", os.F_OK) for at in starts)
 
 
 def check_ours(root: Root, paths: Iterable[Path]) -> None:

@@ -21,6 +21,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file, remove_overtaken
 from megalfs.store.files import map_os_errors, read_json, write_json
+from megalfs.store.hf_found import is_of_client
 from megalfs.store.link_file import is_own_link
 from megalfs.store.path_marks import is_found
 from megalfs.store.target import Directory, make_parent
@@ -191,6 +192,10 @@ class TreeDirectory:
                         found.setdefault(entry.path, {})[entry.oid] = entry.size
         return found
 
+    def _is_users(self, file: Path) -> bool:
+        """Whether a file was found, or a Hub client has written it since the last pull."""
+        return is_found(self._store.root, file) or (self._store.oid_at(file) is None and is_of_client(file))
+
     def _remove(self, dropped: Iterable[tuple[str, Mapping[Oid, int]]]) -> None:
         """Removes the unchanged files and the partials of earlier versions, and the directories that become empty."""
         assert self.directory is not None
@@ -201,7 +206,7 @@ class TreeDirectory:
                 oid = self._store.oid_among(file, sizes)
                 if path not in self._files and is_own_link(self._store, file):
                     self.directory.remove(file, os.unlink)
-                elif oid is not None and not is_found(self._store.root, file):
+                elif oid is not None and not self._is_users(file):
                     self.directory.remove(file, os.unlink)
                     removed.append((file, oid))
             folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file

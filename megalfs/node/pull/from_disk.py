@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -18,17 +19,15 @@ from megalfs.node.pull.small import is_small
 from megalfs.node.threads import StopSignal
 from megalfs.store.files import map_os_errors, mode_with_x
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_found import is_in_cache, take_up_found
+from megalfs.store.hf_found import is_in_cache, is_of_client, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import is_own_link, link_file
-from megalfs.store.path_marks import is_found, note_creating, note_writing
+from megalfs.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.store.stamp import ChangedError, stamp_of
 from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.local_group import LocalGroup
 
@@ -122,7 +121,7 @@ class FromDisk:
             return self._found_here(job, target.stat().st_size)
         fits = job.wanted.size in {None, target.stat().st_size}
         may_replace = (job.is_pointer and not fits) or store.may_replace(target)
-        if fits and not may_replace and self._holds(target, oid):
+        if fits and not may_replace and self._holds(job):
             return self._found_here(job, target.stat().st_size)
         if may_replace or job.is_pointer or self._options.force:
             self._note_writing(job)
@@ -268,9 +267,17 @@ class FromDisk:
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
         self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
 
-    def _holds(self, target: Path, oid: Oid) -> bool:
-        """Hashes an unknown file, and adds it to the store if it has this oid."""
-        return take_up(self._node.store, target, oid, progress=self._stop.go_on)
+    def _holds(self, job: Job) -> bool:
+        """Hashes an unknown target, and adds it to the store if it is the blob. A Hub client's file stays the user's."""
+        store = self._node.store
+
+        def coming(_: Sequence[Oid]) -> None:
+            if job.shown is None and is_of_client(
+                job.target
+            ):  # `_is_cached` decides for a pull into the cache
+                note_found(store.root, job.target)
+
+        return take_up(store, job.target, job.wanted.oid, progress=self._stop.go_on, coming=coming)
 
     @staticmethod
     def _found_here(job: Job, size: int) -> bool:

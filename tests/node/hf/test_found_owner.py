@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
 import pytest
-from hub_nodes import fill_cache, get, hub_node, oid_of, state_of
+from hub_nodes import fill_cache, fill_directory, get, hub_node, oid_of, state_of
 from stand_in_hub import READER, StandInHub
 
 from megalfs.config import LinkMode, Settings
@@ -20,6 +21,7 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
 from megalfs.store.hf_found import take_up_found
+from megalfs.store.holdings import remove
 from megalfs.store.publishing import link_of, publish_path
 from megalfs.store.root import Root
 
@@ -101,6 +103,53 @@ def test_versions_of_a_directory_leave_a_found_file_as_it_is(store: Store, tmp_p
     (source / "weights").rename(source / "renamed")
     pull(store, published(store, source), found.parent)
     assert found.read_bytes() == WEIGHTS
+
+
+@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("layout", ["cache", "no symlinks", "local dir"])
+def test_a_pull_by_link_does_not_take_over_a_clients_file(
+    store: Store, tmp_path: Path, layout: str, name: str
+) -> None:
+    repository = StandInHub().add("acme/minilm", FILES)
+    shown = fill_cache(tmp_path / "srv", "acme/minilm", repository) / name
+    fill_directory(tmp_path / "local", repository)
+    if layout == "no symlinks":
+        shown.resolve().replace(shown)
+    theirs = tmp_path / "local" / name if layout == "local dir" else shown.resolve()
+    (tmp_path / "source").write_bytes(FILES[name])
+    pull(store, published(store, tmp_path / "source"), theirs)
+    with pytest.raises(PolicyError, match="before megalfs"):
+        remove(store, theirs)
+
+
+@pytest.mark.parametrize("is_downloaded_later", [False, True])
+def test_a_new_version_by_link_leaves_a_local_dir_download(
+    store: Store, tmp_path: Path, *, is_downloaded_later: bool
+) -> None:
+    place, source, repository = (
+        tmp_path / "local",
+        tmp_path / "source",
+        StandInHub().add("acme/minilm", FILES),
+    )
+    fill_directory(source, repository)
+    if not is_downloaded_later:
+        fill_directory(place, repository)
+    pull(store, published(store, source), place, force=True)
+    if is_downloaded_later:
+        shutil.rmtree(place)
+        fill_directory(place, repository)
+    before = state_of(place)
+    (source / "model.safetensors").unlink()
+    pull(store, published(store, source), place)
+    assert state_of(place) == before
+
+
+def test_a_pull_by_link_takes_over_a_plain_copy(store: Store, tmp_path: Path) -> None:
+    """rsync or another machine may have filled the directory."""
+    for name in ("source", "copy"):
+        (tmp_path / name).write_bytes(WEIGHTS)
+    pull(store, published(store, tmp_path / "source"), tmp_path / "copy")
+    assert remove(store, tmp_path / "copy").places
 
 
 @pytest.mark.parametrize("case", ["own user", "another user", "gated"])
