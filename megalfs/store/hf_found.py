@@ -508,6 +508,13 @@ def _kept_in(place: Path) -> Iterator[tuple[Path, Path]]:
                     yield path, path.with_name(path.name[1:65])
 
 
+def restore_name(blob: Path) -> None:
+    """Gives a blob its name back, if a node has freed it for a client."""
+    with suppress(OSError):
+        for path in blob.parent.glob(f".{blob.name}.*{KEPT_SUFFIX}") if _SHA256.match(blob.name) else ():
+            os.link(path, blob)
+
+
 def is_in_cache(path: Path) -> bool:
     """Whether a file is a blob in a cache. Clients replace such files, and never write into them."""
     folder = path.parent

@@ -2,7 +2,8 @@
 
 The client renames its copy to the blob's name. The node holds a second link to its own, proven copy, and puts that one
 back. If the name is taken, ext4 first writes the client's copy to the disk, and the client waits for that. So the node
-frees the name of a large file just before it sends the last bytes.
+frees the name of a large file just before it sends the last bytes. A name that a snapshot links to stays, since a
+program may be about to open it.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class KeptCopy:
         self._shown = shown
         self._kept = blob.with_name(f".{blob.name}.{os.urandom(4).hex()}{KEPT_SUFFIX}")
         self._has_client = False  # a client has almost finished a large copy in this cache
+        self._is_linked = False  # a snapshot had a symlink to the blob at `hold`
         self._is_free = False
         self.is_sent = asyncio.Event()
         self.is_named = asyncio.Event()
@@ -58,10 +60,13 @@ class KeptCopy:
         with suppress(OSError):
             copies = self._blob.parent.glob(f"{self._blob.name}*.incomplete")
             self._has_client = any(each.stat().st_size >= found.st_size - LAG_BYTES > 0 for each in copies)
+        self._is_linked = self._has_client and _is_linked(self._blob)
         return True
 
     def free(self) -> None:
-        """Frees the blob's name, if a client is about to take it."""
+        """Frees the blob's name, if a client is about to take it and no other reader has found it."""
+        if self._is_linked or self._shown.is_symlink():
+            return
         with suppress(OSError):
             if self._has_client and os.path.samestat(self._blob.lstat(), self._kept.lstat()):
                 self._blob.unlink()
@@ -85,6 +90,8 @@ class KeptCopy:
             while asyncio.get_running_loop().time() < until:
                 if await asyncio.to_thread(self._put_back):
                     return True
+                if self._is_free and self._shown.is_symlink():  # its reader saw the blob just before `free`
+                    break
                 await asyncio.sleep(LOOK_S)
         return False
 
@@ -109,3 +116,13 @@ class KeptCopy:
                 if self._shown.is_symlink() or not self._shown.exists():
                     os.link(self._kept, self._blob)
         self.is_named.set()
+
+
+def _is_linked(blob: Path) -> bool:
+    """Whether any snapshot of a repository has a symlink to a blob. Blocks."""
+    for folder, _, names in os.walk(blob.parents[1] / "snapshots"):
+        for name in names:
+            with suppress(OSError):
+                if os.readlink(f"{folder}/{name}").endswith(blob.name):  # noqa: PTH115 - datasets have many files
+                    return True
+    return False

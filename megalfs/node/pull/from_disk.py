@@ -19,7 +19,7 @@ from megalfs.node.pull.small import is_small
 from megalfs.node.threads import StopSignal
 from megalfs.store.files import map_os_errors, mode_with_x
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_found import is_in_cache, is_of_client, take_up_found
+from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import is_own_link, link_file
@@ -73,10 +73,10 @@ class FromDisk:
         """Whether the target needs no network: it is already correct, or the blob is elsewhere on this disk."""
         target = job.target
         if (arrived := _arrived(job)) is not None and self._is_cached(job, arrived):
-            return self._found_here(job, arrived.stat().st_size)
+            return self._found_here(job, job.wanted.size or 0)
         if job.found is not None and self._is_cached(job, job.found):
             if job.found in {Path(os.path.realpath(place)) for place in (target, job.path)}:
-                return self._found_here(job, job.found.stat().st_size)
+                return self._found_here(job, job.wanted.size or 0)
         elif job.refusal is not None:
             raise job.refusal
         elif job.is_pointer and job.shown is not None and (job.found is not None or self._options.force):
@@ -228,6 +228,8 @@ class FromDisk:
         """Whether a file in a Hub client's cache is the wanted blob. The client still owns it."""
         store, oid = self._node.store, job.wanted.oid
         for _ in range(TRIES_MAX):
+            if not found.exists():
+                restore_name(found)
             before = stamp_of(found)
             if take_up_found(store, found, oid, progress=self._stop.go_on, is_shared=True):
                 return True

@@ -91,6 +91,46 @@ def test_the_name_comes_back_if_the_node_stops(play) -> None:
     play(scene)
 
 
+def test_the_name_stays_while_a_snapshot_links_to_it(play, tmp_path: Path) -> None:
+    async def scene(node: PeerNode, blob: Path, copy: Path) -> None:
+        assert shown.read_bytes() == WEIGHTS
+        await rename(node, blob, copy)
+
+    shown = tmp_path / f"hub/models--acme--minilm/snapshots/{'ab' * 20}/other/name.bin"
+    shown.parent.mkdir(parents=True)
+    shown.symlink_to(f"../../../blobs/{OID}")
+    play(scene)
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+def test_a_reader_that_links_to_the_blob_at_the_last_moment_gets_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_before: bool
+) -> None:
+    async def run() -> None:
+        kept = KeptCopy(blob, shown)
+        with blob.open("rb") as file:
+            assert kept.hold(file.fileno())
+        if is_before:
+            shown.symlink_to(blob)
+        kept.free()
+        assert blob.exists() == is_before
+        if not is_before:
+            shown.symlink_to(blob)
+        settling = asyncio.create_task(kept.settle())
+        await asyncio.wait_for(kept.is_named.wait(), 10)
+        assert shown.read_bytes() == WEIGHTS
+        kept.is_sent.set()
+        await settling
+
+    monkeypatch.setattr(kept_copy, "LAG_BYTES", 1000)
+    monkeypatch.setattr(kept_copy, "FREE_S", 600.0)
+    monkeypatch.setattr(kept_copy, "SETTLE_S", 0.0)
+    blob, copy, shown = (tmp_path / name for name in ("blob", "blob.incomplete", "shown"))
+    for path in (blob, copy):
+        path.write_bytes(WEIGHTS)
+    asyncio.run(run())
+
+
 def test_another_client_does_not_remove_the_only_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

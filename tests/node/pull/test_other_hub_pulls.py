@@ -26,7 +26,7 @@ from megalfs.node.pull.request import PullOptions
 from megalfs.store import ingest, link_file, verify
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
-from megalfs.store.hf_found import SHARED_MARKER
+from megalfs.store.hf_found import KEPT_SUFFIX, SHARED_MARKER
 from megalfs.store.holdings import remove
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import is_found, pulled_at
@@ -262,6 +262,20 @@ def test_a_client_may_finish_the_same_blob(tmp_path, hub, monkeypatch, owner, st
     with store_of(tmp_path) as store:
         assert store.oid_at(theirs[0]) == file.oid
         assert is_found(store.root, theirs[0]) == (is_shared or owner is PullSet)
+
+
+@pytest.mark.parametrize(
+    ("owner", "step"),
+    [(PullSet, "_run_all"), (from_disk, "take_up_found"), (ingest, "hash_file")],
+    ids=["before the job", "before the hash", "during the hash"],
+)
+def test_a_node_may_free_the_name_of_a_blob(tmp_path, hub, monkeypatch, owner, step):
+    """The node's client is about to rename its own copy there."""
+    fill_cache(tmp_path / "hub", NAME, hub.add(NAME, {"model.bin": WEIGHTS})).joinpath("model.bin").unlink()
+    kept = blob_of(tmp_path).with_name(f".{oid_of(WEIGHTS)}.0a1b2c3d{KEPT_SUFFIX}")
+    before(monkeypatch, owner, step, lambda: blob_of(tmp_path).rename(kept))
+    [file] = pull(tmp_path, hub).files
+    assert (file.path.read_bytes(), hub.bytes_sent) == (WEIGHTS, 0)
 
 
 def test_a_large_blob_that_another_pull_has_not_recorded_yet_is_not_found(tmp_path, hub, monkeypatch):
