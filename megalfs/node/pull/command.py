@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
@@ -195,7 +196,11 @@ class PullSet:
             is_named = each.target is None or len(wanted) == 1  # not each of a thousand pointer files
             if is_named and not self._node.store.holds(each.oid, at=target):
                 mark_pulled(self._node.store.root, target, each.oid)
-            self._jobs.extend([Job(each, target, is_pointer=each.target is not None)])
+            # A killed pull must not leave an executable pointer's file without its mode.
+            is_executable = (target == each.target and os.access(target, os.X_OK)) or None
+            self._jobs.extend(
+                [Job(each, target, is_pointer=each.target is not None, is_executable=is_executable)]
+            )
 
     def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
         if wanted.target is not None and dest is None:
