@@ -6,18 +6,23 @@ import io
 import json
 import logging
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import re
+import stat
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
 
 from megalfs.errors import StoreError
-from megalfs.formats.pointer import Pointer
+from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer
 from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.git_index import refresh
 
 log = logging.getLogger(__name__)
+
+_PLAIN = "H"  # the tag of `git ls-files -v` for an entry without flags
+_DEBUG_ENTRY = re.compile(r"(\S) ([^\0]+)\0[^\0]*?  size: ([0-9]+)[^\n]*\n")  # tag, name and size
 
 
 class PointerFile(Struct, frozen=True):
@@ -65,15 +70,34 @@ def replaceable(
         yield PointerFile(path, name, pointer, mode & ~0o222 if name in protected else mode, is_filtered)
 
 
+def unsettled(top: Path, is_wanted: Callable[[str], bool]) -> dict[str, tuple[Path, Pointer]]:
+    """The files that a killed pull may have replaced, with their staged pointers.
+
+    Such a file has the size of its object, and the index has that of a pointer, or none.
+    """
+    listed = os.fsdecode(git_as_user("ls-files", "-v", "--debug", "-z", "--", ":(attr:filter=lfs)", cwd=top))
+    sizes = {}
+    for tag, name, staged in _DEBUG_ENTRY.findall(listed):
+        if tag == _PLAIN and int(staged) <= POINTER_BYTES_MAX and is_wanted(name):
+            with suppress(OSError):
+                if stat.S_ISREG((found := (top / name).lstat()).st_mode) and found.st_size != int(staged):
+                    sizes[name] = found.st_size
+    pointers = _staged_pointers(top, _index_entries(top), sizes) if sizes else {}
+    return {name: (top / name, each) for name, each in pointers.items() if each.size == sizes[name]}
+
+
+def mark_changing(top: Path, files: Sequence[PointerFile]) -> None:
+    """Makes git compare the content of files that a pull is about to replace, in case the pull is killed."""
+    with suppress(StoreError):
+        index = _index_entries(top, is_plain=True) if files else {}
+        if same := _staged(top, index, files):
+            _clear_stats(top, index, same)
+
+
 def mark_unchanged(top: Path, files: Sequence[PointerFile]) -> None:
     """Tells git that the files hold the objects of their pointers, where the index has the same pointer."""
     index = _index_entries(top)
-    files = [each for each in files if each.is_filtered and each.name in index]
-    blobs = "".join(f"{index[each.name].split()[1]}\n" for each in files)
-    staged = io.BytesIO(git_as_user("cat-file", "--batch=%(objectsize)", cwd=top, stdin=blobs.encode()))
-    proven = [
-        each for each in files if Pointer.parse(staged.read(int(staged.readline()) + 1)[:-1]) == each.pointer
-    ]
+    proven = _staged(top, index, files)
     if not proven:
         return
     path, hash_name = git_as_user(
@@ -85,21 +109,43 @@ def mark_unchanged(top: Path, files: Sequence[PointerFile]) -> None:
             paths
         ):
             return
-    # git handles the other kinds of index. It compares a file's content only if its entry has no stat data.
-    _git(
-        top,
-        "update-index",
-        "-z",
-        "--index-info",
-        names=[f"{index[each.name]}\t{each.name}" for each in proven],
-    )
+    _clear_stats(top, index, proven)  # git handles the other kinds of index
     _git(top, "update-index", "-q", "--unmerged", "--refresh")
 
 
-def _index_entries(top: Path) -> dict[str, str]:
-    """`MODE BLOB STAGE` of each tracked path that has no conflict."""
-    entries = (entry.partition("\t") for entry in _git(top, "ls-files", "--stage", "-z"))
-    return {name: fields for fields, _, name in entries if fields.endswith(" 0")}
+def _clear_stats(top: Path, index: Mapping[str, str], files: Iterable[PointerFile]) -> None:
+    """git compares the content of a file with another size only if its entry has no stat data."""
+    entries = [f"{index[each.name]}\t{each.name}" for each in files]
+    _git(top, "update-index", "-z", "--index-info", names=entries)
+
+
+def _staged(top: Path, index: Mapping[str, str], files: Sequence[PointerFile]) -> list[PointerFile]:
+    """The files of git-lfs whose pointers are those in the index."""
+    pointers = _staged_pointers(top, index, (each.name for each in files if each.is_filtered))
+    return [each for each in files if pointers.get(each.name) == each.pointer]
+
+
+def _staged_pointers(top: Path, index: Mapping[str, str], names: Iterable[str]) -> dict[str, Pointer]:
+    if not (names := [name for name in names if name in index]):
+        return {}
+    blobs = "".join(f"{index[name].split()[1]}\n" for name in names)
+    staged = io.BytesIO(git_as_user("cat-file", "--batch=%(objectsize)", cwd=top, stdin=blobs.encode()))
+    pointers = {name: Pointer.parse(staged.read(int(staged.readline()) + 1)[:-1]) for name in names}
+    return {name: each for name, each in pointers.items() if each is not None}
+
+
+def _index_entries(top: Path, *, is_plain: bool = False) -> dict[str, str]:
+    """`MODE BLOB STAGE` of each tracked path that has no conflict.
+
+    Args:
+        is_plain: leave out entries with a flag such as `skip-worktree`.
+    """
+    entries = (entry.partition("\t") for entry in _git(top, "ls-files", "-v", "--stage", "-z"))
+    return {
+        name: fields[2:]
+        for fields, _, name in entries
+        if fields.endswith(" 0") and (fields[0] == _PLAIN or not is_plain)
+    }
 
 
 def _own_locks(top: Path) -> set[str]:

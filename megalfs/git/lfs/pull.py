@@ -87,7 +87,7 @@ async def pull_targets(
 
             # The client stays open during the pull, to renew expired links.
             client = await stack.enter_async_context(plan.tree.client())
-            located, troubles = await locate(client, servers, (file.pointer for file in plan.files))
+            located, troubles = await locate(client, servers, (file.pointer for file in plan.missing))
             for text in troubles:
                 log.warning("%s", text)
             options = replace(options, located=located)

@@ -23,7 +23,7 @@ from megalfs.git.gitcmd import git_as_user
 from megalfs.git.lfs.lookup import CONFIG_NAME, LfsServers, RepositoryFile, find_sources
 from megalfs.git.lfs.objects import Objects, object_path
 from megalfs.git.lfs.patterns import Filter
-from megalfs.git.lfs.pointer_files import PointerFile, mark_unchanged, replaceable
+from megalfs.git.lfs.pointer_files import PointerFile, mark_changing, mark_unchanged, replaceable, unsettled
 from megalfs.git.lfs.server_url import as_reached, spelled_in, ssh_url, usual_server
 from megalfs.git.lfs.setup import LFSCONFIG, git, installed, remote_name, settle_clone
 from megalfs.git.lfs.shared_objects import expect_from
@@ -40,6 +40,7 @@ from megalfs.git.lfs_settings import (
 from megalfs.node.pull.targets import pointer_at
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.index import Place
+from megalfs.store.ingest import take_up
 from megalfs.store.link_file import link_file
 from megalfs.store.stamp import ChangedError, Stamp
 
@@ -175,6 +176,12 @@ class WorkTree(Struct, frozen=True):
             if is_wanted and (pointer := pointer_at(file, is_named=file == path)) is not None:
                 yield name, file, pointer
 
+    def unsettled(self, paths: Sequence[Path], wanted: Filter) -> dict[str, tuple[Path, Pointer]]:
+        """The wanted files at or below these paths that a killed pull may have replaced, by git's name."""
+        top = self.top.resolve()
+        prefixes = tuple(f"{path.resolve()}/" for path in paths)
+        return unsettled(top, lambda name: f"{top}/{name}/".startswith(prefixes) and wanted.is_wanted(name))
+
     def has_lfs_files(self, paths: Iterable[Path]) -> bool:
         """Whether git-lfs keeps files at or below these paths, pointers or not."""
         wanted = [f":(attr:filter=lfs){path}" for path in paths]
@@ -208,6 +215,7 @@ class WorkTreePull(Struct, frozen=True):
     extended: tuple[PointerFile, ...]  # only git-lfs can run their extensions
     remotes: LfsServers
     durable: bool
+    replaced: frozenset[str]  # the names of those `files` that a killed pull may have replaced
 
     @classmethod
     def plan(
@@ -230,18 +238,29 @@ class WorkTreePull(Struct, frozen=True):
         }
         if not pointers and not (wanted.include or wanted.exclude) and not tree.has_lfs_files(paths):
             return None  # the targets may be published names
+        left = tree.unsettled(paths, wanted)
+        replaced = {
+            name: each for name, each in left.items() if name not in pointers and not each[1].extensions
+        }
         files = list(
-            replaceable(tree.top, pointers, set(paths), protects_lockable=tree.settings.protects_lockable)
+            replaceable(
+                tree.top, pointers | replaced, set(paths), protects_lockable=tree.settings.protects_lockable
+            )
         )
         plain = tuple(each for each in files if not each.pointer.extensions)
         extended = tuple(each for each in files if each.pointer.extensions)
-        return cls(tree, plain, extended, tree.remotes(settings), settings.durable)
+        return cls(tree, plain, extended, tree.remotes(settings), settings.durable, frozenset(replaced))
+
+    @property
+    def missing(self) -> list[PointerFile]:
+        """The files that are still pointers."""
+        return [file for file in self.files if file.name not in self.replaced]
 
     @property
     def targets(self) -> list[str]:
         """One file for each object; `settle` makes the others from it."""
         first: dict[Oid, Path] = {}
-        for file in self.files:
+        for file in self.missing:
             first.setdefault(file.pointer.oid, file.path)
         return [str(path) for path in first.values()]
 
@@ -255,9 +274,13 @@ class WorkTreePull(Struct, frozen=True):
         return [ssh_url(tree.remote()) or server] if is_remote else []
 
     def prepare(self, store: Store, settings: Settings) -> None:
-        """Takes in the objects that git-lfs has, and makes the clone use the agent."""
+        """Takes in the objects that git-lfs has or a killed pull left, and makes the clone use the agent."""
         self.tree.offer_agent(settings, store.root.path)
         self.tree.take_in(store, (file.pointer for file in self.files))
+        for file in self.files:
+            if file.name in self.replaced and store.oid_at(file.path) is None:
+                take_up(store, file.path, file.pointer.oid)
+        mark_changing(self.tree.top, self.missing)
 
     def settle(self, store: Store) -> None:
         """Links the objects that arrived into git-lfs's storage, and updates git's index. Raises StoreError."""

@@ -270,7 +270,7 @@ class FromDisk:
         self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
 
     def _holds(self, job: Job) -> bool:
-        """Hashes an unknown target, and adds it to the store if it is the blob. A Hub client's file stays the user's."""
+        """Hashes an unknown target, and records it if it is the blob. A Hub client's file stays the user's."""
         store = self._node.store
 
         def coming(_: Sequence[Oid]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -199,3 +201,51 @@ def test_patterns(pattern: str, wanted: list[str], unwanted: list[str]) -> None:
     only, rest = Filter(include=(pattern,)), Filter(exclude=(pattern,))
     assert [path for path in [*wanted, *unwanted] if only.is_wanted(path)] == wanted
     assert [path for path in [*wanted, *unwanted] if rest.is_wanted(path)] == unwanted
+
+
+# Ends the process at the first call of a function, as `kill -9` does.
+KILLED = """
+import os, sys
+from megalfs.cli.main import main
+from megalfs.git.lfs.worktree import WorkTreePull
+from megalfs.store.blobs import Store
+{} = lambda *_, **__: os._exit(137)
+main(sys.argv[1:], os.environ)
+"""
+
+
+def killed_pull(person: Person, clone: Path, at: str, *targets: str) -> None:
+    argv = [sys.executable, "-c", KILLED.format(at), "pull", *targets]
+    assert subprocess.run(argv, cwd=clone, env=person.environ, check=False).returncode == 137
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_git_status_is_clean_after_a_killed_pull(new_person: NewPerson, *, is_split: bool) -> None:
+    _, bob, clone = pushed(new_person)
+    if is_split:
+        bob.git("update-index", "--split-index", cwd=clone)
+    killed_pull(bob, clone, "WorkTreePull.settle", ".")
+    assert {name: (clone / name).read_bytes() for name in FILES} == FILES
+    assert bob.git("status", "--porcelain", cwd=clone) == ""
+
+
+@pytest.mark.parametrize("at", ["Store.adopt", "WorkTreePull.settle"])
+def test_a_second_pull_completes_a_killed_one(new_person: NewPerson, at: str) -> None:
+    _, bob, clone = pushed(new_person)
+    killed_pull(bob, clone, at, "a.bin")
+    killed_pull(bob, clone, "WorkTreePull.settle", "data")
+    (clone / "data/b.bin").write_bytes(edited := FILES["data/b.bin"][::-1])
+    bob.ok("pull", ".", cwd=clone)
+    assert bob.git(*NO_FILTER, "status", "--porcelain", "a.bin", "data/run.bin", cwd=clone) == ""
+    assert objects_in(clone / ".git") == {oid_of(FILES["a.bin"]), oid_of(FILES["data/run.bin"])}
+    assert bob.git("status", "--porcelain", cwd=clone).strip() == "M data/b.bin"
+    assert (clone / "data/b.bin").read_bytes() == edited
+
+
+def test_a_pull_keeps_the_flags_of_index_entries(new_person: NewPerson) -> None:
+    _, bob, clone = pushed(new_person)
+    bob.git("update-index", "--skip-worktree", "a.bin", cwd=clone)
+    bob.git("update-index", "--assume-unchanged", "data/b.bin", cwd=clone)
+    before = bob.git("ls-files", "-v", cwd=clone)
+    bob.ok("pull", ".", cwd=clone)
+    assert bob.git("ls-files", "-v", cwd=clone) == before
