@@ -12,7 +12,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence, Set
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
@@ -49,6 +49,7 @@ from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
+    from megalfs.net.session import Session
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +127,7 @@ class Announcer:
         self.request_count = 0
         # Trackers that a repository names. Only that repository's blobs are announced to them.
         self.scoped: dict[str, set[Oid]] = {}
+        self._sessions: dict[str, Session] = {}  # by tracker. A closed one may mean that it has restarted
         self._scan_s = 0.0
         self._troubles = Troubles(self._loop.time)
         self._table_troubles = Troubles(self._loop.time)  # used by threads, under the lock
@@ -142,7 +144,7 @@ class Announcer:
         self._wake.set()
 
     async def run(self) -> None:
-        """Announces to every tracker after each change and once per interval."""
+        """Announces to every tracker after each change, once per interval, and when a tracker hangs up."""
         version: object = None
         next_at = 0.0
         while True:
@@ -151,13 +153,22 @@ class Announcer:
                 await self._wake.wait()
             current = await asyncio.to_thread(self._store.version)
             now = self._loop.time()
-            if current != version or self._wake.is_set() or now >= next_at:
+            lost = {tracker: each for tracker, each in self._sessions.items() if each.is_closed}
+            if current != version or self._wake.is_set() or now >= next_at or lost:
                 version = current
                 self._wake.clear()
+                self._sessions.clear()
                 interval_s = await self._announce_to_all()
+                self._spare_busy(lost)
                 next_at = self._loop.time() + interval_s
                 await asyncio.sleep(min(REST_SHARE * self._scan_s, interval_s))
             await wait_at_most(STORE_POLL_S, self._wake)
+
+    def _spare_busy(self, lost: Mapping[str, Session]) -> None:
+        """Stops watching a tracker that closed its session without a restart. It would evict the next one too."""
+        for tracker, before in lost.items():
+            if (now := self._sessions.get(tracker)) and now.hello.instance == before.hello.instance:
+                del self._sessions[tracker]
 
     async def _announce_to_all(self) -> float:
         def scan() -> tuple[list[TrackerAnnouncement], list[TrackerAnnouncement]]:
@@ -341,13 +352,15 @@ class Announcer:
         """Asks a tracker. Calls `answer` if this node is the tracker, as when all machines share one list."""
         place = place_of(tracker)
         try:
-            found = await self._hub.calls.ask(place, service, question, shape)
+            session, found = await self._hub.calls.ask_with_session(place, service, question, shape)
         except MegalfsError as error:
             self._note_answer(tracker, error)
             if not isinstance(error, OwnNodeError):
                 raise
             return await answer(Asker(self._hub.key.public, self._hub.instance, place.host), question)
         self._note_answer(tracker, None)
+        if isinstance(question, TrackerAnnouncement):
+            self._sessions[tracker] = session
         return found
 
     def _note_answer(self, tracker: str, error: MegalfsError | None) -> None:

@@ -148,18 +148,19 @@ class Calls:
             RemoteProtocolError: the response is invalid.
             MegalfsError: the node refused; the class matches the kind of refusal.
         """
-        return (await self._ask_session(place, service, question, shape))[1]
+        return (await self.ask_with_session(place, service, question, shape))[1]
 
     async def ask_with_key(
         self, place: HostPort, service: str, question: Struct, shape: type[Found]
     ) -> tuple[NodeKey, Found]:
         """As `ask`; also returns the key that the answering node has proven."""
-        session, found = await self._ask_session(place, service, question, shape)
+        session, found = await self.ask_with_session(place, service, question, shape)
         return session.key, found
 
-    async def _ask_session(
+    async def ask_with_session(
         self, place: HostPort, service: str, question: Struct, shape: type[Found]
     ) -> tuple[Session, Found]:
+        """As `ask`; also returns the session that carried the call."""
         session = await self._connect(place.host, place.port)
         answer = await self._exchange(session, service, msgspec.msgpack.encode(question))
         try:

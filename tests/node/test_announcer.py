@@ -6,11 +6,13 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from nodes import publish, running, until, url
 from processes import free_port
 
 from megalfs.config import Settings
 from megalfs.core.signing import SigningKey
 from megalfs.formats.hostport import HostPort
+from megalfs.node import announcer
 from megalfs.node.api import http_server
 from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
@@ -33,5 +35,47 @@ def test_a_node_closes_while_an_announcement_is_pending(tmp_path: Path, ticks: i
                 await asyncio.sleep(0)
             async with asyncio.timeout(20):
                 await node.close()
+
+    asyncio.run(run())
+
+
+@pytest.fixture
+def _rare_announcements(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, seconds in {"STORE_POLL_S": 0.01, "RETRY_S": 0.01, "INTERVAL_S": 3600.0}.items():
+        monkeypatch.setattr(announcer, name, seconds)
+
+
+@pytest.mark.usefixtures("_rare_announcements")
+def test_a_restarted_tracker_learns_the_names_again_at_once(tmp_path: Path) -> None:
+    place = HostPort("127.0.0.1", free_port())
+
+    async def run() -> None:
+        async with running(tmp_path / "store", trackers=(f"http://{place}",)) as node:
+            publish(node, tmp_path / "m", b"weights", name="m")
+            for _ in range(3):
+                with Store(Root.open(tmp_path / "head", create=True)) as store:
+                    head = PeerNode(store, Settings(discover=False), SigningKey(bytes(32)), is_tracker=True)
+                    await head.start(place, http=http_server)
+                    try:
+                        await until(
+                            lambda of=head.announcer: of.names("m", keys=set(), is_any=True), within_s=20
+                        )
+                    finally:
+                        await head.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.usefixtures("_rare_announcements")
+def test_a_tracker_that_closes_an_idle_session_is_called_back_only_once(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with (
+            running(tmp_path / "head", is_tracker=True) as head,
+            running(tmp_path / "gpu", trackers=(url(head),)) as node,
+        ):
+            await until(lambda: node.announcer._sessions)
+            for session in list(head.hub.sessions.values()):
+                session.close("evicted: it was idle")
+            await until(lambda: head.announcer.request_count > 1 and not node.announcer._sessions)
 
     asyncio.run(run())
