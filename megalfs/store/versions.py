@@ -111,7 +111,7 @@ def changed_links(
         link = Path(*location)
         try:
             with map_os_errors(f"cannot use {str(link)!r}"):
-                before = _leads_to(link)
+                before = _leads_to(location)
         except MegalfsError as error:
             if version is not None:
                 blocked[location] = error
@@ -144,10 +144,13 @@ def lead_to(location: Location, version: Version | None) -> None:
     link = Path(*location)
     target = _target_of(link, version)
     with map_os_errors(f"cannot make {str(link)!r}"):
-        if _leads_to(link) == target:
+        if _leads_to(location) == target:
             return
         if target is None:
             link.unlink()
+            with suppress(OSError):  # an empty directory would block a shorter name
+                for folder in _folders_of(location):
+                    folder.rmdir()
             return
         link.parent.mkdir(parents=True, exist_ok=True)
         beside = link.with_name(f".{link.name[:100]}.{nonce()}.tmp")
@@ -155,12 +158,25 @@ def lead_to(location: Location, version: Version | None) -> None:
         beside.replace(link)
 
 
-def _leads_to(link: Path) -> str | None:
+def _folders_of(location: Location) -> list[Path]:
+    """The directories that a name with slashes needs, the innermost first."""
+    return [Path(location[0], each) for each in Path(location[1]).parents[:-1]]
+
+
+def _is_ours(link: Path) -> bool:
+    return link.is_symlink() and VERSIONS in link.readlink().parts
+
+
+def _leads_to(location: Location) -> str | None:
     """The target of our symlink; None if the path does not exist."""
+    link = Path(*location)
+    if (outer := next(filter(_is_ours, _folders_of(location)), None)) is not None:
+        text = f"{str(link)!r} would be inside {str(outer)!r}, which is another kept name"
+        raise PolicyError(text, hint="keep one of them elsewhere, with --dir")
     if not os.path.lexists(link):
         return None
-    if link.is_symlink() and VERSIONS in Path(target := link.readlink()).parts:
-        return str(target)
+    if _is_ours(link):
+        return str(link.readlink())
     raise PolicyError(
         f"{str(link)!r} exists, and is not a megalfs link", hint="move it away, or choose another keep_dir"
     )

@@ -1,0 +1,39 @@
+"""Kept names come and go, whatever other names, links and restarts do meanwhile."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from megalfs.core.keep import Version
+from megalfs.errors import PolicyError
+from megalfs.store.versions import changed_links, lead_to
+
+WEIGHTS = Random(3).randbytes(200_000)
+
+
+def version_of(directory: Path, name: str, oid: str = "a" * 64, kind: str = "tree") -> Version:
+    version = Version(name=name, directory=str(directory), oid=oid, kind=kind, key="", seq=1, is_whole=True)
+    Path(version.path).parent.mkdir(parents=True, exist_ok=True)
+    if kind == "tree":
+        Path(version.path).mkdir()
+    return version
+
+
+def test_a_dropped_name_leaves_no_directory_in_the_way(tmp_path: Path) -> None:
+    inner, outer = (version_of(tmp_path, name) for name in ("llama/small/q4", "llama"))
+    lead_to(inner.location, inner)
+    lead_to(inner.location, None)
+    lead_to(outer.location, outer)
+    assert (tmp_path / "llama").resolve() == Path(outer.path)
+
+
+def test_a_name_is_not_linked_inside_another_name(tmp_path: Path) -> None:
+    inner, outer = (version_of(tmp_path, name) for name in ("llama/small", "llama"))
+    lead_to(outer.location, outer)
+    with pytest.raises(PolicyError, match="another kept name"):
+        lead_to(inner.location, inner)
+    assert list(changed_links({inner.location: inner})[1]) == [inner.location]
+    assert list(Path(outer.path).iterdir()) == []
