@@ -69,6 +69,7 @@ from megalfs.store.versions import (
     lead_to,
     make_read_only,
     missing_bytes,
+    own_files,
     remove_version,
 )
 
@@ -682,7 +683,8 @@ class Keeper:
         if self._linked is None or version.path in self._linked.values():
             return False  # the next pass switches the link
         others = [each for each in self._notes.versions if each.path != version.path]
-        self._node.swarms.let_go_below(Path(version.path))
+        own = await asyncio.to_thread(own_files, version, others)
+        self._node.swarms.let_go_below(Path(version.path), own)
         if version.is_whole and await asyncio.to_thread(is_open, version, others):
             return False
         # Save this first, so that a half-removed version does not count as complete after a crash.

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from random import Random
 
@@ -212,16 +212,21 @@ class Swarms:
                 elif now - active.idle_since > IDLE_SWARM_S:
                     self.remove(manifest_id)
 
-    def let_go_below(self, directory: Path) -> None:
-        """Closes the files at or below a path that no peer is fetching.
+    def let_go_below(self, directory: Path, inodes: Container[tuple[int, int]]) -> None:
+        """Closes the files at or below a path that no peer is fetching, also if they were opened by another name.
 
         A later check for open files then finds only other programs. The peers' bitfields cannot show whether they still
         fetch, because complete peers need not announce their last pieces to each other.
+
+        Args:
+            inodes: the device and inode of those files.
         """
         now = self._loop.time()
         for manifest_id, active in list(self._active.items()):
             active.driver.bases.let_go_below(directory)
-            if active.is_pull or not active.source.path.is_relative_to(directory):
+            stamp = active.source.stamp
+            is_linked = stamp is not None and (stamp.dev, stamp.ino) in inodes
+            if active.is_pull or not (is_linked or active.source.path.is_relative_to(directory)):
                 continue
             peers = active.driver.swarm.peers(now)
             if not any(peer.uploading or peer.rate_out > IDLE_BYTES_PER_S for peer in peers):

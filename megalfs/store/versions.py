@@ -232,10 +232,15 @@ def is_open(version: Version, others: Collection[Version]) -> bool:
     The kernel refuses a write lease while any process has the file open. This test needs neither root nor /proc, and
     also detects processes in containers.
     """
+    return any(map(_is_file_open, own_files(version, others).values()))
+
+
+def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path]:
+    """The files that a version shares with no other. They may have hard links elsewhere, as in the Hub's cache."""
     files = list(_stats(Path(version.path)))
     is_sharing = any(found.st_nlink > 1 for _, found in files)
     shared = {_inode(found) for other in others if is_sharing for _, found in _stats(Path(other.path))}
-    return any(_is_file_open(path) for path, found in files if _inode(found) not in shared)
+    return {_inode(found): path for path, found in files if _inode(found) not in shared}
 
 
 def _inode(found: os.stat_result) -> Inode:

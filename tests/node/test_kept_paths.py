@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 from pathlib import Path
 from random import Random
 
 import pytest
+from nodes import keeper, publish, running
 
 from megalfs.core.keep import Version
+from megalfs.core.messages import Join
 from megalfs.errors import PolicyError
 from megalfs.store.versions import changed_links, lead_to
 
@@ -37,3 +41,18 @@ def test_a_name_is_not_linked_inside_another_name(tmp_path: Path) -> None:
         lead_to(inner.location, inner)
     assert list(changed_links({inner.location: inner})[1]) == [inner.location]
     assert list(Path(outer.path).iterdir()) == []
+
+
+def test_a_version_goes_although_the_node_has_served_its_hard_link(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running(tmp_path / "gpu", keep_dir=str(tmp_path / "kept")) as node:
+            oid = publish(node, tmp_path / "cached", WEIGHTS).link.oid
+            version = version_of(tmp_path / "kept", "m", str(oid), "blob")
+            os.link(tmp_path / "cached", version.path)
+            assert node.swarms.open(Join(node.store.manifests(oid)[0], oid, 1, is_seeder=False))
+            service = keeper(tmp_path / "cache")(node)
+            service._notes.versions = [version]
+            await service._arrange()
+            assert not Path(version.path).exists()
+
+    asyncio.run(run())
