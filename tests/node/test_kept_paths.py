@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 from nodes import keeper, publish, running
+from stand_in_hub import StandInHub
 
 from megalfs.core.keep import Version
 from megalfs.core.messages import Join
@@ -56,3 +57,23 @@ def test_a_version_goes_although_the_node_has_served_its_hard_link(tmp_path: Pat
             assert not Path(version.path).exists()
 
     asyncio.run(run())
+
+
+def test_a_restarted_node_resumes_a_hub_model_at_its_first_attempt(tmp_path: Path) -> None:
+    async def fetch(url: str, *, is_restart: bool) -> Path:
+        async with running(tmp_path / "gpu", keep=("hf/acme/m",), hub_upstream=url) as node:
+            service = keeper(tmp_path / "cache", url)(node)
+            if not is_restart:  # else the plan is faster than the first poll
+                await service._follower.look({"hf/acme/m"}, asks_buckets=False)
+            else:
+                service._note(service._notes.versions[0], is_whole=False)
+            await service._arrange()
+            await asyncio.gather(*(each.task for each in service._fetches.values()))
+            assert service._failures == {}
+            await service.close()
+            return Path(service._notes.versions[0].path, "model.bin")
+
+    with StandInHub().running() as hub:
+        hub.add("acme/m", {"model.bin": WEIGHTS})
+        asyncio.run(fetch(hub.url, is_restart=False)).unlink()
+        assert asyncio.run(fetch(hub.url, is_restart=True)).read_bytes() == WEIGHTS

@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from megalfs.core.keep import HUB_NAMES
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.tree import Tree, TreeEntry
-from megalfs.errors import TemporaryError
+from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.net import reach
 from megalfs.node.hf.answers import HubAnswers, KnownHub
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
 
 READ_AT_ONCE = 8
+LOCATE_S_MAX = 10.0
 VALID_S = 365 * 86400
 
 
@@ -88,6 +90,10 @@ class HubNames:
         is_unknown = name.startswith(HUB_NAMES) and (known is None or tree not in known.unstored)
         if is_unknown and not await asyncio.to_thread(self._node.store.holds, tree):
             await in_daemon_thread(self.newest, name)
+        elif is_unknown and known is None:  # only the URLs are missing, and neighbours may have the files
+            with suppress(MegalfsError, TimeoutError):
+                async with asyncio.timeout(LOCATE_S_MAX):
+                    await in_daemon_thread(self.newest, name)
         known = self._newest.get(name)
         if known is not None and known.unstored and known.signed.record.oid == tree:
             await admit(known.sizes)
