@@ -27,6 +27,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.net import socks
 
 MARK_TRIES, MARK_PAUSE_S = 25, 0.02
+CONNECT_S_MIN = 2.0  # for each address of a host; TCP repeats a lost SYN after one second
 
 Place = HostPort | str
 """An address, or a URL."""
@@ -133,7 +134,7 @@ def check_unresolved(url: Place) -> None:
 
 
 def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
-    """A TCP connection to the first address of a host that answers. Blocks.
+    """A TCP connection to the first address of a host that answers. The addresses share the time-out. Blocks.
 
     Raises:
         OSError: no address answers.
@@ -147,13 +148,15 @@ def open_socket(host: str, port: int, timeout_s: float) -> socket.socket:
         host.encode("ascii") if host.isascii() else host, port, type=socket.SOCK_STREAM
     )
     failure: Exception = OSError(f"no address of {host}")
-    for family, kind, protocol, _, address in resolved:
-        sock = None
+    until = time.monotonic() + timeout_s
+    for number, (family, kind, protocol, _, address) in enumerate(resolved):
+        sock, share_s = None, (until - time.monotonic()) / (len(resolved) - number)
         try:
             check_place(HostPort(host, port), str(address[0]))
             sock = socket.socket(family, kind, protocol)
-            sock.settimeout(timeout_s)
+            sock.settimeout(min(timeout_s, max(share_s, CONNECT_S_MIN)))
             sock.connect(address)
+            sock.settimeout(timeout_s)
         except (OSError, PolicyError) as error:
             if sock is not None:
                 sock.close()

@@ -119,6 +119,24 @@ def test_a_name_that_resolves_to_loopback_is_rejected_at_dial_time(monkeypatch: 
             server.accept()
 
 
+def test_the_addresses_of_a_host_share_the_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Hub has several addresses, and a firewall drops the packets to all of them."""
+    timeouts = []
+
+    def connect(sock: socket.socket, _: object) -> None:
+        timeouts.append(sock.gettimeout())
+        if len(timeouts) < 4:
+            raise TimeoutError
+
+    monkeypatch.setattr(reach, "_named", {("localhost", 9)})
+    address = socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", 9)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [address] * 4)
+    monkeypatch.setattr(socket.socket, "connect", connect)
+    monkeypatch.setattr(reach, "time", SimpleNamespace(monotonic=lambda: sum(timeouts)))
+    with reach.open_socket("localhost", 9, 10.0) as sock:
+        assert (timeouts, sock.gettimeout()) == ([2.5] * 4, 10.0)
+
+
 def test_only_an_internal_hub_may_redirect_to_internal_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is resolved or dialled."""
     hosts = {"hub": "3.0.0.1", "cdn": "3.0.0.2", "mirror": "10.0.0.1", "storage": "10.0.0.2"}
