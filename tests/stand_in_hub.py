@@ -194,7 +194,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         if is_refused:
-            wait = hub.limit_headers if hub.refusal == 429 else {}
+            wait = hub.limit_headers if hub.refusal in {429, 503} else {}
             self._fail(hub.refusal or 0, "", "too many requests", wait)
         elif parts.path == "/api/models":
             self._json(

@@ -95,6 +95,7 @@ def test_a_directory_that_lacks_the_model_is_no_result(
     hub: StandInHub, monkeypatch: pytest.MonkeyPatch, is_listed: bool
 ) -> None:
     monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
 
     def fail(*_: object) -> bytes:
         raise megalfs.TemporaryError("the Hub has gone")

@@ -10,7 +10,6 @@ The token goes to the Hub and nowhere else: not to the host that a redirect lead
 
 from __future__ import annotations
 
-import logging
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -31,14 +30,14 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.formats.ids import Oid
-from megalfs.net.http import HttpClient, Reply, check_status, shown_url
-from megalfs.net.webseed import BUSY_MAX, LIMIT_S_MAX, wanted_pause_s
+from megalfs.net.http import HttpClient, NoConnectionError, Reply, check_status, shown_url
+from megalfs.net.routes import LinkHeaders
+from megalfs.net.webseed import LIMIT_S_MAX, wanted_pause_s
 
-log = logging.getLogger(__name__)
-
-TIMEOUT_S = 8.0  # clients wait 10 s for a node
-BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # retries must fit into those 10 s too
+TIMEOUT_S = 10.0  # the Hub's clients wait as long for a file
+BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # the first pause before a retry, and the time for all retries
 TRIES_MAX = 3
+RETRIED = frozenset({408, 500, 502, 503, 504})  # the Hub's clients try again after these statuses
 PAGES_MAX = 1000  # a page lists a thousand files
 INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
 SMALL_BYTES_MAX = 64 << 20  # huggingface.co limits files outside LFS to 10 MB
@@ -66,8 +65,20 @@ class HubLimitError(HubRefusalError, OriginRefusedError):
     """The Hub limits the rate of requests."""
 
 
+class HubFailureError(TemporaryError):
+    """The Hub has answered with a status in `RETRIED`."""
+
+    def __init__(self, message: str, reply: Reply) -> None:
+        super().__init__(message)
+        self.reply = reply
+
+
 class HubHangError(TemporaryError):
     """A request to the Hub has timed out."""
+
+
+class HubDropError(HubHangError):
+    """A request has timed out without a connection. A firewall may drop its packets."""
 
 
 class _Lfs(Struct):
@@ -84,10 +95,17 @@ class _Entry(Struct):
     xetHash: str = ""  # noqa: N815 - the Hub's word
 
 
-class _Info(Struct):
+class RepoInfo(Struct):
+    """The Hub's answer about a revision."""
+
     sha: str
     private: bool = False
     gated: bool | str = False
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether only some users may read the repository."""
+        return self.private or bool(self.gated)
 
 
 class Hub(Struct, frozen=True):
@@ -96,16 +114,23 @@ class Hub(Struct, frozen=True):
     Attributes:
         url: without a slash at the end.
         token: "" for anonymous access.
+        patience_s: the time-out of a request, if it is longer than `TIMEOUT_S`.
     """
 
     url: str
     token: str = ""
     proxies: Mapping[str, str] = field(default_factory=dict)
+    patience_s: float = 0.0
 
     @property
     def headers(self) -> dict[str, str]:
         """The headers that carry the token."""
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
+
+    @property
+    def pull_headers(self) -> LinkHeaders:
+        """As `headers`, for a pull that has no client to pass a long pause on to. It waits itself."""
+        return LinkHeaders(self.headers, pause_s_max=LIMIT_S_MAX)
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
         """Resolves a branch, tag or commit. It counts as public only if the Hub says so without a token."""
@@ -119,17 +144,14 @@ class Hub(Struct, frozen=True):
     def _commit(self, repo: HfRepo, revision: str) -> Commit:
         path = f"/api/{repo.kind}/{repo.name}/revision/{quote(revision, safe='')}"
         reply = self.ask(path)
-        info = reply.read(_Info)
+        info = reply.read(RepoInfo)
         if not is_commit(info.sha):
             raise RemoteProtocolError(f"{self.url} resolves {revision!r} to {info.sha[:80]!r}")
-        return Commit(info.sha, info.private or bool(info.gated), is_current=reply.url != FROM_CACHE)
+        return Commit(info.sha, info.is_restricted, is_current=reply.url != FROM_CACHE)
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile]:
         """All files of a commit; `HfFile.fault` says which of them cannot be on a disk."""
-        found = []
-        for page in self.pages(list_path(repo, commit)):
-            found += [_file_of(entry) for entry in page.read(list[_Entry]) if entry.type == "file"]
-        return found
+        return [file for page in self.pages(list_path(repo, commit)) for file in files_in(page)]
 
     def url_of(self, repo: HfRepo, commit: str, path: str) -> str:
         """The URL of a file. With `headers`, it is an origin for a pull."""
@@ -147,6 +169,12 @@ class Hub(Struct, frozen=True):
         return self._asked(
             lambda: self._client.get(self.url + path, bytes_max=bytes_max, headers=self.headers)
         )
+
+    def probe(self, path: str, timeout_s: float) -> None:
+        """Sends one HEAD request without a token. Raises TemporaryError if the Hub is unavailable."""
+        reply = HttpClient(proxies=self.proxies, timeout_s=timeout_s).head(self.url + path)
+        if isinstance(error := _refusal(reply, shown_url(reply.url), has_token=False), TemporaryError):
+            raise error
 
     def quantized(self, repo: HfRepo, tag: str) -> Reply:
         """Resolves a tag to a GGUF file, as llama.cpp before 2026 does. Other user agents get a list of layers."""
@@ -168,7 +196,7 @@ class Hub(Struct, frozen=True):
 
     @property
     def _client(self) -> HttpClient:
-        return HttpClient(proxies=self.proxies, timeout_s=TIMEOUT_S)
+        return HttpClient(proxies=self.proxies, timeout_s=max(TIMEOUT_S, self.patience_s))
 
     def _asked(self, ask: Callable[[], Reply]) -> Reply:
         """Sends a request. Retries for a few seconds if the Hub is unavailable or limits the rate."""
@@ -188,13 +216,14 @@ class Hub(Struct, frozen=True):
 
     def _timed(self, ask: Callable[[], Reply]) -> Reply:
         """Sends a request once. A time-out cuts the connection, so only the clock tells it from a reset."""
-        began = time.monotonic()
+        began, timeout_s = time.monotonic(), self._client.timeout_s
         try:
             return ask()
         except TemporaryError as error:
-            if time.monotonic() - began < TIMEOUT_S:
+            if time.monotonic() - began < timeout_s:
                 raise
-            raise HubHangError(f"{self.url} did not answer within {TIMEOUT_S:g} s") from error
+            kind = HubDropError if isinstance(error, NoConnectionError) else HubHangError
+            raise kind(f"{self.url} did not answer within {timeout_s:.3g} s") from error
 
     def pages(self, path: str) -> Iterator[Reply]:
         """The pages of a list."""
@@ -203,20 +232,6 @@ class Hub(Struct, frozen=True):
             if not (path := next_page(self.url, reply)):
                 return
         raise RemoteProtocolError(f"{self.url} sends a list with too many pages")
-
-
-def despite_limits(read: Callable[[], bytes]) -> bytes:
-    """Repeats a read after a rate limit that is too long for `Hub` to wait for. Blocks."""
-    for _ in range(BUSY_MAX):
-        try:
-            return read()
-        except HubLimitError as error:
-            pause_s = wanted_pause_s(error.reply)
-            if pause_s is None or not BUSY_S_MAX < pause_s <= LIMIT_S_MAX:
-                raise
-            log.warning("%s limits the rate of requests; waiting %.0f s", shown_url(error.reply.url), pause_s)
-        time.sleep(pause_s)
-    return read()
 
 
 def next_page(hub_url: str, reply: Reply) -> str:
@@ -231,6 +246,11 @@ def next_page(hub_url: str, reply: Reply) -> str:
 def list_path(repo: HfRepo, commit: str) -> str:
     """The URL path of a commit's list of files."""
     return f"/api/{repo.kind}/{repo.name}/tree/{commit}?recursive=true"
+
+
+def files_in(page: Reply) -> list[HfFile]:
+    """The files on one page of a list. Raises MegalfsError for any other answer."""
+    return [_file_of(entry) for entry in page.read(list[_Entry]) if entry.type == "file"]
 
 
 def _file_of(entry: _Entry) -> HfFile:
@@ -256,6 +276,8 @@ def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
         return HubAbsentError(line, reply, hint="check the name" if is_repository else None)
     if reply.status == 429:
         return HubLimitError(line, reply)
+    if reply.status in RETRIED:
+        return HubFailureError(f"{url} is unavailable ({reply.status})", reply)
     try:
         check_status(reply.status, url)
     except MegalfsError as error:

@@ -59,6 +59,10 @@ _SECRET_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization"})
 Shape = TypeVar("Shape")
 
 
+class NoConnectionError(TemporaryError):
+    """No connection to a server has come about."""
+
+
 class Reply(Struct, frozen=True):
     """A whole, bounded answer."""
 
@@ -246,7 +250,7 @@ class HttpConnection:
             reach.name([f"http://{HostPort(through.host, through.port)}"])
             reach.check_unresolved(parts.geturl())
         self._is_absolute = through is not None and parts.scheme == "http"
-        self._is_cut = False
+        self._is_cut = self._is_connecting = False
         host, port = parts.hostname, parts.port
         if private is not None:
             self.http: http.client.HTTPConnection = _NodeConnection(
@@ -298,16 +302,22 @@ class HttpConnection:
     def _send(
         self, method: str, target: str, body: bytes | Iterable[bytes] | None, headers: Mapping[str, str]
     ) -> http.client.HTTPResponse:
+        self._connect()
         self.http.request(method, target, body=body, headers=headers)
         return self.http.getresponse()
 
     def open(self) -> None:
         """Connects ahead of `request`, if necessary. Raises TemporaryError."""
-        if self.http.sock is None:
-            try:
-                self.http.connect()
-            except OSError as error:
-                raise self._silence(error) from error
+        try:
+            self._connect()
+        except OSError as error:
+            raise self._silence(error) from error
+
+    def _connect(self) -> None:
+        self._is_connecting = self.http.sock is None
+        if self._is_connecting:
+            self.http.connect()
+        self._is_connecting = False
 
     def _silence(self, error: Exception) -> MegalfsError:
         if self._proxy is not None and "Tunnel connection failed: 407" in str(error):
@@ -315,7 +325,8 @@ class HttpConnection:
         self.close()
         why = getattr(error, "strerror", None) or str(error) or type(error).__name__
         through = f" through {self._proxy}" if self._proxy is not None else ""
-        return TemporaryError(f"{self.parts.netloc} did not answer{through}: {why}")
+        kind = NoConnectionError if self._is_connecting else TemporaryError
+        return kind(f"{self.parts.netloc} did not answer{through}: {why}")
 
     def cut(self) -> None:
         """Aborts the connection, which wakes any thread that is blocked on it."""

@@ -367,6 +367,8 @@ class Origin:
                 if response.status == 429:
                     raise OriginLimitError(reply, paused_s=paused_s)
                 break
+            if pause_s > RETRY_AFTER_S_MAX:
+                log.warning("%s asks for a pause; waiting %.0f s", self.name, pause_s)
             if self._is_cut.wait(pause_s):
                 raise TemporaryError("the pull has ended")
             pauses_left, paused_s = pauses_left - 1, paused_s + pause_s

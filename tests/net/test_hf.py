@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.net import reach
-from megalfs.net.hf import Hub, HubRefusalError
+from megalfs.net.hf import Hub, HubDropError, HubHangError, HubRefusalError
 from megalfs.store.hf_cache import HfCache, hf_token
 
 WEIGHTS = bytes(range(256)) * 100
@@ -74,12 +76,28 @@ def test_refusals_are_told_apart(upstream: StandInHub) -> None:
 
 
 @pytest.mark.parametrize("refusal", [429, 502, 503, None])
-def test_a_briefly_unavailable_hub_is_retried(upstream: StandInHub, refusal: int | None) -> None:
+def test_a_briefly_unavailable_hub_is_retried(
+    upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, refusal: int | None
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.BUSY_S_MIN", 0.001)
     upstream.refuses, upstream.refusal = 1, refusal
     assert Hub(upstream.url).commit(MODEL, "main").id == upstream.repositories["models/acme/tiny"].commit
     upstream.refuses = 100
     with pytest.raises(OriginRefusedError if refusal == 429 else TemporaryError):
         Hub(upstream.url).commit(MODEL, "main")
+
+
+@pytest.mark.parametrize("is_dropped", [True, False])
+def test_dropped_packets_are_told_from_a_hang(monkeypatch: pytest.MonkeyPatch, *, is_dropped: bool) -> None:
+    """A socket with a full backlog drops each SYN."""
+    monkeypatch.setattr("megalfs.net.hf.TIMEOUT_S", 0.1)
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
+        reach.name([url := f"http://127.0.0.1:{server.getsockname()[1]}"])
+        filler = socket.create_connection(server.getsockname()) if is_dropped else nullcontext()
+        with filler, pytest.raises(HubHangError) as raised:
+            Hub(url).commit(MODEL, "main")
+    assert isinstance(raised.value, HubDropError) == is_dropped
 
 
 def test_the_token_is_sent_only_to_the_hub(upstream: StandInHub) -> None:

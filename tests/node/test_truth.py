@@ -26,7 +26,7 @@ from megalfs.node import announcer, following, last_answers, twins
 from megalfs.node.api import _key_after_move
 from megalfs.node.calls import Asker
 from megalfs.node.fleet import FleetService
-from megalfs.node.hf import answers
+from megalfs.node.hf import answers, outage
 from megalfs.node.reload import reload
 from megalfs.node.troubles import QUIET_S, Troubles
 from megalfs.store.blobs import Store
@@ -95,8 +95,8 @@ def test_a_kept_hub_model_is_unsure_while_the_hub_does_not_answer(
 ) -> None:
     monkeypatch.setattr(last_answers, "SILENT_S", 0.0)
     monkeypatch.setattr(following, "LOOK_S", 0.1)
-    for name in ("FRESH_S", "AWAY_S"):
-        monkeypatch.setattr(answers, name, 0.0)
+    monkeypatch.setattr(answers, "FRESH_S", 0.0)
+    monkeypatch.setattr(outage, "AWAY_S", 0.0)
 
     async def run(hub: StandInHub) -> None:
         settings = {"keep": ("hf/acme/m",), "keep_dir": str(tmp_path / "kept"), "hub_upstream": hub.url}

@@ -8,15 +8,16 @@ A branch is looked up once a minute.
 from __future__ import annotations
 
 import hashlib
-import logging
 import re
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from copy import copy
+from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
 from weakref import WeakValueDictionary
 
@@ -31,25 +32,20 @@ from megalfs.net.hf import (
     INFO_BYTES_MAX,
     Hub,
     HubAbsentError,
-    HubHangError,
     HubLimitError,
     HubRefusalError,
     list_path,
 )
-from megalfs.net.http import HttpClient, Reply, shown_url
+from megalfs.net.http import Reply, shown_url
+from megalfs.node.hf.outage import Outage
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_found import repo_of
 
-log = logging.getLogger(__name__)
-
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from megalfs.node.hf.others import Others
 
 FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
-AWAY_S = 30.0  # a silent Hub is not asked again for this long, unless a client would be refused
-PROBE_S = 1.0  # the pause between such requests
-PROBE_TIMEOUT_S = 1.5
-HANG_S = 75.0  # a Hub that hangs for longer is not waited for: a firewall may drop its packets
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
 _UNCONFIRMED = "unconfirmed"  # a folder beside those of the repositories
@@ -102,23 +98,17 @@ class _WeakLock:
 class HubAnswers:
     """One for each node. Thread-safe."""
 
-    def __init__(self, directory: Path, others: Callable[[str, str], bytes | None]) -> None:
+    def __init__(self, others: Others | None) -> None:
         """
         Args:
-            directory: holds the public answers, in a folder for each repository.
-            others: asks other nodes for a file of such a folder, by its name.
+            others: keeps the public answers on disk, and asks other nodes for theirs. None keeps them in memory only.
         """
-        self._directory = directory
         self._others = others
         self._recent: OrderedDict[tuple[str, str], _CachedAnswer] = OrderedDict()
         self._asking: WeakValueDictionary[tuple[str, str], _WeakLock] = WeakValueDictionary()
         self._lock = threading.Lock()
-        self._away_until = 0.0
-        self._unanswered = ""  # the path that began the backoff
-        self._probe_at = self._back_at = 0.0
-        self._probing = threading.Lock()
-        self._hang_ends_at: float | None = None  # set by the first time-out since the Hub's last answer
-        self.failure: TemporaryError | None = None  # why the Hub did not answer the latest request
+        self.outage = Outage()
+        self.failure: MegalfsError | None = None  # why the Hub did not answer the latest request
 
     def get(self, hub: Hub, path: str) -> _CachedAnswer:
         """The answer to a GET request. It is the last one while the Hub is away or limits the rate."""
@@ -142,48 +132,6 @@ class HubAnswers:
                     return own
         return public
 
-    @property
-    def is_away(self) -> bool:
-        """Whether the backoff runs that follows a request without an answer."""
-        return time.monotonic() < self._away_until
-
-    def check_here(self, hub: Hub) -> None:
-        """Raises TemporaryError during the backoff."""
-        if self.is_away:
-            raise TemporaryError(f"{hub.url} did not answer a moment ago")
-
-    def is_hanging(self, error: MegalfsError) -> bool:
-        """Notes a request's error. Returns whether the Hub hangs, and is still worth waiting for."""
-        if isinstance(error, HubHangError) and self._hang_ends_at is None:
-            self._hang_ends_at = time.monotonic() + HANG_S
-        return time.monotonic() < (self._hang_ends_at or 0.0)
-
-    def outlasting(self, hub: Hub, ask: Callable[[], T]) -> T:
-        """Calls a function again while it fails because the Hub hangs. Blocks."""
-        until, has_warned = time.monotonic() + HANG_S, False
-        while True:
-            try:
-                return ask()
-            except TemporaryError as error:
-                if not self.is_hanging(error) or time.monotonic() > until:
-                    raise
-                if not has_warned:
-                    log.warning("waiting up to %.0f s for %s, which does not answer", HANG_S, hub.url)
-                has_warned = True
-            time.sleep(PROBE_S)
-            self.is_back(hub, since=0.0)
-
-    def is_back(self, hub: Hub, *, since: float) -> bool:
-        """Whether the Hub has ended a backoff after `since`. Repeats the failed request without a token. Blocks."""
-        with self._probing:  # a client asks for several files at once, and they all need the answer
-            if self._probe_at <= time.monotonic() < self._away_until:
-                with suppress(MegalfsError):
-                    client = HttpClient(proxies=hub.proxies, timeout_s=PROBE_TIMEOUT_S)
-                    if client.head(hub.url + self._unanswered).status < 500:
-                        self._away_until, self._back_at = 0.0, time.monotonic()
-                self._probe_at = time.monotonic() + PROBE_S
-            return self._back_at > since
-
     def _known(self, hub: Hub, path: str) -> _CachedAnswer:
         """Identical requests go to the Hub one at a time. The others wait for the answer."""
         key = hashlib.sha256(hub.token.encode()).hexdigest() if hub.token else "", path
@@ -197,30 +145,51 @@ class HubAnswers:
         return recent
 
     def _ask(self, hub: Hub, path: str, key: tuple[str, str], last: _CachedAnswer | None) -> _CachedAnswer:
-        now, is_public = time.monotonic(), not hub.token
+        """The Hub's answer, or else the last one."""
+        was_away = self.outage.is_away
         try:
-            self.check_here(hub)
-            answer: Reply | HubRefusalError = hub.ask(path)
+            self.outage.check_here(hub)
+            return self._renew(replace(hub, patience_s=self.outage.patience_s), path, key)
         except (HubLimitError, TemporaryError) as error:
-            self.failure = TemporaryError(str(error))
-            self.is_hanging(error)
-            if not isinstance(error, HubLimitError) and now >= self._away_until:
-                self._away_until = time.monotonic() + AWAY_S  # a timeout may have taken as long
-                self._unanswered, self._probe_at = path, time.monotonic() + PROBE_S
-                log.warning("%s; until the Hub is back, this node uses its cached answers", error)
+            if (late := self._recent.get(key)) is not None and late is not last:
+                return late  # the answer to an earlier request has arrived meanwhile
+            self.failure = copy(error)
+            if isinstance(error, TemporaryError) and not was_away:
+                self.outage.begin(path, error, partial(self._renew_late, hub, path, key))
             kept = last.answer if last is not None else None
-            if kept is None and is_public:
+            if kept is None and not hub.token:
                 known = KnownHub(hub.url, proxies=hub.proxies, answers=self)
                 kept = _answer(self._kept(path) or _followed(known, path))
             if kept is None:
                 raise
             return _CachedAnswer(kept, 0.0 if last is None else last.at, is_old=True)
+
+    def _renew_late(self, hub: Hub, path: str, key: tuple[str, str], patience_s: float) -> None:
+        with suppress(MegalfsError):
+            self._renew(replace(hub, patience_s=patience_s), path, key)
+
+    def _renew(self, hub: Hub, path: str, key: tuple[str, str]) -> _CachedAnswer:
+        """Asks the Hub, and remembers its answer or refusal. Raises HubLimitError or TemporaryError."""
+        began = time.monotonic()
+        try:
+            answer: Reply | HubRefusalError = hub.ask(path)
+        except HubLimitError:
+            raise
         except HubRefusalError as error:
             answer = error
-            if is_public and error.reply.status == 401 and (place := self._place(path)) is not None:
-                with suppress(OSError):
-                    place.unlink()  # the repository is no longer public
-        self.failure = self._hang_ends_at = None
+        recent = self._remember(hub, path, key, answer)
+        self.failure = None
+        self.outage.end(took_s=recent.at - began)
+        return recent
+
+    def _remember(
+        self, hub: Hub, path: str, key: tuple[str, str], answer: Reply | HubRefusalError
+    ) -> _CachedAnswer:
+        now, is_public = time.monotonic(), not hub.token
+        is_refused = isinstance(answer, HubRefusalError) and answer.reply.status == 401
+        if is_public and is_refused and (place := self._place(path)) is not None:
+            with suppress(OSError):
+                place.unlink()  # it is no longer public
         recent = _CachedAnswer(answer, now)
         if hub.token and isinstance(answer, Reply) and _is_masked(answer):
             return recent  # the user may get access at any moment
@@ -242,35 +211,40 @@ class HubAnswers:
 
         Each comes with its mark, which the caller removes once the Hub has answered without a token.
         """
+        assert self._others is not None
         with suppress(OSError):
-            for mark in sorted((self._directory / _UNCONFIRMED).iterdir()):
+            for mark in sorted((self._others.directory / _UNCONFIRMED).iterdir()):
                 folder, _, commit = mark.name.rpartition("@")
                 if (repo := repo_of(folder)) is not None and is_commit(commit):
                     yield repo, commit, mark
 
     def _note_unconfirmed(self, path: str, own: _CachedAnswer) -> None:
         """The mark is on disk, so that a node also finds those of commands and of its earlier runs."""
+        if self._others is None:
+            return
         with suppress(MegalfsError, OSError):
             if (asked := revision_of(path)) and is_commit(commit := own.reply().read(_Revision).sha):
-                (marks := self._directory / _UNCONFIRMED).mkdir(mode=0o700, parents=True, exist_ok=True)
+                (marks := self._others.directory / _UNCONFIRMED).mkdir(
+                    mode=0o700, parents=True, exist_ok=True
+                )
                 (marks / f"{asked[0].folder}@{commit}").touch()
 
     def _place(self, path: str) -> Path | None:
         """The file for an answer about a repository."""
         found = _OF_REPOSITORY.match(path)
-        if found is None:
+        if found is None or self._others is None:
             return None
         name = hashlib.sha256(path.encode()).hexdigest()
-        return self._directory / "--".join((found[1], *found[2].split("/"))) / name
+        return self._others.directory / "--".join((found[1], *found[2].split("/"))) / name
 
     def _kept(self, path: str) -> Reply | None:
         """The last answer that this node or a trusted one has kept."""
-        if (place := self._place(path)) is None:
+        if self._others is None or (place := self._place(path)) is None:
             return None
         with suppress(OSError, msgspec.MsgspecError):
             return msgspec.msgpack.decode(place.read_bytes(), type=Reply)
         with suppress(msgspec.MsgspecError):
-            if (content := self._others(place.parent.name, place.name)) is not None:
+            if (content := self._others.answer(place.parent.name, place.name)) is not None:
                 reply = msgspec.msgpack.decode(content, type=Reply)
                 self._keep(place, content)
                 return reply
@@ -403,8 +377,9 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         """As `Hub.ask`."""
         if not path.startswith("/api/"):
             return super().ask(path, bytes_max=bytes_max)
+        plain = Hub(self.url, self.token, self.proxies)
         try:
-            known = self.answers.get(Hub(self.url, self.token, self.proxies), path)
+            known = self.answers.get(plain, path)
             reply = known.reply()
         except (TemporaryError, HubLimitError) as error:
             if (is_limit := isinstance(error, HubLimitError)) and not self.is_owner():
@@ -416,6 +391,9 @@ class KnownHub(Hub, frozen=True, kw_only=True):
                 raise
             if is_limit and is_provisional(found.files):
                 raise  # the client can wait, and then gets all files
+            if is_provisional(found.files) and self.answers.outage.awaits_late_answer():
+                with suppress(TemporaryError):  # the Hub was only slow, and lists all files
+                    return self.answers.get(plain, path).reply()
         else:
             return self._for_own_commit(path, reply) if known.is_old else reply
         reply = _from_cache(found, asked[0], path, self.url + path)
@@ -463,4 +441,4 @@ class KnownHub(Hub, frozen=True, kw_only=True):
 
     def check_here(self) -> None:
         """As `Hub.check_here`."""
-        self.answers.check_here(self)
+        self.answers.outage.check_here(self)

@@ -34,7 +34,14 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.net import reach
-from megalfs.net.hf import HubAbsentError, HubHangError, HubLimitError, HubRefusalError, next_page
+from megalfs.net.hf import (
+    HubAbsentError,
+    HubFailureError,
+    HubHangError,
+    HubLimitError,
+    HubRefusalError,
+    next_page,
+)
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
@@ -62,8 +69,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LISTS_MAX = 64
-# Cloudflare's "origin is unreachable". After a 503, clients would wait half a minute before they use their cache.
-AWAY = 523
+# Clients try again for 23 s after a 502, and old ones use their cache only then. They do not after Cloudflare's 523.
+BRIEFLY_AWAY, AWAY = 502, 523
 LIFE_S = 3.0
 OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
 RETRY_S = 1.0
@@ -86,7 +93,8 @@ class HubGateway:
         self._found = found = found_models(node, cache)
         self._others = Others(node, found)
         self._others.serve()
-        self._answers = HubAnswers(self._others.directory, self._others.answer)
+        self._answers = HubAnswers(self._others)
+        self._outage = self._answers.outage
         self._files = HubFiles(node, cache, found, self._others)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
         self._xet = XetReads(self._files, self._check_access, node.now)
@@ -150,7 +158,7 @@ class HubGateway:
                 )
             try:
                 return await self._outlasting(handler, request)
-            except (HubRefusalError, OriginLimitError) as error:
+            except (HubRefusalError, HubFailureError, OriginLimitError) as error:
                 reply = error.reply
                 return _refusal(
                     reply.status, reply.header("X-Error-Message") or str(error), _forwarded_headers(reply)
@@ -161,9 +169,19 @@ class HubGateway:
                 is_alone = self._node.cluster.is_alone and not self._node.settings.trusted_keys
                 if isinstance(error, TemporaryError) and is_alone:
                     error.hint = error.hint or ALONE
-                return _refusal(_status_of(error), error.line)
+                is_brief = isinstance(error, TemporaryError) and self._would_outlast(request, error)
+                return _refusal(BRIEFLY_AWAY if is_brief else _status_of(error), error.line)
 
         return answer
+
+    def _would_outlast(self, request: web.Request, error: TemporaryError) -> bool:
+        """Whether a client would try again after this error, and the Hub may be back by then.
+
+        `huggingface_hub` tries again after a lost connection. Other programs fail at once.
+        """
+        if isinstance(error, HubFailureError):
+            return True
+        return self._outage.is_brief and "hf_hub/" in request.headers.get("User-Agent", "")
 
     async def _outlasting(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Runs a handler again while it fails because the Hub hangs.
@@ -182,18 +200,18 @@ class HubGateway:
             except OriginLimitError:
                 raise
             except TemporaryError as error:
-                if not (self._answers.is_hanging(error) and may_wait()):
+                if not (self._outage.is_hanging(error) and may_wait()):
                     raise
                 await asyncio.sleep(RETRY_S)
-                while self._answers.is_away and may_wait():
-                    if not await in_daemon_thread(self._answers.is_back, hub, since=time.monotonic()):
+                while self._outage.is_away and may_wait():
+                    if not await in_daemon_thread(self._outage.is_back, hub, since=time.monotonic()):
                         await asyncio.sleep(RETRY_S)
                 if not may_wait():
                     raise
 
     async def _with_second_try(self, handler: Handler, request: web.Request) -> web.StreamResponse:
         """Runs a handler again if it has failed during the backoff, and the Hub is back."""
-        is_back = partial(self._answers.is_back, self._hub(request), since=time.monotonic())
+        is_back = partial(self._outage.is_back, self._hub(request), since=time.monotonic())
         try:
             return await handler(request)
         except TemporaryError:
@@ -293,7 +311,8 @@ class HubGateway:
             return _refusal(404, f"no {path!r} in {repo.path}", error_headers)
         wanted = WantedFile(hub, repo, commit, file)
         self._loaded.was_asked_for(hub, repo, commit.id)
-        await self._check_access(wanted)
+        async with _signs_of_life(request):
+            await self._check_access(wanted)
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
         if request.method == "HEAD":
             await for_asker(self._files.link_into_cache, wanted)
@@ -337,6 +356,12 @@ class HubGateway:
         if files is None:
             files = {file.path: file for file in hub.files(repo, commit.id)}
             if is_provisional(files.values()):
+                if (
+                    path not in files
+                    and self._outage.is_brief
+                    and isinstance(self._outage.cause, HubFailureError)
+                ):
+                    hub.check_here()  # the Hub may have the file, and the client tries again
                 return commit if path in files else replace(commit, is_current=False), files.get(path)
             self._lists[repo, commit.id] = files
             if len(self._lists) > LISTS_MAX:
@@ -377,7 +402,7 @@ class HubGateway:
         headers: dict[str, str],
         status_code: int,
     ) -> web.StreamResponse:
-        """Tries to send a file until an outage is over. Clients retry after a hang or a reset, but not after a 523."""
+        """Tries to send a file until an outage is over. New clients do not repeat this request after a server error."""
         tell("sent", file=f"{wanted.repo.path}/{wanted.file.path}", bytes=span[1] - span[0], via="hub")
         until = self._node.now() + OUTAGE_S
         while True:
@@ -385,28 +410,33 @@ class HubGateway:
                 return await self._send_once(request, wanted, span, headers, status_code)
             except OriginLimitError:
                 raise
-            except TemporaryError:
+            except TemporaryError as error:
                 if self._node.is_draining and request.transport is not None:
                     request.transport.abort()  # the client tries again, and the node may be back by then
-                if not _can_repeat(request) or self._node.now() > until:
+                if not _can_repeat(request):
                     raise
+                if self._node.now() > until:
+                    return _refusal(AWAY, error.line)  # a retry would only double the wait
                 async with _signs_of_life(request):
-                    if not await self._may_be_brief(wanted):
+                    if not await self._may_be_brief(request, wanted):
                         raise
                 _send_sign_of_life(request)  # each step of a try may be shorter than LIFE_S
                 await asyncio.sleep(RETRY_S)
 
-    async def _may_be_brief(self, wanted: WantedFile) -> bool:
-        """Whether an outage has interrupted a download of this repository, concerns only the storage, or is a hang."""
+    async def _may_be_brief(self, request: web.Request, wanted: WantedFile) -> bool:
+        """Whether an outage has interrupted a download of this repository, or a plain client would outlast it."""
+        if self._outage.is_away:
+            await in_daemon_thread(self._outage.is_back, wanted.hub, since=0.0)
         if self._node.now() - self._sent_at.get(wanted.repo, -math.inf) < OUTAGE_S:
             return True
-        if wanted.is_hub_away:
-            return False
         try:
+            wanted.hub.check_here()
+            if not wanted.commit.is_current:
+                return False  # if the Hub is back, `_with_second_try` asks it for the commit
             await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
         except TemporaryError as error:
-            return isinstance(error, HubHangError)
-        return True
+            return isinstance(error, HubHangError) or self._would_outlast(request, error)
+        return True  # only the storage fails
 
     async def _send_once(
         self,

@@ -59,7 +59,7 @@ class HubNames:
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
         hub = access.hub
-        self._answers = HubAnswers(self._others.directory, self._others.answer)
+        self._answers = HubAnswers(self._others)
         self._access = replace(access, hub=KnownHub(hub.url, hub.token, hub.proxies, answers=self._answers))
         self.last_answers = LastAnswers([hub.url])
         """When the Hub last answered. An answer from a cache does not count."""
@@ -78,7 +78,8 @@ class HubNames:
         except TemporaryError as error:
             self.last_answers.record(self._access.hub.url, error)
             raise
-        self.last_answers.record(self._access.hub.url, self._answers.failure)
+        failure = self._answers.failure
+        self.last_answers.record(self._access.hub.url, failure and TemporaryError(str(failure)))
         return signed
 
     async def store(

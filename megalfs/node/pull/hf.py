@@ -23,7 +23,7 @@ from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.ids import Oid
-from megalfs.net.hf import despite_limits
+from megalfs.net.hf import HubFailureError, HubLimitError
 from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile
@@ -66,16 +66,15 @@ class HfPull:
         assert options.hf is not None
         self._node = node
         self._options = options
-        self._access = options.hf
         self._found = found_models(node, options.hf.cache)
         self._others = Others(node, self._found, more=options.sources.peers)
         hub = options.hf.hub
         self._is_upstream = bool(hub.url) and hub.url == (node.settings.hub_upstream or "").rstrip("/")
-        self._answers = answers = HubAnswers(self._others.directory, self._others.answer)
-        if self._is_upstream:  # kept answers are those of `hub_upstream` only
-            known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=self._cached)
-            self._access = replace(options.hf, hub=known)
-        self._access = replace(self._access, directory=directory)
+        # Kept answers and the caches of other machines stand in for `hub_upstream` only.
+        self._answers = answers = HubAnswers(self._others if self._is_upstream else None)
+        cached = self._cached if self._is_upstream else None
+        known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=cached)
+        self._access = replace(options.hf, hub=known, directory=directory)
         self._target = target
         self._directory = directory
         self._listing: HfListing | None = None
@@ -110,7 +109,7 @@ class HfPull:
             MegalfsError: the Hub refuses or is unavailable, there is no such file, or a target may not be replaced.
         """
         try:
-            listing = self._answers.outlasting(self._access.hub, lambda: self._access.files(self._target))
+            listing = self._answers.outage.outlasting(self._access.hub, self._resolve)
         except TemporaryError as error:
             if not self._is_upstream and self._is_on_this_machine() and not self._is_own_node():
                 error.hint = error.hint or NO_NODE
@@ -143,6 +142,15 @@ class HfPull:
                 self._set_readers(commit, job.wanted.oid)
         self._record([job for job in jobs + made if job.final is not None])
         return jobs + made
+
+    def _resolve(self) -> HfListing:
+        """Lists the target. A file that only a cache denies is worth another try at a Hub that is busy."""
+        try:
+            return self._access.files(self._target)
+        except NotFoundError:
+            if isinstance(failure := self._answers.failure, HubFailureError | HubLimitError):
+                raise failure from None
+            raise
 
     def _record(self, jobs: list[Job]) -> None:
         """Adds small files to the index. Another pull or a client may replace one meanwhile."""
@@ -372,7 +380,9 @@ class HfPull:
             job.shown = shown
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
-        located = Located() if self._access.is_offline else Located(origins={url: self._access.hub.headers})
+        located = (
+            Located() if self._access.is_offline else Located(origins={url: self._access.hub.pull_headers})
+        )
         name, is_secret = Path(file.path).name, self._listing.commit.is_restricted
         wanted = Wanted(oid=file.oid, name=name, size=file.size, located=located, is_secret=is_secret)
         with suppress(OSError):
@@ -432,8 +442,7 @@ class HfPull:
         """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
         wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
-        read = partial(self._others.read_small, wanted)
-        content = self._answers.outlasting(wanted.hub, lambda: despite_limits(read))
+        content = self._answers.outage.outlasting(wanted.hub, partial(self._others.read_small, wanted))
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)

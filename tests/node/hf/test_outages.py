@@ -328,7 +328,7 @@ def test_no_request_waits_for_the_end_of_a_rate_limit(
 def test_a_hub_that_is_back_is_asked_before_a_client_is_refused(
     play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.0)
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.0)
 
     async def scene(node: PeerNode) -> None:
         upstream.is_down = True
@@ -480,8 +480,8 @@ def test_a_client_stays_at_its_cached_commit_during_an_outage(
 def hanging(upstream: StandInHub, monkeypatch: pytest.MonkeyPatch) -> StandInHub:
     """A Hub that hangs instead of refusing."""
     monkeypatch.setattr("megalfs.net.hf.TIMEOUT_S", 0.2)
-    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_TIMEOUT_S", 0.2)
-    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.01)
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.01)
     upstream.hangs = True
     return upstream
 
@@ -502,14 +502,14 @@ def test_a_hub_that_hangs_for_good_makes_no_client_wait(
     play: Play, hanging: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A firewall that drops packets looks like that."""
-    monkeypatch.setattr("megalfs.node.hf.answers.HANG_S", 0.0)
+    monkeypatch.setattr("megalfs.node.hf.outage.HANG_S", 0.0)
     monkeypatch.setattr(gateway, "RETRY_S", None)  # a pause would raise
     hanging.refuses = ALWAYS
 
     async def scene(node: PeerNode) -> None:
         refused = await get(node, FILE)
         assert (refused.status, "did not answer within" in refused.json()["error"]) == (523, True)
-        monkeypatch.setattr("megalfs.node.hf.answers.HANG_S", 600.0)
+        monkeypatch.setattr("megalfs.node.hf.outage.HANG_S", 600.0)
         assert (await get(node, FILE)).status == 523
 
     play(scene)

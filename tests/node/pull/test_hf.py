@@ -305,6 +305,7 @@ def test_a_forced_pull_that_fails_keeps_a_link(
 
     monkeypatch.setattr("megalfs.node.hf.others.Others.read_small", fail)
     monkeypatch.setattr("megalfs.node.pull.blob.Pull.run", fail)
+    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf")}, None, proxies={})
     with pytest.raises(MegalfsError, match="the Hub is away"):
         pull(tmp_path / "root", "hf://acme/tiny", PullOptions(hf=access, force=True))
@@ -419,7 +420,7 @@ def test_a_pull_waits_for_a_hub_that_hangs(
 ) -> None:
     monkeypatch.setattr("megalfs.net.hf.TIMEOUT_S", 0.2)
     monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
-    monkeypatch.setattr("megalfs.node.hf.answers.PROBE_S", 0.01)
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.01)
     hub.hangs, hub.refuses, hub.refuses_below = True, 1, place
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
     options = PullOptions(hf=access, dest=tmp_path / "here")
@@ -432,6 +433,7 @@ def test_a_pull_sits_out_a_few_long_rate_limits_on_a_small_file(
     tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, refusals: int
 ) -> None:
     monkeypatch.setattr("megalfs.net.hf.BUSY_S_MAX", -1.0)  # every pause is long
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.0)
     hub.refuses, hub.refuses_below, hub.limit_headers = refusals, "/acme/", {"Retry-After": "0"}
     access = HfAccess.of({"HF_ENDPOINT": hub.url, "HOME": str(tmp_path)}, None, proxies={})
     with nullcontext() if refusals == 1 else pytest.raises(OriginRefusedError):

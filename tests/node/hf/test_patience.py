@@ -1,0 +1,336 @@
+"""A node and a pull wait for the Hub as long as its clients do. The Hub's delays pass on a clock of the test."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from hub_nodes import fill_cache, get, hub_node
+from stand_in_hub import Repository, StandInHub
+
+from megalfs.config import Settings
+from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.net.http import HttpClient, NoConnectionError, Reply
+from megalfs.node.api import run_pull
+from megalfs.node.hf import gateway
+from megalfs.node.node import PeerNode
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.request import PullOptions
+from megalfs.store.blobs import Store
+from megalfs.store.root import Root
+
+FILES = {"config.json": b"{}", "tiny.bin": b"large to the Hub", "model.bin": Random(1).randbytes(100_000)}
+FILE, INFO = "/acme/minilm/resolve/main/", "/api/models/acme/minilm/revision/main"
+CLIENT = "unknown/None; hf_hub/2.8.0; python/3.11.7"
+ALWAYS = 10**6  # requests to refuse
+
+Scene = Callable[[PeerNode], Awaitable[None]]
+
+
+@dataclass
+class Clock:
+    """Stands in for the module `time`. The Hub recovers at `ends_s`. A late request delays only its own thread."""
+
+    hub: StandInHub
+    skipped_s: float = 0.0
+    ends_s: float = float("inf")
+    api_s: float = 0.0  # for each answer of the API
+    drops: bool = False  # no connection comes about
+    late_s: dict[threading.Thread, float] = field(default_factory=dict)
+    earlier: list[threading.Thread] = field(default_factory=threading.enumerate)
+
+    def monotonic(self) -> float:
+        return time.monotonic() + self.skipped_s + self.late_s.get(threading.current_thread(), 0.0)
+
+    def sleep(self, seconds: float) -> None:
+        for thread in threading.enumerate():
+            if thread.name == "megalfs-late" and thread not in self.earlier:
+                thread.join()
+        self.skip(seconds)
+
+    def skip(self, seconds: float) -> None:
+        if (thread := threading.current_thread()).name == "megalfs-late":
+            self.late_s[thread] = seconds
+            return
+        self.skipped_s += seconds
+        if self.skipped_s >= self.ends_s:
+            self.hub.refuses, self.drops = 0, False
+
+    def delay(self, url: str, timeout_s: float) -> None:
+        """Lets a request take its time, or time out."""
+        if self.drops:
+            self.skip(timeout_s)
+            raise NoConnectionError("timed out")
+        if "/api/models/" in url:
+            self.skip(min(self.api_s, timeout_s))
+            if self.api_s > timeout_s:
+                raise TemporaryError("timed out")
+
+
+@pytest.fixture
+def hub() -> Iterator[StandInHub]:
+    with StandInHub().running() as stand_in:
+        stand_in.add("acme/minilm", FILES)
+        yield stand_in
+
+
+@pytest.fixture(autouse=True)
+def clock(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> Clock:
+    made, exchange = Clock(hub), HttpClient._exchange
+
+    def delayed(client: HttpClient, method: str, url: str, **more: Any) -> Reply:
+        if url.startswith(hub.url):
+            made.delay(url, client.timeout_s)
+        return exchange(client, method, url, **more)
+
+    monkeypatch.setattr(HttpClient, "_exchange", delayed)
+    for module in ("net.hf", "node.hf.answers", "node.hf.outage", "node.hf.gateway"):
+        monkeypatch.setattr(f"megalfs.{module}.time", made)
+    monkeypatch.setattr(gateway, "RETRY_S", 0.01)
+    monkeypatch.setattr("megalfs.node.hf.upstream.RETRY_S", 0.0)
+    return made
+
+
+def play(tmp_path: Path, hub: StandInHub, scene: Scene) -> None:
+    async def run() -> None:
+        async with hub_node(tmp_path / "ann", hub.url, hub_caches=(str(tmp_path),)) as node:
+            await scene(node)
+
+    asyncio.run(run())
+
+
+async def pull(home: Path, hub: StandInHub, pattern: str = "*", **more: Any) -> dict[str, bytes]:
+    """Pulls files of the model into the cache, and returns them."""
+    home.mkdir(exist_ok=True)
+    settings = Settings(**{"discover": False, "share": False, "hub_upstream": hub.url, **more})
+    access = HfAccess.of({"HF_ENDPOINT": hub.url, "HF_HOME": str(home)}, None, proxies={})
+    with Store(Root.open(home / "root", create=True)) as store:
+        done = await run_pull(
+            [f"hf://acme/minilm/{pattern}"],
+            PullOptions(hf=access, sources=settings.sources),
+            store=store,
+            settings=settings,
+            cwd=home,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+    return {file.path.name: file.path.read_bytes() for file in done.files}
+
+
+def cache_the_config(home: Path, hub: StandInHub) -> None:
+    """Leaves a cache without a list, as the download of one file does."""
+    whole = hub.repositories["models/acme/minilm"]
+    snapshot = fill_cache(
+        home / "hub", "acme/minilm", Repository({"config.json": whole.files["config.json"]})
+    )
+    snapshot.rename(snapshot.with_name(whole.commit))
+    (snapshot.parents[1] / "refs" / "main").write_text(whole.commit)
+
+
+# --- server errors and lost connections -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("status", "has_config"), [(408, False), (503, False), (500, True)])
+def test_a_server_error_reaches_the_client(
+    tmp_path: Path, hub: StandInHub, clock: Clock, status: int, *, has_config: bool
+) -> None:
+    """Clients try again after it. A cache without a list cannot tell that the file is missing."""
+    hub.refuses, hub.refusal, hub.limit_headers = ALWAYS, status, {"Retry-After": "12"}
+    if has_config:
+        cache_the_config(tmp_path, hub)
+
+    async def scene(node: PeerNode) -> None:
+        for _ in ("before the backoff", "during it"):
+            refused = await get(node, FILE + "model.bin", method="HEAD")
+            assert (refused.status, refused.headers.get("retry-after")) == (
+                status,
+                "12" if status == 503 else None,
+            )
+        hub.refuses = 0
+        clock.skip(13)
+        assert (await get(node, FILE + "model.bin")).body == FILES["model.bin"]
+
+    play(tmp_path, hub, scene)
+
+
+def test_a_cache_without_a_list_denies_files_before_a_clients_retries_end(
+    tmp_path: Path, hub: StandInHub, clock: Clock
+) -> None:
+    hub.refuses, hub.refusal = ALWAYS, 503
+    cache_the_config(tmp_path, hub)
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE + "config.json")).body == b"{}"
+        assert (await get(node, FILE + "optional.json", method="HEAD")).status == 503
+        clock.skip(31)
+        assert (await get(node, FILE + "optional.json", method="HEAD")).status == 404
+
+    play(tmp_path, hub, scene)
+
+
+def test_a_client_is_told_to_try_again_while_the_outage_is_brief(
+    tmp_path: Path, hub: StandInHub, clock: Clock
+) -> None:
+    async def scene(node: PeerNode) -> None:
+        for _ in range(2):
+            hub.is_down = True
+            assert (await get(node, FILE + "model.bin", method="HEAD", User_Agent=CLIENT)).status == 502
+            assert (await get(node, FILE + "model.bin", method="HEAD")).status == 523
+            clock.skip(31)
+            assert (await get(node, FILE + "model.bin", method="HEAD", User_Agent=CLIENT)).status == 523
+            hub.is_down = False
+            clock.skip(31)
+            assert (await get(node, "/api/models")).status == 200
+
+    play(tmp_path, hub, scene)
+
+
+@pytest.mark.parametrize(
+    ("refusal", "name", "age_s"),
+    [(503, "config.json", 0), (503, "model.bin", 61), (None, "config.json", 61), (None, "model.bin", 0)],
+)
+def test_a_client_that_has_got_its_head_waits_for_the_file(
+    tmp_path: Path,
+    hub: StandInHub,
+    clock: Clock,
+    monkeypatch: pytest.MonkeyPatch,
+    refusal: int | None,
+    name: str,
+    age_s: int,
+) -> None:
+    """The node knows the list, so the client's retries are not used. New clients do not repeat the GET."""
+
+    def on_retry(_: object) -> None:
+        hub.refuses = 0
+        clock.skip(2)
+
+    monkeypatch.setattr(gateway, "_send_sign_of_life", on_retry)
+    monkeypatch.setattr(gateway, "LIFE_S", 600.0)
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, FILE + name, method="HEAD")
+        clock.skip(age_s)
+        hub.refuses, hub.refusal = ALWAYS, refusal
+        assert (await get(node, FILE + name, User_Agent=CLIENT)).body == FILES[name]
+
+    play(tmp_path, hub, scene)
+
+
+@pytest.mark.parametrize(
+    ("place", "refusal", "headers", "ends_s"),
+    [
+        ("/api/", 429, {"RateLimit": '"api";r=0;t=200'}, 200),
+        ("/api/", 429, {"Retry-After": "4"}, 25),
+        ("/api/", 429, {}, 23),
+        ("/api/", 503, {"Retry-After": "100"}, 100),
+        ("/api/", 500, {}, 23),
+        ("/acme/", 502, {}, 23),
+        ("/acme/", None, {}, 23),
+    ],
+)
+@pytest.mark.parametrize("does_end", [True, False])
+def test_a_pull_outlasts_what_clients_outlast(
+    tmp_path: Path,
+    hub: StandInHub,
+    clock: Clock,
+    place: str,
+    refusal: int | None,
+    headers: dict[str, str],
+    ends_s: float,
+    *,
+    does_end: bool,
+) -> None:
+    hub.refuses, hub.refuses_below, hub.refusal, hub.limit_headers = ALWAYS, place, refusal, headers
+    clock.ends_s = ends_s if does_end else 10 * ends_s
+    with nullcontext() if does_end else pytest.raises(MegalfsError):
+        assert asyncio.run(pull(tmp_path, hub, "config.json")) == {"config.json": b"{}"}
+
+
+@pytest.mark.parametrize("refusal", [429, 503])
+def test_a_pull_waits_for_a_file_that_a_cache_without_a_list_lacks(
+    tmp_path: Path, hub: StandInHub, clock: Clock, refusal: int
+) -> None:
+    cache_the_config(tmp_path, hub)
+    hub.refuses, hub.refusal, clock.ends_s = ALWAYS, refusal, 12
+    assert asyncio.run(pull(tmp_path, hub, "tiny.bin")) == {"tiny.bin": FILES["tiny.bin"]}
+
+
+@pytest.mark.parametrize("name", ["tiny.bin", "model.bin"])
+def test_a_pull_sits_out_a_long_pause_in_a_file_without_a_swarm(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr("megalfs.net.webseed.RETRY_AFTER_S_MAX", -1.0)  # every pause is long
+    hub.refuses, hub.refuses_below, hub.limit_headers = 2, "/cdn/", {"Retry-After": "0"}
+    assert asyncio.run(pull(tmp_path, hub, name)) == {name: FILES[name]}
+
+
+# --- a slow Hub -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("api_s", "has_config"), [(9, False), (50, False), (12, True)])
+def test_a_client_gets_the_answers_of_a_slow_hub(
+    tmp_path: Path, hub: StandInHub, clock: Clock, api_s: float, *, has_config: bool
+) -> None:
+    clock.api_s = api_s
+    if has_config:
+        cache_the_config(tmp_path, hub)
+
+    async def scene(node: PeerNode) -> None:
+        assert len((await get(node, INFO)).json()["siblings"]) == len(FILES)
+        assert (await get(node, FILE + "model.bin")).body == FILES["model.bin"]
+        newer = hub.add("acme/minilm", {"config.json": b"2"})
+        clock.skip(61 + api_s)
+        assert (await get(node, INFO)).json()["sha"] == newer.commit
+
+    play(tmp_path, hub, scene)
+
+
+@pytest.mark.parametrize("is_upstream", [True, False])
+def test_a_pull_gets_the_answers_of_a_slow_hub(
+    tmp_path: Path, hub: StandInHub, clock: Clock, *, is_upstream: bool
+) -> None:
+    clock.api_s, hub.page = 50, 1
+    assert asyncio.run(pull(tmp_path, hub, hub_upstream=hub.url if is_upstream else None)) == FILES
+
+
+# --- dropped packets --------------------------------------------------------------------------------------------
+
+
+def test_a_node_behind_a_firewall_does_not_wait(
+    tmp_path: Path, hub: StandInHub, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "RETRY_S", None)  # a pause would raise
+    clock.drops = True
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, INFO)).status == 523
+
+    play(tmp_path, hub, scene)
+
+
+def test_a_pull_behind_a_firewall_does_not_wait(tmp_path: Path, hub: StandInHub, clock: Clock) -> None:
+    clock.drops = True
+    with pytest.raises(TemporaryError, match="did not answer within"):
+        asyncio.run(pull(tmp_path, hub))
+    assert clock.skipped_s <= 10
+
+
+def test_a_node_that_has_reached_the_hub_waits_while_packets_are_dropped(
+    tmp_path: Path, hub: StandInHub, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.0)
+
+    async def scene(node: PeerNode) -> None:
+        await get(node, "/api/models")
+        clock.drops, clock.ends_s = True, 25
+        assert (await get(node, INFO)).status == 200
+
+    play(tmp_path, hub, scene)
