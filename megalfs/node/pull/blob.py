@@ -286,12 +286,18 @@ class Pull:
         self._node.announcer.wake()
 
     async def _stream_small(self) -> bool:
-        """Fetches a small blob without a manifest. Returns False if no source has offered it yet."""
+        """Fetches a small blob without a manifest. Returns False if only a swarm can supply it."""
         while isinstance(step := plan.small_step(self._view()), plan.Wait):
             await self._sleep(TICK_S)
-        if step is not None:
+        if step is None:
+            return False
+        try:
             await self._stream_whole()
-        return step is not None
+        except TemporaryError:
+            if self._sources.origins and self._manifests.ranked():
+                return False
+            raise
+        return True
 
     async def _stream(self) -> bool:
         """The last resort. Returns False if it failed or was stopped, and a peer has made a new offer meanwhile."""
@@ -348,28 +354,36 @@ class Pull:
             may_pause=not (self._is_read and self._manifests.has_starved),
         )
         try:
-            await (
-                self._run_until_revived(plain, sources) if self._manifests.has_starved else plain.run(sources)
-            )
+            await self._run_until_offered(plain, sources)
         finally:
             self._latest = self.snapshot()
             plain.stop.set()
             self._plain = None
         return plain
 
-    async def _run_until_revived(self, plain: PlainPull, sources: Sequence[PlainSource]) -> None:
-        """Runs a stream, and stops it if the swarm can resume. A stream without a manifest would lose its bytes.
+    async def _run_until_offered(self, plain: PlainPull, sources: Sequence[PlainSource]) -> None:
+        """Runs a stream, and stops it if a swarm can take over. A stream without a manifest would lose its bytes.
 
         Raises:
-            TemporaryError: a seeder of a starved manifest has appeared.
+            TemporaryError: a seeder of a starved manifest has appeared, or a peer can replace a silent origin.
         """
-        work = asyncio.create_task(plain.run(sources))
+        work, late_at = asyncio.create_task(plain.run(sources)), _now() + plan.IDLE_S
         work.add_done_callback(lambda _: self._wake.set())
         try:
             while not work.done():
-                if self._manifests.has_revived() and not (plain.partial.manifest is None and plain.verified):
-                    raise TemporaryError("a seeder is back")
-                self._sources.offers.ask_again()
+                if self._manifests.has_starved:
+                    if self._manifests.has_revived() and not (
+                        plain.partial.manifest is None and plain.verified
+                    ):
+                        raise TemporaryError("a seeder is back")
+                    self._sources.offers.ask_again()
+                elif (
+                    _now() > late_at
+                    and not plain.verified
+                    and self._sources.origins
+                    and self._manifests.ranked()
+                ):
+                    raise TemporaryError("a peer has the file")
                 await self._sleep(TICK_S)
             work.result()
         finally:

@@ -18,6 +18,7 @@ from stand_in_hub import Repository, StandInHub
 
 from megalfs.config import Settings
 from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.formats.hostport import HostPort
 from megalfs.net.http import HttpClient, NoConnectionError, Reply
 from megalfs.node.api import run_pull
 from megalfs.node.hf import gateway
@@ -334,3 +335,25 @@ def test_a_node_that_has_reached_the_hub_waits_while_packets_are_dropped(
         assert (await get(node, INFO)).status == 200
 
     play(tmp_path, hub, scene)
+
+
+@pytest.mark.parametrize("hangs", [True, False], ids=["hang", "pause"])
+def test_a_neighbour_replaces_a_silent_hub_for_a_tiny_file(
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
+) -> None:
+    """The pull asks the Hub for such a file before any peer has answered."""
+    monkeypatch.setattr("megalfs.core.pull.plan.IDLE_S", 0.0)
+    monkeypatch.setattr("megalfs.node.pull.blob.TICK_S", 0.02)
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "ann", hub.url) as ann:
+            await get(ann, FILE + "tiny.bin")
+            hub.refuses, hub.refuses_below, hub.hangs = ALWAYS, "/acme/", hangs
+            hub.limit_headers = {"Retry-After": "25"}
+            async with asyncio.timeout(20):
+                pulled = await pull(
+                    tmp_path / "bob", hub, "tiny.bin", peers=(HostPort("127.0.0.1", ann.port),)
+                )
+            assert pulled == {"tiny.bin": FILES["tiny.bin"]}
+
+    asyncio.run(run())
