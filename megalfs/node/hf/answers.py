@@ -34,6 +34,8 @@ from megalfs.net.hf import (
     HubAbsentError,
     HubLimitError,
     HubRefusalError,
+    RepoInfo,
+    files_in,
     list_path,
 )
 from megalfs.net.http import Reply, shown_url
@@ -177,6 +179,8 @@ class HubAnswers:
             raise
         except HubRefusalError as error:
             answer = error
+        if not hub.token and _is_closed(answer) and (asked := revision_of(path)) is not None:
+            self._withdraw(asked[0])
         recent = self._remember(hub, path, key, answer)
         self.failure = None
         self.outage.end(took_s=recent.at - began)
@@ -203,6 +207,31 @@ class HubAnswers:
             if is_public and isinstance(reply, Reply) and (place := self._place(each)) is not None:
                 self._keep(place, msgspec.msgpack.encode(reply))
         return recent
+
+    def _withdraw(self, repo: HfRepo) -> None:
+        """Makes the large files of a repository private, if kept answers still call it public.
+
+        Those answers then count as little as a cache does. So they cannot make a file public again during an outage.
+        """
+        if self._others is None:
+            return
+        kept: dict[Path, Reply] = {}
+        for place in (self._others.directory / repo.folder).glob("?" * 64):
+            with suppress(OSError, msgspec.MsgspecError):
+                kept[place] = msgspec.msgpack.decode(place.read_bytes(), type=Reply)
+        public = [
+            place for place, each in kept.items() if (info := _info_of(each)) and not info.is_restricted
+        ]
+        if not public:
+            return
+        self._others.close(repo, {file.oid for each in kept.values() for file in _files_of(each) if file.oid})
+        with self._lock:
+            for key in list(self._recent):
+                if (about := self._place(key[1])) is not None and about.parent.name == repo.folder:
+                    del self._recent[key]
+        for place in public:
+            body = msgspec.json.encode(kept[place].read(dict[str, object]) | {"private": True})
+            self._keep(place, msgspec.msgpack.encode(Reply(200, {}, body, FROM_CACHE)))
 
     # --- on the disk -------------------------------------------------------------------------------------------
 
@@ -278,6 +307,25 @@ def commit_of_branch(path: str, reply: Reply) -> str | None:
 def _is_masked(reply: Reply) -> bool:
     """Whether the Hub hides hashes, as it does in the list of a gated repository."""
     return f'"{MASK}"'.encode() in reply.body
+
+
+def _info_of(reply: Reply) -> RepoInfo | None:
+    with suppress(MegalfsError):
+        return reply.read(RepoInfo)
+    return None
+
+
+def _files_of(reply: Reply) -> list[HfFile]:
+    with suppress(MegalfsError):
+        return files_in(reply)
+    return []
+
+
+def _is_closed(answer: Reply | HubRefusalError) -> bool:
+    """Whether an answer to a request without a token shows that a repository is private or gated."""
+    if isinstance(answer, HubRefusalError):
+        return answer.reply.status == 401 or answer.reply.header("X-Error-Code") == "RepoNotFound"
+    return _is_masked(answer) or ((info := _info_of(answer)) is not None and info.is_restricted)
 
 
 def _from_cache(found: CachedCommit, repo: HfRepo, path: str, url: str) -> Reply:

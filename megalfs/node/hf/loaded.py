@@ -90,7 +90,7 @@ class LoadedModels:
                 if not commit.is_restricted:
                     for oid in self._share(hub, repo, commit):
                         self._node.open_up(oid)  # also a file that still arrives, or is in no cache
-                    self._others.mark(repo, commit)
+                    self._others.mark(repo, is_restricted=False)
                     self._node.announcer.wake()
             except HubLimitError:
                 return

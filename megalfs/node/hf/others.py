@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -123,18 +123,28 @@ class Others:
             if not commit.is_restricted and self.is_closed(repo):
                 hub.check_here()
                 commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit.id)
-            self.mark(repo, commit)
+                for file in () if commit.is_restricted else hub.files(repo, commit.id):
+                    if file.oid is not None:
+                        self._node.open_up(file.oid)
+            self.mark(repo, is_restricted=commit.is_restricted)
 
-    def mark(self, repo: HfRepo, commit: Commit) -> None:
+    def close(self, repo: HfRepo, oids: Iterable[Oid]) -> None:
+        """Stops sharing a repository that was public, and these large files of it, with other nodes than our own."""
+        for oid in oids:
+            self._node.restrict(oid)
+        self.mark(repo, is_restricted=True)
+        self._node.announcer.wake()
+
+    def mark(self, repo: HfRepo, *, is_restricted: bool) -> None:
         """Records whether the Hub says that a repository is public."""
         folder = self.directory / repo.folder
-        right, wrong = (_CLOSED, _OPEN) if commit.is_restricted else (_OPEN, _CLOSED)
+        right, wrong = (_CLOSED, _OPEN) if is_restricted else (_OPEN, _CLOSED)
         with suppress(OSError):
             if not (folder / right).exists():
                 (folder / wrong).unlink(missing_ok=True)
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
                 (folder / right).touch()
-        if commit.is_restricted:
+        if is_restricted:
             self._node.announcer.also.discard(_id_of(repo.folder))
         else:
             self._announce(repo.folder)

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node, oid_of, state_of
-from stand_in_hub import READER, StandInHub
+from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.config import Settings
-from megalfs.errors import NotAuthorisedError, NotFoundError, PartialError, PolicyError
+from megalfs.errors import NotAuthorisedError, NotFoundError, PartialError, PolicyError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.node.announcer import Announcer
@@ -382,6 +382,47 @@ def test_strangers_get_only_small_files_of_a_public_list(tmp_path: Path, hub: St
                 await read(b"secret")
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("was", "change", "path", "token"),
+    [
+        ("found", "is_private", "/api/models/acme/minilm", ""),
+        ("downloaded", "is_private", FILE + "config.json", OWNER),
+        ("pulled to a directory", "is_gated", "/api/models/acme/minilm/revision/main", READER),
+        ("found", "is_gated", "/api/models/acme/minilm/tree/main", ""),
+    ],
+)
+def test_shared_files_follow_a_model_that_turns_private_and_public_again(
+    tmp_path: Path, hub: StandInHub, was: str, change: str, path: str, token: str
+) -> None:
+    """The files of older commits turn private too. An old answer does not undo that."""
+    first, newer = hub.add("acme/minilm", FILES), FILES | {"model.safetensors": WEIGHTS[::-1]}
+    old_file = f"/acme/minilm/resolve/{first.commit}/model.safetensors"
+
+    async def public_after(*paths: str, token: str = "") -> list[bool]:
+        async with hub_node(tmp_path, hub.url) as node:
+            for each in paths:
+                await get(node, each, token=token)
+            return [node.may_read(None, oid_of(each["model.safetensors"])) for each in (FILES, newer)]
+
+    if was == "pulled to a directory":
+        pull(tmp_path, hub, dest=tmp_path / "here")
+    else:
+        if was == "found":
+            fill_cache(tmp_path / "hub", "acme/minilm", first)
+        asyncio.run(public_after(FILE + "model.safetensors"))
+    repository = hub.add("acme/minilm", newer)
+    assert asyncio.run(public_after(FILE + "model.safetensors")) == [True, True]
+    setattr(repository, change, True)
+    assert asyncio.run(public_after(path, token=token)) == [False, False]
+    hub.is_down = True
+    with suppress(PartialError, TemporaryError):
+        pull(tmp_path, hub, f"hf://acme/minilm@{first.commit}/model.safetensors")
+    assert asyncio.run(public_after(old_file)) == [False, False]
+    hub.is_down = False
+    setattr(repository, change, False)
+    assert asyncio.run(public_after(FILE + "config.json")) == [False, True]
 
 
 def test_an_old_answer_does_not_make_a_gated_model_public_again(tmp_path: Path, hub: StandInHub) -> None:
