@@ -71,6 +71,7 @@ def test_cached_files_are_used_offline_and_while_the_hub_is_down(
         changed.setenv("HF_HUB_OFFLINE", "1")
         assert megalfs.hf_hub_download("acme/minilm", "config.json") == f"{place}/config.json"
     assert len(hub.requests) == asked
+    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
     hub.is_down = True
     assert megalfs.snapshot_download("acme/minilm") == place
     with pytest.raises(megalfs.TemporaryError):
@@ -337,6 +338,7 @@ def test_an_endpoint_without_a_node_is_named_in_the_hint(
     hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
     hub.is_down = True
     with pytest.raises(megalfs.TemporaryError) as raised:
         megalfs.pull("hf://acme/minilm")

@@ -38,6 +38,7 @@ TIMEOUT_S = 10.0  # the Hub's clients wait as long for a file
 BUSY_S_MIN, BUSY_S_MAX = 0.5, 6.0  # the first pause before a retry, and the time for all retries
 TRIES_MAX = 3
 RETRIED = frozenset({408, 500, 502, 503, 504})  # the Hub's clients try again after these statuses
+AWAY = 523  # Cloudflare's "origin is unreachable"; a node answers so too
 PAGES_MAX = 1000  # a page lists a thousand files
 INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
 SMALL_BYTES_MAX = 64 << 20  # huggingface.co limits files outside LFS to 10 MB
@@ -127,10 +128,9 @@ class Hub(Struct, frozen=True):
         """The headers that carry the token."""
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
-    @property
-    def pull_headers(self) -> LinkHeaders:
+    def pull_headers(self, *, retry_s: float = 0.0) -> LinkHeaders:
         """As `headers`, for a pull that has no client to pass a long pause on to. It waits itself."""
-        return LinkHeaders(self.headers, pause_s_max=LIMIT_S_MAX)
+        return LinkHeaders(self.headers, pause_s_max=LIMIT_S_MAX, retry_s=retry_s)
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
         """Resolves a branch, tag or commit. It counts as public only if the Hub says so without a token."""
@@ -276,8 +276,9 @@ def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
         return HubAbsentError(line, reply, hint="check the name" if is_repository else None)
     if reply.status == 429:
         return HubLimitError(line, reply)
-    if reply.status in RETRIED:
-        return HubFailureError(f"{url} is unavailable ({reply.status})", reply)
+    if reply.status in {*RETRIED, AWAY}:
+        line = f"{url} is unavailable ({reply.status})"
+        return NoConnectionError(line) if reply.status == AWAY else HubFailureError(line, reply)
     try:
         check_status(reply.status, url)
     except MegalfsError as error:

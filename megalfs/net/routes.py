@@ -38,8 +38,10 @@ class LinkHeaders(dict[str, str]):
         route: Callable[[str], Route] = usual_route,
         renew: Renew | None = None,
         pause_s_max: float | None = None,
+        retry_s: float = 0.0,
     ) -> None:
         super().__init__(headers)
         self.route = route
         self.renew = renew
         self.pause_s_max = pause_s_max  # the longest Retry-After to obey, if not the usual one
+        self.retry_s = retry_s  # a stream tries a failing server again for at least this long

@@ -179,7 +179,7 @@ class HubAnswers:
             raise
         except HubRefusalError as error:
             answer = error
-        if not hub.token and _is_closed(answer) and (asked := revision_of(path)) is not None:
+        if not hub.token and _is_closed(path, answer) and (asked := revision_of(path)) is not None:
             self._withdraw(asked[0])
         recent = self._remember(hub, path, key, answer)
         self.failure = None
@@ -321,11 +321,13 @@ def _files_of(reply: Reply) -> list[HfFile]:
     return []
 
 
-def _is_closed(answer: Reply | HubRefusalError) -> bool:
+def _is_closed(path: str, answer: Reply | HubRefusalError) -> bool:
     """Whether an answer to a request without a token shows that a repository is private or gated."""
     if isinstance(answer, HubRefusalError):
         return answer.reply.status == 401 or answer.reply.header("X-Error-Code") == "RepoNotFound"
-    return _is_masked(answer) or ((info := _info_of(answer)) is not None and info.is_restricted)
+    if _LIST.match(path):
+        return _is_masked(answer)
+    return (info := _info_of(answer)) is not None and info.is_restricted
 
 
 def _from_cache(found: CachedCommit, repo: HfRepo, path: str, url: str) -> Reply:

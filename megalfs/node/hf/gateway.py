@@ -35,6 +35,7 @@ from megalfs.errors import (
 )
 from megalfs.net import reach
 from megalfs.net.hf import (
+    AWAY,
     HubAbsentError,
     HubFailureError,
     HubHangError,
@@ -49,6 +50,7 @@ from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.gguf import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
+from megalfs.node.hf.outage import PROBE_TIMEOUT_S
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
 from megalfs.node.http.callers import is_from_here, may_steer, uid_of
@@ -69,8 +71,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LISTS_MAX = 64
-# Clients try again for 23 s after a 502, and old ones use their cache only then. They do not after Cloudflare's 523.
-BRIEFLY_AWAY, AWAY = 502, 523
+BRIEFLY_AWAY = 502  # unlike after `AWAY`, clients try again for 23 s, and old ones use their cache only then
 LIFE_S = 3.0
 OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
 RETRY_S = 1.0
@@ -187,7 +188,7 @@ class HubGateway:
         """Runs a handler again while it fails because the Hub hangs.
 
         The client gets no signs of life during the backoff, so it acts as it would without a node: it waits, or it
-        times out and uses its cache.
+        times out and uses its cache. It does get them if only the API is slow, since it would not have asked that.
         """
         hub, until = self._hub(request), self._node.now() + OUTAGE_S
 
@@ -204,6 +205,8 @@ class HubGateway:
                     raise
                 await asyncio.sleep(RETRY_S)
                 while self._outage.is_away and may_wait():
+                    if await in_daemon_thread(_serves_file, hub, request):
+                        _send_sign_of_life(request)
                     if not await in_daemon_thread(self._outage.is_back, hub, since=time.monotonic()):
                         await asyncio.sleep(RETRY_S)
                 if not may_wait():
@@ -511,6 +514,15 @@ class HubGateway:
 def _is_owner(request: web.Request) -> bool:
     """Whether the client runs as the node's user or as root, and so can read the cluster's secret."""
     return uid_of(request) in {0, os.getuid()}
+
+
+def _serves_file(hub: KnownHub, request: web.Request) -> bool:
+    """Whether a request is for a file, and the Hub answers for that file. Blocks."""
+    with suppress(MegalfsError):
+        if "revision" in request.match_info and not request.path.startswith("/api/"):
+            hub.probe(request.rel_url.raw_path, PROBE_TIMEOUT_S)
+            return True
+    return False
 
 
 def _can_repeat(request: web.Request) -> bool:

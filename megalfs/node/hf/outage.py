@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.net.hf import Hub, HubDropError, HubFailureError, HubHangError, HubLimitError
+from megalfs.net.http import NoConnectionError
 from megalfs.net.webseed import LIMIT_S_MAX, wanted_pause_s
 
 log = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ class Outage:
         """Notes an answer of the Hub."""
         self.patience_s, self._has_answered = min(2 * took_s, HANG_S), True
         self._brief_until = self._hang_ends_at = None
-        if self.is_away:
+        if self._away_until:
             self._away_until, self._back_at = 0.0, time.monotonic()
 
     @property
@@ -86,6 +87,12 @@ class Outage:
     def is_brief(self) -> bool:
         """Whether the Hub has answered since its last failure, or began to fail only a moment ago."""
         return time.monotonic() < (self._brief_until or math.inf)
+
+    @property
+    def retry_s(self) -> float:
+        """How long a pull tries again after a failure. A Hub that has never been reached is not waited for."""
+        is_reached = self._has_answered or not isinstance(self.cause, NoConnectionError | HubDropError)
+        return BRIEF_S if is_reached else 0.0
 
     def check_here(self, hub: Hub) -> None:
         """Raises TemporaryError during the backoff. After a server error, it carries the Hub's answer."""
@@ -138,8 +145,7 @@ class Outage:
                     pauses, failed_at = pauses + 1, None
                     log.warning("%s asks for a pause; waiting %.0f s", hub.url, pause_s)
                 else:
-                    wait_s = BRIEF_S if reply is not None or self._has_answered else 0.0
-                    wait_s = HANG_S if self.is_hanging(error) else wait_s
+                    wait_s = HANG_S if self.is_hanging(error) else self.retry_s
                     if failed_at is None and wait_s:
                         log.warning("waiting up to %.0f s for %s, which is unavailable", wait_s, hub.url)
                     failed_at, pause_s = failed_at or time.monotonic(), 0.0

@@ -380,9 +380,8 @@ class HfPull:
             job.shown = shown
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
-        located = (
-            Located() if self._access.is_offline else Located(origins={url: self._access.hub.pull_headers})
-        )
+        headers = self._access.hub.pull_headers(retry_s=self._answers.outage.retry_s)
+        located = Located() if self._access.is_offline else Located(origins={url: headers})
         name, is_secret = Path(file.path).name, self._listing.commit.is_restricted
         wanted = Wanted(oid=file.oid, name=name, size=file.size, located=located, is_secret=is_secret)
         with suppress(OSError):

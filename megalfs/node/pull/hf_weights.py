@@ -77,7 +77,7 @@ class HfWeights(Struct, frozen=True):
             assert file.oid is not None
             found.look_for(repo, commit.id, file)
             found.take_up(file.oid)
-            origins = {hub.url_of(repo, commit.id, file.path): hub.pull_headers}
+            origins = {hub.url_of(repo, commit.id, file.path): hub.pull_headers()}
             if is_offline and not node.store.holds(file.oid):
                 raise NotFoundError(
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"

@@ -34,6 +34,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import Oid
 from megalfs.net.limiter import Limiter
+from megalfs.net.routes import LinkHeaders
 from megalfs.net.sinks import Fill, GranuleBuffer, LaneReporter, Receiver
 from megalfs.net.webseed import GarbledError, Origin, OriginLimitError, OtherSizeError
 from megalfs.node.pull.attempt import PartialSink
@@ -116,7 +117,13 @@ class PlainPull(Struct):
         errors: dict[str, MegalfsError] = {}
         hopeful = list(sources)
         fruitless = garbled = 0
-        while hopeful and (fruitless < ROUNDS_MAX or time.monotonic() < self.patient_until):
+        retry_s = max(
+            (each.headers.retry_s for each in sources if isinstance(each.headers, LinkHeaders)), default=0.0
+        )
+        until = self.patient_until
+        while hopeful and (fruitless < ROUNDS_MAX or time.monotonic() < until):
+            if fruitless == 1:
+                until = max(until, time.monotonic() + retry_s)
             if fruitless:
                 await asyncio.sleep(RETRY_S * min(fruitless, ROUNDS_MAX))
             before = self.tally.bytes_fetched

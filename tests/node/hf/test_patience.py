@@ -8,8 +8,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -93,10 +95,12 @@ def clock(hub: StandInHub, monkeypatch: pytest.MonkeyPatch) -> Clock:
         return exchange(client, method, url, **more)
 
     monkeypatch.setattr(HttpClient, "_exchange", delayed)
-    for module in ("net.hf", "node.hf.answers", "node.hf.outage", "node.hf.gateway"):
+    for module in ("net.hf", "node.hf.answers", "node.hf.outage", "node.hf.gateway", "node.pull.stream"):
         monkeypatch.setattr(f"megalfs.{module}.time", made)
     monkeypatch.setattr(gateway, "RETRY_S", 0.01)
     monkeypatch.setattr("megalfs.node.hf.upstream.RETRY_S", 0.0)
+    streaming = SimpleNamespace(**vars(asyncio) | {"sleep": partial(asyncio.to_thread, made.skip)})
+    monkeypatch.setattr("megalfs.node.pull.stream.asyncio", streaming)
     return made
 
 
@@ -234,7 +238,8 @@ def test_a_client_that_has_got_its_head_waits_for_the_file(
         ("/api/", 503, {"Retry-After": "100"}, 100),
         ("/api/", 500, {}, 23),
         ("/acme/", 502, {}, 23),
-        ("/acme/", None, {}, 23),
+        ("/api/", None, {}, 23),
+        ("/cdn/", 500, {}, 23),
     ],
 )
 @pytest.mark.parametrize("does_end", [True, False])
@@ -251,8 +256,9 @@ def test_a_pull_outlasts_what_clients_outlast(
 ) -> None:
     hub.refuses, hub.refuses_below, hub.refusal, hub.limit_headers = ALWAYS, place, refusal, headers
     clock.ends_s = ends_s if does_end else 10 * ends_s
+    name = "tiny.bin" if place == "/cdn/" else "config.json"
     with nullcontext() if does_end else pytest.raises(MegalfsError):
-        assert asyncio.run(pull(tmp_path, hub, "config.json")) == {"config.json": b"{}"}
+        assert asyncio.run(pull(tmp_path, hub, name)) == {name: FILES[name]}
 
 
 @pytest.mark.parametrize("refusal", [429, 503])
@@ -291,6 +297,26 @@ def test_a_client_gets_the_answers_of_a_slow_hub(
         clock.skip(61 + api_s)
         assert (await get(node, INFO)).json()["sha"] == newer.commit
 
+    play(tmp_path, hub, scene)
+
+
+@pytest.mark.parametrize("serves_files", [True, False])
+def test_a_client_is_kept_waiting_only_if_the_hub_would_have_served_it(
+    tmp_path: Path, hub: StandInHub, clock: Clock, monkeypatch: pytest.MonkeyPatch, *, serves_files: bool
+) -> None:
+    """The API hangs. Old clients time out without signs of life, and do not try again."""
+    signs: list[object] = []
+    monkeypatch.setattr(gateway, "_send_sign_of_life", signs.append)
+    monkeypatch.setattr(gateway, "LIFE_S", 600.0)
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.0)
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_TIMEOUT_S", 40.0)  # two probes use up the wait
+    clock.api_s, hub.is_down = 1000, not serves_files
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE + "model.bin", method="HEAD")).status == 523
+        assert bool(signs) == serves_files
+
+    monkeypatch.setattr("megalfs.node.hf.outage.AWAY_S", 100.0)
     play(tmp_path, hub, scene)
 
 
