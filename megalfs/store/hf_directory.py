@@ -37,7 +37,7 @@ class HfDirectory:
     def __init__(self, store: Store, path: Path, selection: str) -> None:
         """
         Args:
-            selection: names the model and the chosen files. Only pulls of one selection remove each other's files.
+            selection: names the model, branch and files. Only pulls of one selection remove each other's files.
         """
         self._store = store
         self._path = path.absolute()

@@ -253,9 +253,8 @@ class HubAnswers:
             return
         with suppress(MegalfsError, OSError):
             if (asked := revision_of(path)) and is_commit(commit := own.reply().read(_Revision).sha):
-                (marks := self._others.directory / _UNCONFIRMED).mkdir(
-                    mode=0o700, parents=True, exist_ok=True
-                )
+                marks = self._others.directory / _UNCONFIRMED
+                marks.mkdir(mode=0o700, parents=True, exist_ok=True)
                 (marks / f"{asked[0].folder}@{commit}").touch()
 
     def _place(self, path: str) -> Path | None:

@@ -371,18 +371,13 @@ class Pull:
         work.add_done_callback(lambda _: self._wake.set())
         try:
             while not work.done():
+                is_silent = self._sources.origins and not plain.verified and _now() > late_at
                 if self._manifests.has_starved:
-                    if self._manifests.has_revived() and not (
-                        plain.partial.manifest is None and plain.verified
-                    ):
+                    would_lose_bytes = plain.partial.manifest is None and plain.verified
+                    if self._manifests.has_revived() and not would_lose_bytes:
                         raise TemporaryError("a seeder is back")
                     self._sources.offers.ask_again()
-                elif (
-                    _now() > late_at
-                    and not plain.verified
-                    and self._sources.origins
-                    and self._manifests.ranked()
-                ):
+                elif is_silent and self._manifests.ranked():
                     raise TemporaryError("a peer has the file")
                 await self._sleep(TICK_S)
             work.result()

@@ -22,10 +22,10 @@ from megalfs.formats.ids import Oid
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
-from megalfs.node.pull.job import Job, Jobs
+from megalfs.node.pull.job import Job, Jobs, is_small
 from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
-from megalfs.node.pull.small import SmallJobs, is_small
+from megalfs.node.pull.small import SmallJobs
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.files import map_os_errors, one_spelling

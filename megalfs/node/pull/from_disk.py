@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING
 from megalfs.core.tally import Tally
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import Oid
-from megalfs.node.pull.job import Job
+from megalfs.node.pull.job import Job, is_small
 from megalfs.node.pull.request import PullOptions
-from megalfs.node.pull.small import is_small
 from megalfs.node.threads import StopSignal
 from megalfs.store.files import map_os_errors, mode_with_x
 from megalfs.store.hf_cache import drop_link
@@ -42,7 +41,7 @@ class FromDisk:
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
     def lacks(self, jobs: Sequence[Job]) -> set[Job]:
-        """The jobs whose targets are absent and whose blobs are unknown. This is quicker than `settle` for each."""
+        """The jobs whose targets are absent and whose blobs are unknown. They need no call of `settle`."""
         store, models = self._node.store, self._node.found
         names_in = cache(_names_in)
         places = {job: str(job.target).rpartition("/")[::2] for job in jobs}
@@ -56,6 +55,9 @@ class FromDisk:
             unknown -= models.among(unknown)
         lacking = {job: place for job, place in places.items() if job.wanted.oid in unknown}
         note_creating(store.root, lacking.values())
+        for job in lacking:
+            if job.on_write is not None:
+                job.on_write()
         return set(lacking)
 
     def settle(self, job: Job, group: LocalGroup | None = None) -> bool:
@@ -274,9 +276,8 @@ class FromDisk:
         store = self._node.store
 
         def coming(_: Sequence[Oid]) -> None:
-            if job.shown is None and is_of_client(
-                job.target
-            ):  # `_is_cached` decides for a pull into the cache
+            # `_is_cached` decides for a pull into the cache.
+            if job.shown is None and is_of_client(job.target):
                 note_found(store.root, job.target)
 
         return take_up(store, job.target, job.wanted.oid, progress=self._stop.go_on, coming=coming)

@@ -85,13 +85,9 @@ class HfPull:
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
         self._marked: list[Path] = []  # see `_is_users`
         self._outdated: dict[str, bool] = {}  # see `_follows_the_hub`
-        self._recorded: dict[
-            str, Oid
-        ] = {}  # by file: what the index has at a target that this pull has not written
-        access = self._access
-        selection = repr(
-            (target.repo.path, target.pattern, access.include, access.exclude, access.keeps_dropped)
-        )
+        self._recorded: dict[str, Oid] = {}  # by file: the indexed blob at a target that is not written yet
+        chosen = self._access.include, self._access.exclude, self._access.keeps_dropped
+        selection = repr((target.repo.path, target.revision, target.pattern, *chosen))
         self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
 
@@ -192,9 +188,8 @@ class HfPull:
         for file, job in self._jobs:
             if job.error is None:
                 written.forget_others(file)
-                if self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid and not written.has_note(
-                    file
-                ):
+                has_changed = self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid
+                if has_changed and not written.has_note(file):
                     note_found(self._node.store.root, job.target)  # its user has put it over a pulled file
         is_complete = all(job.error is None for _, job in self._jobs)
         is_listed = listing.commit.is_current and not is_provisional(listing.all_files)

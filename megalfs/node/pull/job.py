@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.targets import Wanted
@@ -103,6 +104,11 @@ class Job(Struct, eq=False):
     def facts(self) -> dict[str, object]:
         """Describes a finished file for scripts."""
         return {"oid": str(self.wanted.oid), "path": str(self.path), "size": self.size}
+
+
+def is_small(job: Job) -> bool:
+    """Whether a file is small enough for a bulk request."""
+    return job.wanted.size is not None and job.wanted.size <= BULK_BYTES_MAX
 
 
 class Jobs:

@@ -332,11 +332,6 @@ RUNS_MIN = 64
 ORACLES = 4
 
 
-def is_small(job: Job) -> bool:
-    """Whether a file is small enough for a bulk request."""
-    return job.wanted.size is not None and job.wanted.size <= BULK_BYTES_MAX
-
-
 class SmallJobs:
     """Pulls jobs in bulk. `request_of` builds the request of a job."""
 

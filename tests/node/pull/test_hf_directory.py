@@ -1,14 +1,18 @@
 """New versions of a Hub model in a directory change what megalfs wrote there, from any machine, and nothing else."""
 
 import asyncio
+from contextlib import closing
 from random import Random
 
 import pytest
 from hub_nodes import oid_of, state_of
+from processes import Megalfs
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.sources import Sources
 from megalfs.errors import PartialError, PolicyError
+from megalfs.formats.hostport import HostPort
 from megalfs.node.api import run_pull
 from megalfs.node.pull.hf import HfPull
 from megalfs.node.pull.hf_target import HfAccess
@@ -141,3 +145,22 @@ def test_a_model_cannot_claim_a_file_of_the_user(hub, place, pull):
     with pytest.raises(PolicyError, match="is refused"):
         pull()
     assert files_in(place) == OLD
+
+
+def test_a_pull_leaves_the_files_of_another_revision(hub, place, pull):
+    pull(target=f"hf://{NAME}@{hub.add(NAME, DROPPED).commit}")
+    hub.add(NAME, OLD)
+    pull()
+    assert files_in(place) == OLD | DROPPED
+
+
+def test_another_machine_updates_small_files_that_came_from_a_peer(hub, place, pull, tmp_path):
+    hub.add(NAME, OLD | DROPPED)
+    (tmp_path / "seeded").mkdir()
+    write(tmp_path / "seeded", OLD | DROPPED)
+    with closing(Megalfs(tmp_path / "peer")) as peer:
+        address = HostPort.parse(peer.seed(tmp_path / "seeded").address)
+        assert pull(sources=Sources(peers=(address,))).tally.by_peer[str(address)] == 200_000
+    hub.add(NAME, NEW)
+    pull("second")
+    assert files_in(place) == NEW
