@@ -73,9 +73,21 @@ def test_a_tracker_that_closes_an_idle_session_is_called_back_only_once(tmp_path
             running(tmp_path / "head", is_tracker=True) as head,
             running(tmp_path / "gpu", trackers=(url(head),)) as node,
         ):
-            await until(lambda: node.announcer._sessions)
-            for session in list(head.hub.sessions.values()):
-                session.close("evicted: it was idle")
-            await until(lambda: head.announcer.request_count > 1 and not node.announcer._sessions)
+            own, watched = node.announcer, []
+            spare = own._spare_busy
+
+            def note(lost) -> None:
+                has_called_back = bool(lost and own._sessions)
+                spare(lost)
+                if has_called_back:
+                    watched.append(dict(own._sessions))
+
+            def evict() -> None:  # a round that starts for another reason may hide an eviction
+                for session in list(head.hub.sessions.values()) if own._sessions else ():
+                    session.close("evicted: it was idle")
+
+            own._spare_busy = note
+            await until(lambda: watched or evict())
+            assert watched[0] == {}
 
     asyncio.run(run())

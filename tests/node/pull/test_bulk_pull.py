@@ -163,12 +163,12 @@ def test_the_next_pull_removes_temporary_files_of_a_killed_pull(stage: Stage, se
         shutil.rmtree(leecher.root, ignore_errors=True)
         running = leecher.start("pull", seeder.link, "--peer", seeder.address, "--no-discover")
         ended = running.process.poll
-        wait_until(lambda ended=ended: bool(litter(leecher.directory)) or ended() is not None, "a group")  # type: ignore[misc]
+        wait_until(lambda ended=ended: bool(litter(many)) or ended() is not None, "a group")  # type: ignore[misc]
         if running.process.poll() is None:
             running.kill()
-        if litter(leecher.directory):
+        if litter(many):
             break
-    assert litter(leecher.directory)
+    assert litter(many)
     assert pull_tree(leecher, seeder.link, "--peer", seeder.address).code == 0
     assert litter(leecher.directory) == []
     assert list((leecher.root / "groups").iterdir()) == []
