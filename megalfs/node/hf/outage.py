@@ -90,9 +90,9 @@ class Outage:
 
     @property
     def retry_s(self) -> float:
-        """How long a pull tries again after a failure. A Hub that has never been reached is not waited for."""
-        is_reached = self._has_answered or not isinstance(self.cause, NoConnectionError | HubDropError)
-        return BRIEF_S if is_reached else 0.0
+        """How long a pull tries again after a failure. It does not wait on a machine that is plainly offline."""
+        is_offline = isinstance(self.cause, NoConnectionError) and not self._has_answered
+        return 0.0 if is_offline else BRIEF_S
 
     def check_here(self, hub: Hub) -> None:
         """Raises TemporaryError during the backoff. After a server error, it carries the Hub's answer."""

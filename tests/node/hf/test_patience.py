@@ -343,11 +343,17 @@ def test_a_node_behind_a_firewall_does_not_wait(
     play(tmp_path, hub, scene)
 
 
-def test_a_pull_behind_a_firewall_does_not_wait(tmp_path: Path, hub: StandInHub, clock: Clock) -> None:
+def test_a_pull_behind_a_firewall_waits_only_briefly(tmp_path: Path, hub: StandInHub, clock: Clock) -> None:
     clock.drops = True
-    with pytest.raises(TemporaryError, match="did not answer within"):
+    with pytest.raises(TemporaryError, match="did not answer"):
         asyncio.run(pull(tmp_path, hub))
-    assert clock.skipped_s <= 10
+    assert clock.skipped_s <= 52
+
+
+def test_a_pull_outlasts_a_brief_loss_of_packets(tmp_path: Path, hub: StandInHub, clock: Clock) -> None:
+    clock.drops, clock.ends_s = True, 25
+    asyncio.run(pull(tmp_path, hub))
+    assert len(hub.file_requests()) == len(FILES)
 
 
 def test_a_node_that_has_reached_the_hub_waits_while_packets_are_dropped(
