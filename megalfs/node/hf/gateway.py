@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LISTS_MAX = 64
-BRIEFLY_AWAY = 502  # unlike after `AWAY`, clients try again for 23 s, and old ones use their cache only then
+BRIEFLY_AWAY = 502  # clients retry it for 23 s, but not `AWAY`. Old clients use their cache only afterwards
 LIFE_S = 3.0
 OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
 RETRY_S = 1.0
@@ -359,11 +359,8 @@ class HubGateway:
         if files is None:
             files = {file.path: file for file in hub.files(repo, commit.id)}
             if is_provisional(files.values()):
-                if (
-                    path not in files
-                    and self._outage.is_brief
-                    and isinstance(self._outage.cause, HubFailureError)
-                ):
+                has_just_failed = self._outage.is_brief and isinstance(self._outage.cause, HubFailureError)
+                if path not in files and has_just_failed:
                     hub.check_here()  # the Hub may have the file, and the client tries again
                 return commit if path in files else replace(commit, is_current=False), files.get(path)
             self._lists[repo, commit.id] = files

@@ -40,17 +40,20 @@ class FromDisk:
         self._stop = stop
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
-    def lacks(self, jobs: Sequence[Job]) -> set[Job]:
-        """The jobs whose targets are absent and whose blobs are unknown. They need no call of `settle`."""
+    def prepare_missing(self, jobs: Sequence[Job]) -> set[Job]:
+        """Returns the jobs whose targets are absent and whose blobs are unknown, and notes that they will be written.
+
+        This replaces `settle` for those jobs, and lists each directory only once.
+        """
         store, models = self._node.store, self._node.found
         names_in = cache(_names_in)
         places = {job: str(job.target).rpartition("/")[::2] for job in jobs}
-        possible = {
+        may_be_here = {
             job.wanted.oid
             for job, (directory, name) in places.items()
             if job.found or job.refusal or (listed := names_in(directory)) is None or name.lower() in listed
         }
-        unknown = store.index.unknown(job.wanted.oid for job in jobs if job.wanted.oid not in possible)
+        unknown = store.index.unknown(job.wanted.oid for job in jobs if job.wanted.oid not in may_be_here)
         if unknown and models is not None:
             unknown -= models.among(unknown)
         lacking = {job: place for job, place in places.items() if job.wanted.oid in unknown}

@@ -355,7 +355,7 @@ class SmallJobs:
     async def run(self, jobs: Sequence[Job]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs, or no peer is known."""
         await asyncio.to_thread(remove_left_behind, self._node.store.root)
-        lacking = await asyncio.to_thread(self._disk.lacks, jobs)
+        lacking = await asyncio.to_thread(self._disk.prepare_missing, jobs)
         lacking.update(await self.copy([job for job in jobs if job not in lacking]))
         wanted = [job for job in jobs if job in lacking]
         groups: dict[tuple[Sources, bool], list[Job]] = {}
