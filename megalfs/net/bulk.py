@@ -119,6 +119,8 @@ class _Body:
         """
         found = self._buffer[self._at : self._at + size]
         self._at += len(found)
+        if len(found) == size:
+            return found
         pieces, missing = [found], size - len(found)
         while missing:
             part = next(self._parts, b"")

@@ -360,7 +360,7 @@ class Store:
                 file.signatures,
                 encoded,
             )
-            rows.append((os.fsencode(file.path), file.stamp, manifest.oid, row))
+            rows.append((os.fsencode(file.path), file.stamp, manifest.oid.raw, row))
         with self._changing():
             self.index.put_small(rows)
 

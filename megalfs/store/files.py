@@ -257,12 +257,14 @@ def exchange(one: Path, other: Path) -> bool:
 
 def call_libc(name: str, *arguments: object) -> int:
     """Makes a system call of Linux that Python lacks. Returns 0 or errno; ENOSYS if the C library lacks it too."""
-    import ctypes
-
     function = getattr(_libc(), name, None)
     if function is None:
         return errno.ENOSYS
-    return ctypes.get_errno() if function(*arguments) else 0
+    if not function(*arguments):
+        return 0
+    import ctypes
+
+    return ctypes.get_errno()
 
 
 @cache

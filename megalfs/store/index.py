@@ -34,7 +34,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.database import ask_for_locks
 from megalfs.store.files import map_os_errors, nonce
 from megalfs.store.record_log import RecordLog
-from megalfs.store.small_tables import add_small_tables, select_in, take_records
+from megalfs.store.small_tables import NewRecords, add_small_tables, put_files, select_in, take_records
 from megalfs.store.stamp import Stamp
 from megalfs.store.turns import POLL_S, Turns, first_in_queue
 
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from typing import TypeVar
 
-    from megalfs.store.record_log import ManifestRow
     from megalfs.store.root import Root
+    from megalfs.store.small_tables import SmallFile
 
     T = TypeVar("T")
 
@@ -152,6 +152,7 @@ class Index:
         self.log = RecordLog(root.places)
         self._on_changed = changed
         self._changed: set[bytes] = set()
+        self._new: NewRecords | None = None
         self._root = root
         self._rebuild = rebuild
         self._lock = threading.RLock()
@@ -383,7 +384,7 @@ class Index:
                 self._begin()
                 self._turns.begin()
                 self._writes += 1
-                self._changed = set()
+                self._changed, self._new = set(), None
             self._depth += 1
             try:
                 self._changed.update(oid.raw for oid in oids)
@@ -429,7 +430,7 @@ class Index:
 
     def _write_records(self) -> None:
         unfinished = self._note_changed()
-        records = self._guarded(lambda connection: take_records(connection, self._changed))
+        records = self._guarded(lambda connection: take_records(connection, self._changed, self._new))
         records = dict.fromkeys(unfinished) | records
         if records and self.log.append(records):
             self.compact()
@@ -505,32 +506,10 @@ class Index:
         query = "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
         self._execute(query, (os.fsencode(place.path), oid.raw, *row))
 
-    def put_small(self, files: Sequence[tuple[bytes, Stamp, Oid, ManifestRow]]) -> None:
+    def put_small(self, files: Sequence[SmallFile]) -> None:
         """Records files of small blobs by path, with manifests for the record log."""
-        now_s = time.time_ns() // 10**9
-
-        def put(connection: sqlite3.Connection) -> None:
-            before = select_in(
-                connection, "SELECT oid FROM places WHERE path IN ({})", [each[0] for each in files]
-            )
-            self._changed.update((oid for (oid,) in before), (oid.raw for _, _, oid, _ in files))
-            connection.executemany(
-                "INSERT OR IGNORE INTO blobs VALUES (?, ?, 0, ?)",
-                ((oid.raw, stamp.size, now_s) for _, stamp, oid, _ in files),
-            )
-            connection.executemany(
-                "INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, 0)",
-                ((path, oid.raw, *stamp.fields()) for path, stamp, oid, _ in files),
-            )
-            connection.executemany(
-                "INSERT INTO small_manifests VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET"
-                " is_computed = max(is_computed, excluded.is_computed), is_signed = max(is_signed, excluded.is_signed),"
-                " signatures = coalesce(nullif(excluded.signatures, ''), signatures),"
-                " encoded = CASE length(encoded) WHEN 0 THEN encoded ELSE excluded.encoded END",
-                ((oid.raw, *manifest) for _, _, oid, manifest in files),
-            )
-
-        self._guarded(put)
+        changed, self._new = self._guarded(lambda connection: put_files(connection, files))
+        self._changed |= changed
 
     def sign_small(self, manifest_id: ManifestId) -> None:
         """Notes that this host signs a manifest of the record log."""

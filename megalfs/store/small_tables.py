@@ -7,15 +7,20 @@ blobs and their files, and serves them without manifests. The trigger notes the 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from msgspec import Struct
 
 from megalfs.store.record_log import BlobRecord
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Sequence
     from sqlite3 import Connection
 
-    from megalfs.store.record_log import RecordLog
+    from megalfs.store.record_log import ManifestRow, RecordLog
+    from megalfs.store.stamp import Stamp
+
+    SmallFile: TypeAlias = tuple[bytes, Stamp, bytes, ManifestRow]  # path, stamp, oid, manifest
 
 _TABLES = (
     """CREATE TABLE small_manifests (
@@ -38,7 +43,21 @@ _MANIFESTS = """
 SELECT oid, size, pinned, added, id, chunks, is_computed, is_signed, signatures, encoded
 FROM small_manifests JOIN blobs USING (oid) WHERE oid IN ({})"""
 _PLACES = "SELECT oid, path, dev, ino, size, mtime_ns, ctime_ns, suspect FROM places WHERE oid IN ({})"
+_PUT_MANIFEST = """
+INSERT INTO small_manifests VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET
+  is_computed = max(is_computed, excluded.is_computed), is_signed = max(is_signed, excluded.is_signed),
+  signatures = coalesce(nullif(excluded.signatures, ''), signatures),
+  encoded = CASE length(encoded) WHEN 0 THEN encoded ELSE excluded.encoded END"""
 _VALUES_MAX = 500  # in one statement; old versions of SQLite allow 999
+# sqlite3 binds a bytearray at once. For bytes, it first looks for an adapter.
+_blob = bytearray
+
+
+class NewRecords(Struct, frozen=True):
+    """Records that need not be read back from the index, as long as its `total_changes` has not grown."""
+
+    by_oid: dict[bytes, BlobRecord]
+    total_changes: int
 
 
 def add_small_tables(connection: Connection, log: RecordLog) -> None:
@@ -70,25 +89,49 @@ def _has_tables(connection: Connection) -> bool:
     return bool(connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'small_manifests'").fetchall())
 
 
-def take_records(connection: Connection, changed: Collection[bytes]) -> dict[bytes, BlobRecord | None]:
+def put_files(connection: Connection, files: Sequence[SmallFile]) -> tuple[set[bytes], NewRecords | None]:
+    """Inserts the rows of files. Returns the changed blobs, and their records if each file has a new blob."""
+    now_s = time.time_ns() // 10**9
+    paths = list({path for path, _, _, _ in files})
+    changed = {oid for (oid,) in select_in(connection, "SELECT oid FROM places WHERE path IN ({})", paths)}
+    changed.update(oid for _, _, oid, _ in files)
+    blobs = ((_blob(oid), stamp.size, now_s) for _, stamp, oid, _ in files)
+    added = connection.executemany("INSERT OR IGNORE INTO blobs VALUES (?, ?, 0, ?)", blobs).rowcount
+    places = ((_blob(path), _blob(oid), *stamp.fields()) for path, stamp, oid, _ in files)
+    connection.executemany("INSERT OR REPLACE INTO places VALUES (?, ?, ?, ?, ?, ?, ?, 0)", places)
+    manifests = ((_blob(oid), _blob(row[0]), *row[1:-1], _blob(row[-1])) for _, _, oid, row in files)
+    connection.executemany(_PUT_MANIFEST, manifests)
+    if not added == len(paths) == len(files):
+        return changed, None
+    records = {
+        oid: BlobRecord(stamp.size, 0, now_s, [(path, *stamp.fields(), 0)], [manifest])
+        for path, stamp, oid, manifest in files
+    }
+    return changed, NewRecords(records, connection.total_changes)
+
+
+def take_records(
+    connection: Connection, changed: set[bytes], new: NewRecords | None
+) -> dict[bytes, BlobRecord | None]:
     """The records of the small blobs among `changed`, and None for each one forgotten since the last call."""
+    known = new.by_oid if new is not None and new.total_changes == connection.total_changes else {}
     forgotten = {oid: None for (oid,) in connection.execute("SELECT oid FROM forgotten")}
     if forgotten:
         connection.execute("DELETE FROM forgotten")
     records: dict[bytes, BlobRecord] = {}
-    oids = sorted(changed)
+    oids = sorted(changed.difference(known))
     for row in select_in(connection, _MANIFESTS, oids):
         records.setdefault(row[0], BlobRecord(row[1], row[2], row[3], [], [])).manifests.append(row[4:])
     for row in select_in(connection, _PLACES, oids):
         if row[0] in records:
             records[row[0]].places.append(row[1:])
-    return {**forgotten, **records}
+    return {**forgotten, **records, **known}
 
 
 def select_in(connection: Connection, query: str, values: Sequence[bytes]) -> list[tuple[Any, ...]]:
     """The rows of a query whose `{}` stands for any number of values."""
     rows = []
     for start in range(0, len(values), _VALUES_MAX):
-        some = values[start : start + _VALUES_MAX]
+        some = list(map(_blob, values[start : start + _VALUES_MAX]))
         rows += connection.execute(query.format(",".join("?" * len(some))), some).fetchall()
     return rows

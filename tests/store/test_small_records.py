@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import random
 import shutil
 import signal
 import sqlite3
@@ -18,13 +19,14 @@ from megalfs.errors import NotFoundError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.formats.profile import Profile
 from megalfs.store import index
-from megalfs.store.blobs import Store
+from megalfs.store.blobs import HashedFile, Store
 from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.gc import collect
 from megalfs.store.holdings import count_holdings, holdings, remove
 from megalfs.store.ingest import hash_file, publish
 from megalfs.store.publishing import publish_path
 from megalfs.store.root import Root
+from megalfs.store.stamp import Stamp
 
 
 def make_files(directory: Path, count: int, size: int = 100) -> dict[Path, Oid]:
@@ -146,6 +148,29 @@ def test_every_change_survives_a_rebuild(tmp_path: Path) -> None:
             change()
             assert store.blobs() != before
             assert count_holdings(store) == len(holdings(store))
+            assert_rebuilt_alike(store)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_log_has_what_each_transaction_leaves_in_the_index(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    with make_store(tmp_path) as store:
+        for step in range(40):
+            with store.index.change():
+                for _ in range(rng.randint(1, 2)):
+                    files = [
+                        HashedFile(
+                            str(tmp_path / str(rng.randint(step, step + 1))),
+                            one_chunk_manifest(b"%3d" % rng.randint(4 * step, 4 * step + 7)),
+                            Stamp(1, rng.randrange(1000), 3, 4, 5),
+                        )
+                        for _ in range(rng.randint(1, 3))
+                    ]
+                    store.adopt_small(files, is_signed=rng.random() < 0.5)
+                    if rng.random() < 0.2:
+                        store.index.set_pinned(files[0].manifest.oid, is_pinned=True)
+            logged = {Oid(oid): len(record.places) for oid, record in store.index.log.read()}
+            assert logged == {blob.oid: len(blob.places) for blob in store.blobs()}
             assert_rebuilt_alike(store)
 
 
