@@ -162,7 +162,7 @@ def write_atomic(path: Path, content: bytes, *, mode: int = 0o600, durable: bool
     """
     beside = path.with_name(f".{path.name[:100]}.{nonce()}.tmp")
     try:
-        _write_file(beside, content, mode=mode, durable=durable)
+        write_file(beside, content, mode=mode, durable=durable)
         beside.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):
@@ -179,7 +179,7 @@ def write_new(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = 
         durable: as for `write_atomic`; keys are not rebuilt.
     """
     beside = path.with_name(f".{path.name[:100]}.{nonce()}.tmp")
-    _write_file(beside, content, mode=mode, durable=durable)
+    write_file(beside, content, mode=mode, durable=durable)
     try:
         rename_new(beside, path)
     except FileExistsError:
@@ -190,13 +190,18 @@ def write_new(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = 
     return True
 
 
-def _write_file(path: Path, content: bytes, *, mode: int, durable: bool) -> None:
+def write_file(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = False) -> None:
+    """Creates a file, and removes it again if it cannot be written."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
         leave_to_owner(fd, path.parent)
         write_all(fd, content, 0)
         if durable:
             sync(fd)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            path.unlink()
+        raise
     finally:
         os.close(fd)
 

@@ -29,7 +29,7 @@ from msgspec import Struct
 
 from megalfs.errors import MegalfsError, RemoteProtocolError
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.store.files import Json, write_all, write_atomic
+from megalfs.store.files import Json, write_all, write_file
 from megalfs.store.owner import Owner
 
 if TYPE_CHECKING:
@@ -75,9 +75,12 @@ class PartialState(Struct, frozen=True):
 
 
 def write_state(path: Path, state: PartialState) -> None:
-    """Writes a new sidecar atomically."""
+    """Writes a new sidecar under its final name. After a kill, `gc` finds that file, but would miss a temporary one.
+
+    Other pulls leave an unfinished sidecar alone, as they do any recent one that they cannot read.
+    """
     bits = state.claimed or bytes((state.chunks + 7) // 8)
-    write_atomic(path, _header(state) + bits)
+    write_file(path, _header(state) + bits)
 
 
 def overwrite(fd: int, state: PartialState) -> None:

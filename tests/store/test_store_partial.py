@@ -206,6 +206,7 @@ def test_another_machine_counts_as_dead_after_30_s_of_silence(
     path = _state_path(tmp_path)
     state = read_state(path)
     assert state is not None
+    path.unlink()
     write_state(path, replace(state, owner=replace(state.owner, machine="f" * 32, pid=1)))
     now = path.stat().st_mtime
     os.utime(path, (now - silence_s, now - silence_s))
@@ -607,6 +608,27 @@ def test_gc_keeps_what_can_be_resumed_and_removes_the_old(tmp_path: Path, manife
         shutil.rmtree(directory)
         collect(store)
         assert list(store.root.partials.iterdir()) == []
+
+
+def test_gc_removes_a_sidecar_whose_writer_was_killed(tmp_path: Path, manifest: Manifest) -> None:
+    (directory := tmp_path / "d").mkdir()
+    (tmp_path / "manifest").write_bytes(manifest.encode())
+    killed = """
+        import os, sys
+        from pathlib import Path
+        from megalfs.core.manifest import Manifest
+        from megalfs.store import files, partial, partial_state, root
+        write, home = files.write_all, Path(sys.argv[1])
+        files.write_all = lambda *args: os.kill(os.getpid(), 9) if partial_state.MAGIC in args[1] else write(*args)
+        manifest = Manifest.decode((home / "manifest").read_bytes())
+        partial.Partial.create_or_resume(home / "d/target", manifest, root=root.Root.open(home / "root", create=True))
+    """
+    assert end(start(killed, tmp_path)) == -9
+    (left,) = _leftovers(directory)
+    os.utime(directory / left, (1, 1))
+    with make_store(tmp_path) as store:
+        collect(store)
+    assert not list(directory.iterdir())
 
 
 # A full disk.
