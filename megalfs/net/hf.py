@@ -14,6 +14,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from urllib.parse import quote, urlsplit, urlunsplit
 
 from msgspec import Struct, field
@@ -30,7 +31,15 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.formats.ids import Oid
-from megalfs.net.http import HttpClient, NoConnectionError, Reply, check_status, shown_url
+from megalfs.net.http import (
+    REDIRECTS_MAX,
+    HttpClient,
+    NoConnectionError,
+    Reply,
+    check_status,
+    follow,
+    shown_url,
+)
 from megalfs.net.routes import LinkHeaders
 from megalfs.net.webseed import LIMIT_S_MAX, wanted_pause_s
 
@@ -176,6 +185,20 @@ class Hub(Struct, frozen=True):
         if isinstance(error := _refusal(reply, shown_url(reply.url), has_token=False), TemporaryError):
             raise error
 
+    def head(self, path: str) -> Reply:
+        """The headers of a file, asked once. As for the Hub's clients, a redirect to the storage is the answer."""
+        url, headers, commit = self.url + path, self.headers, ""
+        for _ in range(REDIRECTS_MAX + 1):
+            reply = self._timed(partial(self._client.head, url, headers=headers))
+            if reply.status >= 400:
+                raise _refusal(reply, shown_url(url), has_token=bool(self.token))
+            commit = commit or reply.header("X-Repo-Commit")
+            if reply.status < 300 or (commit and (reply.header("X-Linked-ETag") or _leaves_host(reply))):
+                named = {name.lower(): value for name, value in reply.headers.items()}
+                return replace(reply, headers=named | {"x-repo-commit": commit})
+            url, headers = follow(url, reply.header("Location"), headers)
+        raise RemoteProtocolError(f"{self.url}{path} redirects more than {REDIRECTS_MAX} times")
+
     def quantized(self, repo: HfRepo, tag: str) -> Reply:
         """Resolves a tag to a GGUF file, as llama.cpp before 2026 does. Other user agents get a list of layers."""
         url = f"{self.url}/v2/{repo.name}/manifests/{quote(tag, safe='')}"
@@ -189,6 +212,10 @@ class Hub(Struct, frozen=True):
 
     def check_here(self) -> None:
         """Raises TemporaryError if the Hub is known to be unavailable."""
+
+    def serves_files(self, path: str) -> bool:  # noqa: ARG002 - for subclasses
+        """Whether a file is worth asking for, although `check_here` raises."""
+        return True
 
     def check_access(self, repo: HfRepo, commit: str, path: str) -> None:
         """Raises unless the token may read the file. Access to the list does not imply that."""
@@ -251,6 +278,12 @@ def list_path(repo: HfRepo, commit: str) -> str:
 def files_in(page: Reply) -> list[HfFile]:
     """The files on one page of a list. Raises MegalfsError for any other answer."""
     return [_file_of(entry) for entry in page.read(list[_Entry]) if entry.type == "file"]
+
+
+def _leaves_host(redirect: Reply) -> bool:
+    with suppress(ValueError):
+        return urlsplit(redirect.header("Location")).netloc not in {"", urlsplit(redirect.url).netloc}
+    return False
 
 
 def _file_of(entry: _Entry) -> HfFile:

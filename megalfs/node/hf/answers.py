@@ -491,3 +491,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
     def check_here(self) -> None:
         """As `Hub.check_here`."""
         self.answers.outage.check_here(self)
+
+    def serves_files(self, path: str) -> bool:
+        """As `Hub.serves_files`."""
+        return self.answers.outage.serves_files(self, path)

@@ -235,13 +235,21 @@ class HubFiles:
                 log.info("%s; asking again with this client's token", why)
             else:
                 log.warning("cannot store %s, so it is passed to its client only: %s", wanted.file.path, why)
-            try:
-                async with aclosing(self._passing.blocks(wanted, offset, stop, is_ahead=is_ahead)) as passed:
-                    async for block in passed:
-                        yield block
-            except IntegrityError:
-                self._spoiled_at[wanted.oid] = self._node.now()
-                raise
+            async with aclosing(self.passed(wanted, offset, stop, is_ahead=is_ahead)) as passed:
+                async for block in passed:
+                    yield block
+
+    async def passed(
+        self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool = False
+    ) -> AsyncGenerator[bytes | FileBlock, None]:
+        """As `blocks`, straight from the Hub and for this client only."""
+        try:
+            async with aclosing(self._passing.blocks(wanted, start, stop, is_ahead=is_ahead)) as blocks:
+                async for block in blocks:
+                    yield block
+        except IntegrityError:
+            self._spoiled_at[wanted.oid] = self._node.now()
+            raise
 
     async def _stored_blocks(
         self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool

@@ -14,7 +14,7 @@ import math
 import os
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, HfRepo, best_of, is_provisional, merged
+from megalfs.core.hf import MASK, CachedCommit, HfRepo, best_of, is_commit, is_provisional, merged
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import (
     MegalfsError,
@@ -50,7 +50,7 @@ from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.gguf import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
-from megalfs.node.hf.outage import PROBE_TIMEOUT_S
+from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
 from megalfs.node.http.callers import is_from_here, may_steer, uid_of
@@ -188,7 +188,7 @@ class HubGateway:
         """Runs a handler again while it fails because the Hub hangs.
 
         The client gets no signs of life during the backoff, so it acts as it would without a node: it waits, or it
-        times out and uses its cache. It does get them if only the API is slow, since it would not have asked that.
+        times out and uses its cache. The wait for a file ends as soon as its URL answers, even without the API.
         """
         hub, until = self._hub(request), self._node.now() + OUTAGE_S
 
@@ -207,6 +207,7 @@ class HubGateway:
                 while self._outage.is_away and may_wait():
                     if await in_daemon_thread(_serves_file, hub, request):
                         _send_sign_of_life(request)
+                        break
                     if not await in_daemon_thread(self._outage.is_back, hub, since=time.monotonic()):
                         await asyncio.sleep(RETRY_S)
                 if not may_wait():
@@ -302,8 +303,15 @@ class HubGateway:
     async def _file(self, request: web.Request) -> web.StreamResponse:
         hub, asked = self._hub(request), request.match_info
         repo, path = HfRepo.parse(asked["repo"]), asked["path"]
-        async with _signs_of_life(request):
-            commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
+        began = time.monotonic()
+        try:
+            async with _signs_of_life(request):
+                commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
+        except MegalfsError as error:
+            async with _signs_of_life(request):
+                if is_verdict(error) or not await in_daemon_thread(self._lacks_only_api, request, began):
+                    raise
+            return await self._unlisted_file(request, repo, error)
         if asked["revision"] != commit.id:
             await for_asker(self._note_told, request, repo, asked["revision"], commit.id)
         headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": "bytes"}
@@ -325,6 +333,44 @@ class HubGateway:
                     await in_daemon_thread(self._read_small, wanted)
             headers |= {"Content-Length": str(file.size), **self._xet.headers(request, repo, commit, file)}
             return web.Response(headers=headers)
+        return await self._content(request, wanted, headers)
+
+    def _lacks_only_api(self, request: web.Request, began: float) -> bool:
+        """Whether a file's own URL is the way to it. Bytes wait for a second try of the API, to be shared. Blocks."""
+        hub = self._hub(request)
+        if not hub.serves_files(request.rel_url.raw_path):
+            return False
+        is_waiting = request.method == "GET" and self._outage.is_away
+        return not (is_waiting and self._outage.is_back(hub, since=began))
+
+    async def _unlisted_file(
+        self, request: web.Request, repo: HfRepo, of_api: MegalfsError
+    ) -> web.StreamResponse:
+        """Passes on the answer of a file's own URL. A plain client needs no more than that."""
+        revision, path = request.match_info["revision"], request.match_info["path"]
+        try:
+            wanted, commit = await in_daemon_thread(describe, self._hub(request), repo, revision, path)
+        except TemporaryError:
+            if isinstance(of_api, TemporaryError | HubLimitError):
+                raise of_api from None
+            raise
+        if is_commit(commit) and revision != commit:
+            await for_asker(self._note_told, request, repo, revision, commit)
+        headers = {"Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
+        if commit:
+            headers["X-Repo-Commit"] = commit
+        if wanted.file.etag:
+            headers["ETag"] = f'"{wanted.file.etag}"'
+        if request.method == "HEAD":
+            return web.Response(headers=headers | {"Content-Length": str(wanted.file.size)})
+        log.warning("%s is passed to its client only: %s", escape_for_terminal(request.path), of_api)
+        return await self._content(request, wanted, headers)
+
+    async def _content(
+        self, request: web.Request, wanted: WantedFile, headers: dict[str, str]
+    ) -> web.StreamResponse:
+        """Sends a file, or the requested range of it."""
+        file = wanted.file
         span = range_of(request, file.size, etag=f'"{file.etag}"')
         is_resuming = request.headers.get("Range", "").endswith("-")
         # A client that gets 200 in answer to a Range drops the bytes that it has.
@@ -362,6 +408,13 @@ class HubGateway:
                 has_just_failed = self._outage.is_brief and isinstance(self._outage.cause, HubFailureError)
                 if path not in files and has_just_failed:
                     hub.check_here()  # the Hub may have the file, and the client tries again
+                may_differ = self._outage.is_away and (path not in files or revision != commit.id)
+                if (
+                    may_differ
+                    and hub.serves_files(repo.file_path(revision, path))
+                    and (path not in files or has_moved(hub, repo, revision, path, commit.id))
+                ):
+                    hub.check_here()  # the file's own URL knows better than a part of a list
                 return commit if path in files else replace(commit, is_current=False), files.get(path)
             self._lists[repo, commit.id] = files
             if len(self._lists) > LISTS_MAX:
@@ -447,6 +500,10 @@ class HubGateway:
         status_code: int,
     ) -> web.StreamResponse:
         file, (start, stop) = wanted.file, span
+        response = web.StreamResponse(status=status_code, headers=headers)
+        response.content_length = stop - start
+        if not wanted.is_listed:
+            return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
         if file.oid is None:
             async with _signs_of_life(request):
                 content = await in_daemon_thread(self._read_small, wanted)
@@ -460,15 +517,22 @@ class HubGateway:
                     return await send_range(
                         self._node, request, held, start, stop, status_code=status_code, headers=headers
                     )
-        async with aclosing(self._files.blocks(wanted, start, stop)) as blocks:
+        return await self._stream(request, wanted, self._files.blocks(wanted, start, stop), response)
+
+    async def _stream(
+        self,
+        request: web.Request,
+        wanted: WantedFile,
+        blocks: AsyncGenerator[bytes | FileBlock, None],
+        response: web.StreamResponse,
+    ) -> web.StreamResponse:
+        async with aclosing(blocks):
             async with _signs_of_life(request):
                 block: bytes | FileBlock | None = await self._first_block(wanted, blocks)
-            response = web.StreamResponse(status=status_code, headers=headers)
-            response.content_length = stop - start
             await response.prepare(request)
             try:
                 while block is not None:
-                    if not wanted.is_hub_away:
+                    if not (wanted.is_listed and wanted.is_hub_away):
                         self._sent_at[wanted.repo] = self._node.now()
                     await _write(request, response, block)
                     block = await anext(blocks, None)
@@ -515,11 +579,8 @@ def _is_owner(request: web.Request) -> bool:
 
 def _serves_file(hub: KnownHub, request: web.Request) -> bool:
     """Whether a request is for a file, and the Hub answers for that file. Blocks."""
-    with suppress(MegalfsError):
-        if "revision" in request.match_info and not request.path.startswith("/api/"):
-            hub.probe(request.rel_url.raw_path, PROBE_TIMEOUT_S)
-            return True
-    return False
+    is_file = "revision" in request.match_info and not request.path.startswith("/api/")
+    return is_file and hub.answers.outage.serves_files(hub, request.rel_url.raw_path, insists=True)
 
 
 def _can_repeat(request: web.Request) -> bool:

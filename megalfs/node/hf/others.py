@@ -222,13 +222,17 @@ class Others:
             content = from_nodes(SOON_S)
         if content is not None:
             return content
+        is_asked = False
         try:
             wanted.hub.check_here()
+            is_asked = True
             return wanted.hub.read_small(repo, commit.id, file)
         except (TemporaryError, HubLimitError):
-            if (content := from_nodes(None)) is None:
+            if (content := from_nodes(None)) is not None:
+                return content
+            if is_asked or not wanted.hub.serves_files(repo.file_path(commit.id, file.path)):
                 raise
-            return content
+        return wanted.hub.read_small(repo, commit.id, file)  # only the API is away
 
     def _fetch(
         self,

@@ -18,7 +18,7 @@ from copy import copy
 from typing import TypeVar
 
 from megalfs.errors import MegalfsError, TemporaryError
-from megalfs.net.hf import Hub, HubDropError, HubFailureError, HubHangError, HubLimitError
+from megalfs.net.hf import TIMEOUT_S, Hub, HubDropError, HubFailureError, HubHangError, HubLimitError
 from megalfs.net.http import NoConnectionError
 from megalfs.net.webseed import LIMIT_S_MAX, wanted_pause_s
 
@@ -49,6 +49,7 @@ class Outage:
         self._away_until = 0.0
         self._unanswered = ""  # the path that began the backoff
         self._probe_at = self._back_at = 0.0
+        self._files_hang_until = 0.0
         self._probing = threading.Lock()
         self._late: threading.Thread | None = None
         # These two are set by the first failure, and the first time-out, since the Hub's last answer.
@@ -100,6 +101,28 @@ class Outage:
             if isinstance(cause := self.cause, HubFailureError):
                 raise copy(cause)
             raise TemporaryError(f"{hub.url} did not answer a moment ago")
+
+    def serves_files(self, hub: Hub, path: str, *, insists: bool = False) -> bool:
+        """Whether the URL of a file answers during the backoff, so that only the API is away. Blocks.
+
+        Args:
+            insists: asks also if such a request has timed out in this backoff. The caller waits anyway.
+        """
+        if not self.is_away:
+            return True
+        if isinstance(self.cause, NoConnectionError | HubDropError):
+            return False
+        if (began := time.monotonic()) < self._files_hang_until and not insists:
+            return False
+        timeout_s = PROBE_TIMEOUT_S if isinstance(self.cause, HubHangError) else TIMEOUT_S
+        try:
+            hub.probe(path, timeout_s)
+        except MegalfsError:
+            if time.monotonic() - began >= timeout_s:
+                self._files_hang_until = self._away_until
+            return False
+        self._files_hang_until = 0.0
+        return True
 
     def is_hanging(self, error: MegalfsError) -> bool:
         """Notes a request's error. Returns whether the Hub hangs, and is still worth waiting for.

@@ -1,4 +1,4 @@
-"""Passes the Hub's bytes to one client when the node cannot store the file.
+"""Passes the Hub's bytes to one client when the node cannot store the file, or has no list of files.
 
 The bytes are fetched with the client's own token and hashed on their way. The last block is sent only if the SHA-256 is
 right. Hash states are kept between requests, since clients resume downloads and Xet clients fetch a file in ranges.
@@ -69,7 +69,9 @@ class Passing:
             await self._wait_for_turn(states, start)
         known = next((each for each in reversed(states) if 0 <= start - each.offset <= BLOCK_BYTES), None)
         offset, hasher = (start, None) if known is None else (known.offset, known.hasher.copy())
-        if hasher is None:
+        if file.oid is None:
+            offset, hasher = start, None
+        elif hasher is None:
             log.warning("%s cannot be verified: its client asks only for bytes from %d on", file.path, start)
         with closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
             stream = _hashed(upstream.blocks(offset, stop), hasher)

@@ -18,12 +18,17 @@ if TYPE_CHECKING:
 
 
 class WantedFile(Struct, frozen=True):
-    """A file of a commit, and the Hub with the client's token."""
+    """A file of a commit, and the Hub with the client's token.
+
+    Attributes:
+        is_listed: a list of files names it. Otherwise see `unlisted.py`.
+    """
 
     hub: Hub
     repo: HfRepo
     commit: Commit
     file: HfFile
+    is_listed: bool = True
 
     @property
     def oid(self) -> Oid:

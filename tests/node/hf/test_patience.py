@@ -301,10 +301,10 @@ def test_a_client_gets_the_answers_of_a_slow_hub(
 
 
 @pytest.mark.parametrize("serves_files", [True, False])
-def test_a_client_is_kept_waiting_only_if_the_hub_would_have_served_it(
+def test_a_client_is_served_only_if_the_hub_would_have_served_it(
     tmp_path: Path, hub: StandInHub, clock: Clock, monkeypatch: pytest.MonkeyPatch, *, serves_files: bool
 ) -> None:
-    """The API hangs. Old clients time out without signs of life, and do not try again."""
+    """The API hangs. If the files do too, the client gets no signs of life, so that it turns to its cache."""
     signs: list[object] = []
     monkeypatch.setattr(gateway, "_send_sign_of_life", signs.append)
     monkeypatch.setattr(gateway, "LIFE_S", 600.0)
@@ -313,10 +313,23 @@ def test_a_client_is_kept_waiting_only_if_the_hub_would_have_served_it(
     clock.api_s, hub.is_down = 1000, not serves_files
 
     async def scene(node: PeerNode) -> None:
-        assert (await get(node, FILE + "model.bin", method="HEAD")).status == 523
-        assert bool(signs) == serves_files
+        assert (await get(node, FILE + "model.bin", method="HEAD")).status == (200 if serves_files else 523)
+        assert not signs
 
     monkeypatch.setattr("megalfs.node.hf.outage.AWAY_S", 100.0)
+    play(tmp_path, hub, scene)
+
+
+def test_a_waiting_client_is_served_as_soon_as_files_are_back(
+    tmp_path: Path, hub: StandInHub, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The API goes on hanging."""
+    monkeypatch.setattr("megalfs.node.hf.outage.PROBE_TIMEOUT_S", 0.3)
+    clock.api_s, hub.refuses, hub.refuses_below, hub.hangs = 1000, 1, "/acme/", True
+
+    async def scene(node: PeerNode) -> None:
+        assert (await get(node, FILE + "model.bin")).body == FILES["model.bin"]
+
     play(tmp_path, hub, scene)
 
 

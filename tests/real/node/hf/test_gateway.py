@@ -384,6 +384,32 @@ def test_the_requests_of_transformers_are_served(new_gateway: NewGateway, upstre
     client.ok("python", "-c", TRANSFORMERS_LOAD, HF_HUB_OFFLINE="1")
 
 
+SINGLE_FILES = """
+from huggingface_hub import hf_hub_download
+from huggingface_hub.utils import EntryNotFoundError
+for name in {names}:
+    hf_hub_download("acme/minilm", name)
+try:
+    hf_hub_download("acme/minilm", "optional.json")
+except EntryNotFoundError as error:
+    assert error.response.status_code == 404
+else:
+    raise AssertionError
+"""
+
+
+@pytest.mark.parametrize(("version", "refusal"), [("2.x", 503), ("0.36", 403)])
+def test_a_client_gets_single_files_from_a_hub_without_an_api(
+    new_gateway: NewGateway, upstream: StandInHub, version: str, refusal: int
+) -> None:
+    upstream.refuses, upstream.refusal, upstream.refuses_below = 10**6, refusal, "/api/models/"
+    upstream.limit_headers = {"Retry-After": "60"}
+    upstream.flips = len(WEIGHTS) // 2 if version == "2.x" else None  # old clients stop after a break
+    _, client = new_gateway(version=version)
+    client.ok("python", "-c", SINGLE_FILES.format(names=list(FILES)))
+    assert snapshot(client) == FILES
+
+
 def test_a_web_page_cannot_make_a_local_browser_fetch_models(
     new_gateway: NewGateway, upstream: StandInHub
 ) -> None:

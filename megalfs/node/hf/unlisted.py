@@ -1,0 +1,60 @@
+"""Describes a file by the answer of its own URL, for a Hub that serves files while its API fails.
+
+Such an answer does not say whether the repository is public. So the file is passed to the asking client only.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing, suppress
+
+from megalfs.core.hf import Commit, HfFile, HfRepo
+from megalfs.errors import MegalfsError
+from megalfs.formats.ids import Oid
+from megalfs.net.hf import SMALL_BYTES_MAX, Hub, HubRefusalError
+from megalfs.net.http import Reply
+from megalfs.net.webseed import Origin
+from megalfs.node.hf.wanted import WantedFile
+
+_SHA256 = re.compile(r"[0-9a-f]{64}\Z")
+_VERDICTS = frozenset({"RepoNotFound", "RevisionNotFound", "GatedRepo"})
+
+
+def is_verdict(error: MegalfsError) -> bool:
+    """Whether the API has refused a repository or revision, so that the URLs of its files refuse too."""
+    return isinstance(error, HubRefusalError) and error.reply.header("X-Error-Code") in _VERDICTS
+
+
+def describe(hub: Hub, repo: HfRepo, revision: str, path: str) -> tuple[WantedFile, str]:
+    """A file, and the commit that the Hub names for it, if any. Blocks.
+
+    The file's `commit` is the revision as it was given, since a mirror may know no other.
+
+    Raises:
+        MegalfsError: the Hub refuses or is unavailable.
+    """
+    reply = hub.head(place := repo.file_path(revision, path))
+    etag = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
+    file = HfFile(path, _size(hub, place, reply), etag, Oid.parse(etag) if _SHA256.match(etag) else None)
+    wanted = WantedFile(hub, repo, Commit(revision, is_restricted=True), file, is_listed=False)
+    return wanted, reply.header("X-Repo-Commit")
+
+
+def has_moved(hub: Hub, repo: HfRepo, revision: str, path: str, commit: str) -> bool:
+    """Whether a file's URL names another commit for a revision. Blocks."""
+    with suppress(MegalfsError):
+        try:
+            reply = hub.head(repo.file_path(revision, path))
+        except HubRefusalError as error:
+            reply = error.reply
+        return reply.header("X-Repo-Commit") not in {"", commit}
+    return False
+
+
+def _size(hub: Hub, place: str, reply: Reply) -> int:
+    told = reply.header("X-Linked-Size") or (reply.header("Content-Length") if reply.status < 300 else "")
+    if told.isascii() and told.isdecimal():
+        return int(told)
+    with closing(Origin(hub.url + place, proxies=hub.proxies, headers=hub.headers)) as origin:
+        size = origin.size()
+    return len(hub.ask(place, bytes_max=SMALL_BYTES_MAX).body) if size is None else size
