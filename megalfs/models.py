@@ -29,9 +29,11 @@ from megalfs.core.tally import Snapshot
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 from megalfs.node.api import open_weights
+from megalfs.node.pull.hf_lookup import HfLookup
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfListing, HfTarget, clients_use_cache
 from megalfs.node.pull.hf_weights import HfWeights
 from megalfs.node.pull.request import PullOptions
+from megalfs.node.threads import in_daemon_thread
 from megalfs.store.blobs import store_for_pull
 from megalfs.store.hf_cache import HfCache, hf_token, is_set, local_files
 from megalfs.tensors import Tensors, TensorSlice, loader
@@ -129,7 +131,7 @@ async def snapshot_download_async(
     )
     wanted = _RevisionFile(access, _repo(repo_id, repo_type), _revision(revision), "", _directory(local_dir))
     if dry_run:
-        return await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False))
+        return await in_daemon_thread(wanted.plan, is_forced=others.get("force_download", False))
     with _bar(tqdm_class, repo_id, on_progress) as tell:
         return await wanted.download(is_forced=others.get("force_download", False), on_progress=tell)
 
@@ -164,7 +166,7 @@ async def hf_hub_download_async(
     access = replace(access, is_offline=access.is_offline or local_files_only)
     wanted = _RevisionFile(access, repo, _revision(revision), path, _directory(local_dir))
     if dry_run:
-        return (await asyncio.to_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
+        return (await in_daemon_thread(wanted.plan, is_forced=others.get("force_download", False)))[0]
     with _bar(tqdm_class, filename, on_progress) as tell:
         return await wanted.download(is_forced=others.get("force_download", False), on_progress=tell)
 
@@ -236,7 +238,7 @@ class _RevisionFile(Struct, frozen=True):
             raise NotFoundError(f"{self.path!r} of {self.repo.path} is a directory, not a file")
 
     def _listing(self) -> HfListing:
-        return replace(self.access, on_listing=self._accept).files(HfTarget.parse(self.target))
+        return HfLookup(replace(self.access, on_listing=self._accept)).files(HfTarget.parse(self.target))
 
     def _is_in_place(self, commit: str, file: HfFile) -> bool:
         place = self._place(commit) / file.path

@@ -21,6 +21,7 @@ from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import no_neighbours
 from megalfs.net.tasks import Tasks, wait_at_most
+from megalfs.node.hf.others import Others, found_models
 from megalfs.node.node import HttpServer, PeerNode, ServiceFactory
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
@@ -145,14 +146,17 @@ async def open_weights(
     Raises:
         MegalfsError: the Hub refuses or is unavailable, or the model has no safetensors files.
     """
+    from megalfs.node.pull.hf_lookup import HfLookup  # other pulls start faster without it
+
     assert options.hf is not None
     node = PeerNode(store, settings, _key(store, create=False), proxies=options.proxies)
     try:
         if settings.discover and (settings.trusted_keys or not node.cluster.is_alone):
             await node.neighbours.browse("")
-        found = await in_daemon_thread(options.hf.files, target)
+        lookup = HfLookup.of(node, options.hf, Others(node, found_models(node, options.hf.cache)))
+        found = await in_daemon_thread(lookup.files, target)
         repo = found.target.repo
-        return await in_daemon_thread(HfWeights.open, node, options, repo, found.commit, found.files)
+        return await in_daemon_thread(HfWeights.open, node, options, lookup, repo, found.commit, found.files)
     finally:
         await node.close()
 

@@ -18,15 +18,14 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import is_commit, is_provisional, merged
+from megalfs.core.hf import is_commit, is_provisional
 from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.ids import Oid
-from megalfs.net.hf import HubFailureError, HubLimitError
-from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile
+from megalfs.node.pull.hf_lookup import HfLookup
 from megalfs.node.pull.hf_share import HfShare
 from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.request import Located
@@ -42,7 +41,7 @@ from megalfs.store.stamp import ChangedError
 from megalfs.store.target import TRIES_MAX, make_parent
 
 if TYPE_CHECKING:
-    from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo
+    from megalfs.core.hf import Commit, HfFile
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.hf_target import HfListing, HfTarget
     from megalfs.node.pull.request import PullOptions
@@ -68,13 +67,9 @@ class HfPull:
         self._options = options
         self._found = found_models(node, options.hf.cache)
         self._others = Others(node, self._found, more=options.sources.peers)
-        hub = options.hf.hub
-        self._is_upstream = bool(hub.url) and hub.url == (node.settings.hub_upstream or "").rstrip("/")
-        # Kept answers and the caches of other machines stand in for `hub_upstream` only.
-        self._answers = answers = HubAnswers(self._others if self._is_upstream else None)
-        cached = self._cached if self._is_upstream else None
-        known = KnownHub(hub.url, hub.token, hub.proxies, answers=answers, cached=cached)
-        self._access = replace(options.hf, hub=known, directory=directory)
+        self._lookup = HfLookup.of(node, replace(options.hf, directory=directory), self._others)
+        self._is_upstream = self._lookup.is_upstream
+        self._access = self._lookup.access
         self._target = target
         self._directory = directory
         self._listing: HfListing | None = None
@@ -91,13 +86,6 @@ class HfPull:
         self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
 
-    def _cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision from this machine's caches. The cluster's caches add the files that those do not list."""
-        own = self._found.listing(repo, revision)
-        if own is not None and not is_provisional(own.files):
-            return own
-        return merged([own, self._others.cached(repo, revision if own is None else own.id)])
-
     def begin(self) -> list[Job]:
         """Asks the Hub, and reads the small files; the large ones are left to be pulled.
 
@@ -105,7 +93,7 @@ class HfPull:
             MegalfsError: the Hub refuses or is unavailable, there is no such file, or a target may not be replaced.
         """
         try:
-            listing = self._answers.outage.outlasting(self._access.hub, self._resolve)
+            listing = self._lookup.files(self._target)
         except TemporaryError as error:
             if not self._is_upstream and self._is_on_this_machine() and not self._is_own_node():
                 error.hint = error.hint or NO_NODE
@@ -122,7 +110,7 @@ class HfPull:
         if self._options.share:
             assert self._directory is not None
             share = HfShare(self._node, self._options, self._target.repo, commit, self._directory)
-            made, files = share.split(files)
+            made, files = share.split(files, self._lookup)
         self._jobs = list(
             zip(files, each_in_daemon_thread(self._job_or_fault, files, at_once=READ_AT_ONCE), strict=True)
         )
@@ -138,15 +126,6 @@ class HfPull:
                 self._set_readers(commit, job.wanted.oid)
         self._record([job for job in jobs + made if job.final is not None])
         return jobs + made
-
-    def _resolve(self) -> HfListing:
-        """Lists the target. A file that only a cache denies is worth another try at a Hub that is busy."""
-        try:
-            return self._access.files(self._target)
-        except NotFoundError:
-            if isinstance(failure := self._answers.failure, HubFailureError | HubLimitError):
-                raise failure from None
-            raise
 
     def _record(self, jobs: list[Job]) -> None:
         """Adds small files to the index. Another pull or a client may replace one meanwhile."""
@@ -375,8 +354,7 @@ class HfPull:
             job.shown = shown
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
-        headers = self._access.hub.pull_headers(retry_s=self._answers.outage.retry_s)
-        located = Located() if self._access.is_offline else Located(origins={url: headers})
+        located = Located() if self._access.is_offline else Located(origins={url: self._lookup.headers})
         name, is_secret = Path(file.path).name, self._listing.commit.is_restricted
         wanted = Wanted(oid=file.oid, name=name, size=file.size, located=located, is_secret=is_secret)
         with suppress(OSError):
@@ -436,7 +414,7 @@ class HfPull:
         """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
         wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
-        content = self._answers.outage.outlasting(wanted.hub, partial(self._others.read_small, wanted))
+        content = self._lookup.read_small(self._others, wanted)
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, content)
         note_writing(self._node.store.root, target)

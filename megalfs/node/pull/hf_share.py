@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile, HfRepo
     from megalfs.formats.ids import Oid
     from megalfs.node.node import PeerNode
+    from megalfs.node.pull.hf_lookup import HfLookup
     from megalfs.node.pull.request import PullOptions
 
 SOURCE_KEY = "excerpt_of"
@@ -45,13 +46,13 @@ class HfShare:
         self._commit = commit
         self._directory = directory
 
-    def split(self, files: Sequence[HfFile]) -> tuple[list[Job], list[HfFile]]:
+    def split(self, files: Sequence[HfFile], lookup: HfLookup) -> tuple[list[Job], list[HfFile]]:
         """Jobs for the chosen tensors, and the files that every node needs whole.
 
         Raises:
             UsageError: the weights are not safetensors files, or have no such layers or experts.
         """
-        weights = HfWeights.open(self._node, self._options, self._repo, self._commit, files)
+        weights = HfWeights.open(self._node, self._options, lookup, self._repo, self._commit, files)
         is_chosen = self._options.share.chooser(
             tensor for shard in weights.shards for tensor in shard.layout.tensors
         )

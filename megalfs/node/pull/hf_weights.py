@@ -20,6 +20,7 @@ from megalfs.node.threads import each_in_daemon_thread
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile, HfRepo
     from megalfs.node.node import PeerNode
+    from megalfs.node.pull.hf_lookup import HfLookup
     from megalfs.node.pull.request import PullOptions
 
 HEADERS_AT_ONCE = 8
@@ -58,26 +59,31 @@ class HfWeights(Struct, frozen=True):
 
     @classmethod
     def open(
-        cls, node: PeerNode, options: PullOptions, repo: HfRepo, commit: Commit, files: Sequence[HfFile]
+        cls,
+        node: PeerNode,
+        options: PullOptions,
+        lookup: HfLookup,
+        repo: HfRepo,
+        commit: Commit,
+        files: Sequence[HfFile],
     ) -> HfWeights:
         """Finds sources for the shards, and reads their headers. Blocks.
 
         Raises:
             UsageError: there are no safetensors files.
         """
-        assert options.hf is not None
-        hub, sources = options.hf.hub, options.sources | node.settings.sources
+        hub, sources = lookup.access.hub, options.sources | node.settings.sources
         # A LAN neighbour is of use only if its key is trusted.
         is_of_use = sources.keys or not node.cluster.is_alone
         neighbours = node.calls.from_thread(node.neighbours.wait()) if is_of_use else []
 
-        found, is_offline = found_models(node, options.hf.cache), options.hf.is_offline
+        found, is_offline = found_models(node, lookup.access.cache), lookup.access.is_offline
 
         def open_shard(file: HfFile) -> Shard:
             assert file.oid is not None
             found.look_for(repo, commit.id, file)
             found.take_up(file.oid)
-            origins = {hub.url_of(repo, commit.id, file.path): hub.pull_headers()}
+            origins = {hub.url_of(repo, commit.id, file.path): lookup.headers}
             if is_offline and not node.store.holds(file.oid):
                 raise NotFoundError(
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"
@@ -94,7 +100,7 @@ class HfWeights(Struct, frozen=True):
             (file for file in files if file.path.endswith(INDEX) and folder_of(file) == folder), None
         )
         if index is not None:  # files that the index does not list may duplicate the weights
-            content = Others(node, found).read_small(WantedFile(hub, repo, commit, index))
+            content = lookup.read_small(Others(node, found), WantedFile(hub, repo, commit, index))
             named = json.loads(content).get("weight_map", {}).values()
             here = [file for file in here if Path(file.path).name in named]
         return cls(index, each_in_daemon_thread(open_shard, here, at_once=HEADERS_AT_ONCE))

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from megalfs.core.pull.ranking import Offer, rank
 from megalfs.core.tally import Tally
 from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, TemporaryError
+from megalfs.net.routes import LinkHeaders
 from megalfs.net.webseed import Origin
 from megalfs.node.pull.offers import ask_offers, fetch_manifest, node_url
 from megalfs.node.pull.stream import ROUNDS_MAX, PlainSource, worst
@@ -83,6 +85,7 @@ class Ranges:
             MegalfsError: no source has the range. The most informative of their errors is raised.
         """
         end, fruitless, errors = offset + size, 0, dict[str, MegalfsError]()
+        moved_at = time.monotonic()
         while offset < end:
             if not self._sources and self._held is None:
                 raise worst(list(errors.values())) if errors else NotFoundError(f"no source has {self._oid}")
@@ -90,7 +93,7 @@ class Ranges:
             try:
                 for block in self._from_disk(offset, end) if self._held else self._from_source(offset, end):
                     yield block
-                    offset += len(block)
+                    offset, moved_at = offset + len(block), time.monotonic()
             except MegalfsError as error:
                 log.info("%s", error)
                 if self._stop.is_set():
@@ -103,9 +106,11 @@ class Ranges:
                 source = self._sources.pop(0)
                 errors[source.url] = error
                 self._origins.pop(source.url).close()
-                if isinstance(error, TemporaryError) and fruitless < ROUNDS_MAX:
+                retry_s = source.headers.retry_s if isinstance(source.headers, LinkHeaders) else 0.0
+                is_hopeful = fruitless < ROUNDS_MAX or time.monotonic() < moved_at + retry_s
+                if isinstance(error, TemporaryError) and is_hopeful:
                     self._sources.append(source)
-                    self._stop.wait(RETRY_S * fruitless)
+                    self._stop.wait(RETRY_S * min(fruitless, ROUNDS_MAX))
 
     def cut(self) -> None:
         """Interrupts a read that blocks another thread."""

@@ -16,8 +16,10 @@ from typing import Any
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node
-from stand_in_hub import Repository, StandInHub
+from processes import environment
+from stand_in_hub import Repository, StandInHub, example
 
+import megalfs
 from megalfs.config import Settings
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.formats.hostport import HostPort
@@ -277,6 +279,39 @@ def test_a_pull_sits_out_a_long_pause_in_a_file_without_a_swarm(
     monkeypatch.setattr("megalfs.net.webseed.RETRY_AFTER_S_MAX", -1.0)  # every pause is long
     hub.refuses, hub.refuses_below, hub.limit_headers = 2, "/cdn/", {"Retry-After": "0"}
     assert asyncio.run(pull(tmp_path, hub, name)) == {name: FILES[name]}
+
+
+@pytest.mark.parametrize(
+    ("function", "place", "refusal"),
+    [
+        *((function, "/api/", refusal) for function in ("dry_run", "safe_open") for refusal in (429, 500, 0)),
+        ("safe_open", "/api/resolve-cache/", 500),  # the index
+        ("safe_open", "/cdn/", 500),
+    ],
+)
+def test_python_functions_wait_as_a_pull_does(
+    tmp_path: Path,
+    hub: StandInHub,
+    clock: Clock,
+    monkeypatch: pytest.MonkeyPatch,
+    function: str,
+    place: str,
+    refusal: int,
+) -> None:
+    """The refusal 0 is a slow API."""
+    index = b'{"weight_map": {"model.norm.weight": "model.safetensors"}}'
+    hub.add("acme/minilm", {**example(), "model.safetensors.index.json": index})
+    more = {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "MEGALFS_DISCOVER": "no"}
+    for name, value in environment(tmp_path, more).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("megalfs.node.pull.ranges.RETRY_S", 0.0)
+    hub.refuses, hub.refuses_below, hub.refusal = 8 * bool(refusal), place, refusal
+    clock.api_s = 0 if refusal else 50
+    if function == "dry_run":
+        assert len(megalfs.snapshot_download("acme/minilm", dry_run=True)) == 3
+    else:
+        with megalfs.safe_open("hf://acme/minilm") as model:
+            assert model.get_tensor("model.norm.weight").shape == (500, 500)
 
 
 # --- a slow Hub -------------------------------------------------------------------------------------------------
