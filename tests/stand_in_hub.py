@@ -85,6 +85,11 @@ class Repository:
     files: dict[str, StoredFile]
     is_private: bool = False
     is_gated: bool = False
+    parent: Repository | None = None  # an earlier commit that can still be read
+
+    @property
+    def history(self) -> list[Repository]:
+        return [self, *(self.parent.history if self.parent else ())]
 
     @property
     def commit(self) -> str:
@@ -216,10 +221,11 @@ class _Handler(BaseHTTPRequestHandler):
         ):
             self._resolve(found[1] or "models", found[2], unquote(found[3]), unquote(found[4]))
         elif found := re.match(
-            r"/api/resolve-cache/(models/gpt2|[^/]+/[^/]+/[^/]+)/[0-9a-f]{40}/(.+)$", parts.path
+            r"/api/resolve-cache/(models/gpt2|[^/]+/[^/]+/[^/]+)/([0-9a-f]{40})/(.+)$", parts.path
         ):
-            repository = hub.repositories[found[1]]
-            self._send_file(repository.files[unquote(found[2])], {"X-Repo-Commit": repository.commit})
+            newest = hub.repositories[found[1]]
+            repository = next((each for each in newest.history if each.commit == found[2]), newest)
+            self._send_file(repository.files[unquote(found[3])], {"X-Repo-Commit": repository.commit})
         else:
             self._fail(404, "", "not found")
 
@@ -228,6 +234,8 @@ class _Handler(BaseHTTPRequestHandler):
         repository = self.owner.repositories.get(f"{kind}/{name}")
         if repository is None or (repository.is_private and self._token != OWNER):
             self._fail(404 if self._token else 401, "RepoNotFound", "Repository not found")
+        elif earlier := [each for each in repository.history[1:] if each.commit == revision]:
+            return earlier[0]
         elif revision not in {"main", "refs/pr/1", repository.commit}:
             self._fail(404, "RevisionNotFound", f"Invalid rev id: {revision}")
         else:
@@ -304,7 +312,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _send_signed(self, path: str, query: str) -> None:
         """The signature authorizes the read. A client that also sends a token has leaked it."""
         wanted = path.rpartition("/")[2]
-        files = [file for each in self.owner.repositories.values() for file in each.files.values()]
+        commits = [each for newest in self.owner.repositories.values() for each in newest.history]
+        files = [file for each in commits for file in each.files.values()]
         if query != "sig=ok" or self._token:
             self._fail(403, "", "this signature, and nothing else")
         else:

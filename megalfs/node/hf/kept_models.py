@@ -1,7 +1,8 @@
 """Subscriptions to Hub models. The name `hf/org/model` means the newest commit of the model's branch `main`.
 
 A commit is stored as a tree, which this node signs for itself. So the machine treats it like any other name: it
-switches whole versions, and removes old ones. This module also records the Hub's URLs of the files.
+switches whole versions, and removes old ones. This module also records the Hub's URLs of the files, and the commit
+of each tree: a job stays on its version while the branch moves on.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from megalfs.core.keep import HUB_NAMES
@@ -29,15 +31,19 @@ from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
 from megalfs.node.pull.hf_weights import loaded_files
 from megalfs.node.pull.request import Located
 from megalfs.node.threads import each_in_daemon_thread, in_daemon_thread
+from megalfs.store.files import write_atomic
 from megalfs.store.ingest import publish_bytes
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from megalfs.core.hf import Commit, HfFile
     from megalfs.node.node import PeerNode
 
 READ_AT_ONCE = 8
 LOCATE_S_MAX = 10.0
 VALID_S = 365 * 86400
+_COMMITS = "commits"  # a folder beside those of the repositories
 
 
 class _Resolved(NamedTuple):
@@ -86,21 +92,35 @@ class HubNames:
         self, name: str, tree: Oid, admit: Callable[[Mapping[Oid, int]], Awaitable[None]]
     ) -> None:
         """Stores the tree and the small files of a resolved version, unless `admit` refuses its files."""
-        # The tree is unknown after a restart, and after its version was removed.
+        # The tree is unknown after a restart, after its version was removed, and after the branch has moved.
         known = self._newest.get(name)
         is_unknown = name.startswith(HUB_NAMES) and (known is None or tree not in known.unstored)
         if is_unknown and not await asyncio.to_thread(self._node.store.holds, tree):
-            await in_daemon_thread(self.newest, name)
-        elif is_unknown and known is None:  # only the URLs are missing, and neighbours may have the files
-            with suppress(MegalfsError, TimeoutError):
+            known = await in_daemon_thread(self._version, name, tree)
+        elif is_unknown and (known is None or known.signed.record.oid != tree):
+            with suppress(
+                MegalfsError, TimeoutError
+            ):  # only the URLs are missing; neighbours may have the files
                 async with asyncio.timeout(LOCATE_S_MAX):
-                    await in_daemon_thread(self.newest, name)
-        known = self._newest.get(name)
+                    known = await in_daemon_thread(self._version, name, tree)
         if known is not None and known.unstored and known.signed.record.oid == tree:
             await admit(known.sizes)
             for content in list(known.unstored.values()):
                 await asyncio.to_thread(publish_bytes, self._node.store, content)
             known.unstored.clear()
+
+    def _version(self, name: str, tree: Oid) -> _Resolved:
+        """The commit that has this tree. If none was recorded, the newest one."""
+        try:
+            target = msgspec.json.decode(self._record_of(name, tree).read_bytes(), type=HfTarget)
+        except (OSError, msgspec.MsgspecError):
+            self.newest(name)
+            return self._newest[name]
+        return self._read(name, target)
+
+    def _record_of(self, name: str, tree: Oid) -> Path:
+        """The file that names the commit of a version."""
+        return self._others.directory / _COMMITS / hashlib.sha256(name.encode() + tree.raw).hexdigest()
 
     def _resolve(self, name: str) -> SignedName:
         target = HfTarget.parse(HF_SCHEME + name.removeprefix(HUB_NAMES))
@@ -111,6 +131,11 @@ class HubNames:
             and all(oid in known.unstored or self._node.store.holds(oid) for oid in known.stored)
         ):
             return known.signed
+        self._newest[name] = known = self._read(name, target)
+        return known.signed
+
+    def _read(self, name: str, target: HfTarget) -> _Resolved:
+        """Builds the tree of a revision, and notes the URLs of its files."""
         listing = self._access.files(target)
         target, commit, files = listing.target, listing.commit, listing.files
         if not commit.is_current and self._others.is_closed(target.repo):
@@ -137,8 +162,10 @@ class HubNames:
         small = {entry.oid: each for entry, each in read if each is not None} | {oid: content}
         sizes = {entry.oid: entry.size for entry in entries}
         unstored = {oid: each for oid, each in small.items() if not self._node.store.holds(oid)}
-        self._newest[name] = _Resolved(commit, signed, sizes, list(small), unstored)
-        return signed
+        with suppress(OSError, MegalfsError):
+            (place := self._record_of(name, oid)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_atomic(place, msgspec.json.encode(replace(target, revision=commit.id)))
+        return _Resolved(commit, signed, sizes, list(small), unstored)
 
     def _entry(self, target: HfTarget, commit: Commit, file: HfFile) -> tuple[TreeEntry, bytes | None]:
         """A file's entry in the tree, and its content if it is small."""

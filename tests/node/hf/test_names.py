@@ -6,10 +6,11 @@ import asyncio
 import shutil
 import subprocess
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
-from hub_nodes import fill_cache, hub_node, state_of
+from hub_nodes import fill_cache, hub_node, oid_of, state_of
 from processes import Megalfs, wait_until
 from stand_in_hub import READER, StandInHub, example
 
@@ -57,6 +58,45 @@ def test_a_model_of_the_hub_is_kept(tmp_path: Path) -> None:
             assert hub.bytes_sent - sent < 1000, "the weights are the same"
         finally:
             machine.close()
+
+
+def test_a_job_gets_its_older_commit_from_the_hub_after_a_restart(tmp_path: Path) -> None:
+    files = {"config.json": b"1", "model.safetensors": b"old weights"}
+    with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:
+        older = hub.add("acme/minilm", files)
+        machine.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
+        node = machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        place = Path(machine.ok("keep", "hf://acme/minilm", "--as", "job").out.strip())
+        node.stop()
+        place.chmod(0o755)
+        (place / "model.safetensors").unlink()
+        hub.add("acme/minilm", {"config.json": b"2", "model.safetensors": b"new weights"}).parent = older
+        machine.serve("node", "start", "--addr", "127.0.0.1:0")
+        wait_until(lambda: _content(place / "model.safetensors") == b"old weights", "the job has its weights")
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_the_tree_of_an_older_commit_is_stored_once_there_is_room(tmp_path: Path, *, restarts: bool) -> None:
+    """A job stays on its version, even if that was refused at first."""
+    name = "hf/acme/minilm"
+
+    async def run(hub: StandInHub) -> None:
+        async with hub_node(tmp_path, hub.url) as node:
+            make = partial(HubNames, node, HfAccess.of({"HF_HOME": str(tmp_path)}, hub.url, proxies={}))
+            older, names = hub.add("acme/minilm", {"config.json": b"1"}), make()
+            tree = (await in_daemon_thread(names.newest, name)).record.oid
+            hub.add("acme/minilm", {"config.json": b"2"}).parent = older
+            names = make() if restarts else names
+            newest = await in_daemon_thread(names.newest, name)
+            await names.store(name, tree, lambda _: asyncio.sleep(0))
+            assert node.store.holds(tree)
+            assert node.store.holds(oid_of(b"1"))
+            assert await in_daemon_thread(names.newest, name) == newest
+            assert newest.record.oid != tree
+
+    with StandInHub().running() as hub, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("megalfs.node.hf.answers.FRESH_S", -1.0)
+        asyncio.run(run(hub))
 
 
 def test_keep_exits_with_the_code_of_the_hubs_refusal(tmp_path: Path) -> None:
