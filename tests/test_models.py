@@ -59,6 +59,27 @@ def test_calls_written_for_huggingface_hub_work_unchanged(hub: StandInHub, tmp_p
         megalfs.snapshot_download("acme/minilm", allow_pattern="*")  # type: ignore[call-arg]
 
 
+@pytest.mark.parametrize("refusal", [403, 404, 503])
+def test_single_files_need_no_api(
+    hub: StandInHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusal: int
+) -> None:
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    monkeypatch.setattr("megalfs.node.hf.outage.BRIEF_S", 0.0)
+    monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", hub.url)
+    hub.refuses, hub.refusal, hub.refuses_below, hub.limit_headers = 10**6, refusal, "/api/models/", {}
+    for name, content in FILES.items():
+        path = Path(megalfs.hf_hub_download("acme/minilm", name))
+        assert path.read_bytes() == content
+        assert megalfs.hf_hub_download("acme/minilm", name, local_files_only=True) == str(path)
+    assert Path(megalfs.hf_hub_download("acme/minilm", "config.json", local_dir="here")).read_bytes() == b"{}"
+    with pytest.raises(megalfs.NotFoundError, match="Entry not found"):
+        megalfs.hf_hub_download("acme/minilm", "optional.json")
+    assert not list(tmp_path.rglob("trees/*")), "single files are not the list of their commit"
+    hub.add("acme/minilm", {"new.json": b"1"})
+    path = Path(megalfs.hf_hub_download("acme/minilm", "new.json"))
+    assert megalfs.hf_hub_download("acme/minilm", "new.json", local_files_only=True) == str(path)
+
+
 def test_cached_files_are_used_offline_and_while_the_hub_is_down(
     hub: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

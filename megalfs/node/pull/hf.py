@@ -157,7 +157,7 @@ class HfPull:
                 with suppress(OSError):  # the job may have removed the symlink to make room
                     job.target.symlink_to(goal)
         try:
-            if not is_commit(self._target.revision) and self._is_newest(commit):
+            if not is_commit(self._target.revision) and (self._listing.is_of_url or self._is_newest(commit)):
                 cache.set_ref(repo, self._target.revision, commit.id)
         except MegalfsError as error:  # the files are there all the same
             log.warning("%s: programs that are offline may not find %s", error, repo.path)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import glob
 from functools import partial
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Self
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import is_provisional, merged
-from megalfs.errors import NotFoundError
-from megalfs.net.hf import HubFailureError, HubLimitError
+from megalfs.core.hf import MASK, Commit, is_commit, is_provisional, merged
+from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.net.hf import HubFailureError, HubLimitError, HubRefusalError
 from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import Others, found_models
+from megalfs.node.hf.unlisted import describe, is_verdict
+from megalfs.node.pull.hf_target import HfListing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,7 +24,7 @@ if TYPE_CHECKING:
     from megalfs.net.routes import LinkHeaders
     from megalfs.node.hf.wanted import WantedFile
     from megalfs.node.node import PeerNode
-    from megalfs.node.pull.hf_target import HfAccess, HfListing, HfTarget
+    from megalfs.node.pull.hf_target import HfAccess, HfTarget
     from megalfs.store.hf_found import FoundModels
 
 
@@ -64,13 +68,40 @@ class HfLookup:
         return self._answers.outage.outlasting(wanted.hub, partial(others.read_small, wanted))
 
     def _resolve(self, target: HfTarget) -> HfListing:
-        """A file that only a cache denies is worth another try at a Hub that is busy."""
+        """Lists a target once. A file that only a cache denies is worth another try at a Hub that is busy."""
         try:
             return self.access.files(target)
-        except NotFoundError:
-            if isinstance(failure := self._answers.failure, HubFailureError | HubLimitError):
+        except MegalfsError as error:
+            failure = self._answers.failure
+            is_denied = isinstance(error, NotFoundError) and not isinstance(error, HubRefusalError)
+            is_of_api = failure is not None if is_denied else not is_verdict(error)
+            if is_of_api and (listing := self._single_file(target)) is not None:
+                return listing
+            if isinstance(error, NotFoundError) and isinstance(failure, HubFailureError | HubLimitError):
                 raise failure from None
             raise
+
+    def _single_file(self, target: HfTarget) -> HfListing | None:
+        """A file as its own URL describes it, if that names its commit and hash. It counts as private."""
+        hub, repo, path = self.access.hub, target.repo, target.pattern
+        if self.access.is_offline or not hub.url or not path or glob.escape(path) != path:
+            return None
+        if not hub.serves_files(repo.file_path(target.revision, path)):
+            return None
+        try:
+            wanted, commit = describe(hub, repo, target.revision, path)
+        except MegalfsError as error:
+            code = error.reply.header("X-Error-Code") if isinstance(error, HubRefusalError) else ""
+            if is_verdict(error) or (code == "EntryNotFound" and PurePosixPath(path).suffix):
+                raise
+            return None  # the path may be that of a directory
+        file = replace(wanted.file, xet_hash=MASK)
+        if not (is_commit(commit) and (file.oid or is_commit(file.git_id)) and self.access.chosen([file])):
+            return None
+        unchecked = Commit(commit, is_restricted=True, is_current=False)
+        listing = HfListing(target, unchecked, [file], [file], is_of_url=True)
+        self.access.on_listing(listing)
+        return listing
 
 
 def _cached(found: FoundModels, others: Others, repo: HfRepo, revision: str) -> CachedCommit | None:

@@ -70,12 +70,14 @@ class HfListing(Struct, frozen=True):
     Attributes:
         files: those that it names.
         all_files: all files of the commit.
+        is_of_url: the URL of a single file has named the commit, which is therefore the newest.
     """
 
     target: HfTarget
     commit: Commit
     files: list[HfFile]
     all_files: list[HfFile]
+    is_of_url: bool = False
 
 
 class HfAccess(Struct, frozen=True, kw_only=True):
