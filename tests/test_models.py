@@ -74,10 +74,16 @@ def test_single_files_need_no_api(
     assert Path(megalfs.hf_hub_download("acme/minilm", "config.json", local_dir="here")).read_bytes() == b"{}"
     with pytest.raises(megalfs.NotFoundError, match="Entry not found"):
         megalfs.hf_hub_download("acme/minilm", "optional.json")
+    hub.add("acme/minilm", {"new [1]?.json": b"1"})
+    path = Path(megalfs.hf_hub_download("acme/minilm", "new [1]?.json"))
+    assert megalfs.hf_hub_download("acme/minilm", "new [1]?.json", local_files_only=True) == str(path)
     assert not list(tmp_path.rglob("trees/*")), "single files are not the list of their commit"
-    hub.add("acme/minilm", {"new.json": b"1"})
-    path = Path(megalfs.hf_hub_download("acme/minilm", "new.json"))
-    assert megalfs.hf_hub_download("acme/minilm", "new.json", local_files_only=True) == str(path)
+
+
+def test_a_pull_finds_a_file_whose_name_looks_like_a_pattern(hub: StandInHub) -> None:
+    hub.add("acme/lora", {"style [v2].bin": b"1", "style [v3].bin": b"2"})
+    pulled = megalfs.pull("hf://acme/lora/style [v2].bin")
+    assert [file.path.read_bytes() for file in pulled.files] == [b"1"]
 
 
 def test_cached_files_are_used_offline_and_while_the_hub_is_down(

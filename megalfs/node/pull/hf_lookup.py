@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 from functools import partial
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Self
@@ -83,8 +82,8 @@ class HfLookup:
 
     def _single_file(self, target: HfTarget) -> HfListing | None:
         """A file as its own URL describes it, if that names its commit and hash. It counts as private."""
-        hub, repo, path = self.access.hub, target.repo, target.pattern
-        if self.access.is_offline or not hub.url or not path or glob.escape(path) != path:
+        hub, repo, path = self.access.hub, target.repo, target.path
+        if self.access.is_offline or not hub.url or not path:
             return None
         if not hub.serves_files(repo.file_path(target.revision, path)):
             return None

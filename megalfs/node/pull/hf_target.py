@@ -7,6 +7,7 @@ hf://datasets/org/name                a dataset; `spaces/` is a space, `kernels/
 
 from __future__ import annotations
 
+import glob
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -27,6 +28,7 @@ from megalfs.store.hf_cache import HfCache, hf_token, is_offline, local_files
 log = logging.getLogger(__name__)
 
 HF_SCHEME = "hf://"
+_ESCAPED = re.compile(r"\[([*?\[])\]")
 _REF = re.compile(r"(refs/(?:pr|convert|heads|tags)/[^/]+)(?:/(.*))?\Z")
 
 
@@ -53,7 +55,13 @@ class HfTarget(Struct, frozen=True):
 
     def names(self, path: str) -> bool:
         """Whether the target matches this path in the repository."""
-        return not self.pattern or path.startswith(f"{self.pattern}/") or fnmatch(path, self.pattern)
+        return not self.pattern or f"{path}/".startswith(f"{self.pattern}/") or fnmatch(path, self.pattern)
+
+    @property
+    def path(self) -> str:
+        """The path that the pattern spells out, or "" if it has wildcards."""
+        path = _ESCAPED.sub(r"\1", self.pattern)
+        return path if glob.escape(path) == self.pattern else ""
 
     def shorter(self) -> Self | None:
         """`gpt2/config.json` as a file of `gpt2`: the oldest repositories have no owner in their name."""
