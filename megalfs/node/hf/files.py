@@ -57,6 +57,7 @@ log = logging.getLogger(__name__)
 LINGER_S = 60.0  # a download goes on this long after its last client has left
 PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may not want the file
 BLOCK_BYTES = 4 << 20
+AGAIN_S = 1.0
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
 TAIL_BYTES = 1024  # while the file is hashed or late, one is sent every SILENCE_S; they last for an hour
@@ -238,6 +239,23 @@ class HubFiles:
             async with aclosing(self.passed(wanted, offset, stop, is_ahead=is_ahead)) as passed:
                 async for block in passed:
                     yield block
+
+    async def prove(self, wanted: WantedFile) -> None:
+        """Downloads a file until its SHA-256 is right, if the node can store it.
+
+        Raises:
+            MegalfsError: no source has the right bytes.
+        """
+
+        async def read_last_byte() -> None:
+            async for _ in self.blocks(wanted, max(0, wanted.file.size - 1), wanted.file.size):
+                pass
+
+        try:
+            await read_last_byte()
+        except IntegrityError:  # as a client would, try once more when the failed download has ended
+            await asyncio.sleep(AGAIN_S)
+            await read_last_byte()
 
     async def passed(
         self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool = False

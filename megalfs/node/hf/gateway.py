@@ -15,7 +15,7 @@ import os
 import time
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
@@ -47,7 +47,7 @@ from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.files import FileBlock, HubFiles
-from megalfs.node.hf.gguf import chosen_gguf
+from megalfs.node.hf.llama_cpp import accepted_ranges, chosen_gguf, keeps_all_bytes
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
@@ -56,6 +56,7 @@ from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
 from megalfs.node.http.callers import is_from_here, may_steer, uid_of
 from megalfs.node.http.requests import status_of
 from megalfs.node.http.sending import range_of, send_range
+from megalfs.node.http.signs_of_life import send_sign_of_life, signs_of_life
 from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import HfCache
@@ -72,7 +73,6 @@ log = logging.getLogger(__name__)
 
 LISTS_MAX = 64
 BRIEFLY_AWAY = 502  # clients retry it for 23 s, but not `AWAY`. Old clients use their cache only afterwards
-LIFE_S = 3.0
 OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
 RETRY_S = 1.0
 ADMITTED_S = 600.0  # before a token is shown to the Hub again
@@ -153,6 +153,12 @@ class HubGateway:
         """Wraps a handler: admits only allowed clients, and reports errors in the Hub's format."""
 
         async def answer(request: web.Request) -> web.StreamResponse:
+            response = await respond(request)
+            if response.status >= 400 and keeps_all_bytes(request):
+                return web.Response(status=response.status, headers=response.headers)
+            return response
+
+        async def respond(request: web.Request) -> web.StreamResponse:
             if not self._is_client(request):
                 return _refusal(
                     403, "only clients on the node's machine or in hub_clients may request models"
@@ -206,7 +212,7 @@ class HubGateway:
                 await asyncio.sleep(RETRY_S)
                 while self._outage.is_away and may_wait():
                     if await in_daemon_thread(_serves_file, hub, request):
-                        _send_sign_of_life(request)
+                        send_sign_of_life(request)
                         break
                     if not await in_daemon_thread(self._outage.is_back, hub, since=time.monotonic()):
                         await asyncio.sleep(RETRY_S)
@@ -221,7 +227,7 @@ class HubGateway:
         except TemporaryError:
             if not _can_repeat(request):
                 raise
-            async with _signs_of_life(request):
+            async with signs_of_life(request):
                 if not await in_daemon_thread(is_back):
                     raise
         return await handler(request)
@@ -280,7 +286,7 @@ class HubGateway:
         if path.startswith("/api/agent-harnesses"):
             return _refusal(404, "no such page")  # each `hf` command asks, and the Hub need not know
         hub = self._hub(request)
-        async with _signs_of_life(request):
+        async with signs_of_life(request):
             reply = await in_daemon_thread(hub.ask, path)
         if (asked := revision_of(path)) is not None:
             self._loaded.was_asked_for(hub, *asked)
@@ -305,16 +311,16 @@ class HubGateway:
         repo, path = HfRepo.parse(asked["repo"]), asked["path"]
         began = time.monotonic()
         try:
-            async with _signs_of_life(request):
+            async with signs_of_life(request):
                 commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
         except MegalfsError as error:
-            async with _signs_of_life(request):
+            async with signs_of_life(request):
                 if is_verdict(error) or not await in_daemon_thread(self._lacks_only_api, request, began):
                     raise
             return await self._unlisted_file(request, repo, error)
         if asked["revision"] != commit.id:
             await for_asker(self._note_told, request, repo, asked["revision"], commit.id)
-        headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": "bytes"}
+        headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": accepted_ranges(request)}
         if file is None:
             error_headers = {"X-Error-Code": "EntryNotFound", "X-Error-Message": "Entry not found"}
             if commit.is_current:  # with the commit, clients remember for good that the file is missing
@@ -322,14 +328,14 @@ class HubGateway:
             return _refusal(404, f"no {path!r} in {repo.path}", error_headers)
         wanted = WantedFile(hub, repo, commit, file)
         self._loaded.was_asked_for(hub, repo, commit.id)
-        async with _signs_of_life(request):
+        async with signs_of_life(request):
             await self._check_access(wanted)
         headers |= {"ETag": f'"{file.etag}"', "Content-Type": "application/octet-stream"}
         if request.method == "HEAD":
             await for_asker(self._files.link_into_cache, wanted)
             if file.oid is None and wanted.is_hub_away:
                 # After a failed HEAD, transformers goes on without an optional file. A failed GET stops it.
-                async with _signs_of_life(request):
+                async with signs_of_life(request):
                     await in_daemon_thread(self._read_small, wanted)
             headers |= {"Content-Length": str(file.size), **self._xet.headers(request, repo, commit, file)}
             return web.Response(headers=headers)
@@ -356,7 +362,7 @@ class HubGateway:
             raise
         if is_commit(commit) and revision != commit:
             await for_asker(self._note_told, request, repo, revision, commit)
-        headers = {"Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
+        headers = {"Accept-Ranges": accepted_ranges(request), "Content-Type": "application/octet-stream"}
         if commit:
             headers["X-Repo-Commit"] = commit
         if wanted.file.etag:
@@ -372,8 +378,8 @@ class HubGateway:
         """Sends a file, or the requested range of it."""
         file = wanted.file
         span = range_of(request, file.size, etag=f'"{file.etag}"')
-        is_resuming = request.headers.get("Range", "").endswith("-")
-        # A client that gets 200 in answer to a Range drops the bytes that it has.
+        is_resuming = request.headers.get("Range", "").endswith("-") and not keeps_all_bytes(request)
+        # A client that gets 200 in answer to a Range drops the bytes that it has. The others got only proven ones.
         if span is None or (is_resuming and file.oid is not None and self._files.is_spoiled(file.oid)):
             return await self._send(request, wanted, (0, file.size), headers, 200)
         start, stop = span
@@ -470,10 +476,10 @@ class HubGateway:
                     raise
                 if self._node.now() > until:
                     return _refusal(AWAY, error.line)  # a retry would only double the wait
-                async with _signs_of_life(request):
+                async with signs_of_life(request):
                     if not await self._may_be_brief(request, wanted):
                         raise
-                _send_sign_of_life(request)  # each step of a try may be shorter than LIFE_S
+                send_sign_of_life(request)  # each step of a try may be shorter than LIFE_S
                 await asyncio.sleep(RETRY_S)
 
     async def _may_be_brief(self, request: web.Request, wanted: WantedFile) -> bool:
@@ -505,10 +511,12 @@ class HubGateway:
         if not wanted.is_listed:
             return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
         if file.oid is None:
-            async with _signs_of_life(request):
+            async with signs_of_life(request):
                 content = await in_daemon_thread(self._read_small, wanted)
             return web.Response(status=status_code, headers=headers, body=content[start:stop])
-        async with _signs_of_life(request):
+        async with signs_of_life(request):
+            if keeps_all_bytes(request):
+                await self._files.prove(wanted)
             held = await self._files.held(wanted)
         if held is not None:
             await for_asker(self._files.link_into_cache, wanted)
@@ -527,7 +535,7 @@ class HubGateway:
         response: web.StreamResponse,
     ) -> web.StreamResponse:
         async with aclosing(blocks):
-            async with _signs_of_life(request):
+            async with signs_of_life(request):
                 block: bytes | FileBlock | None = await self._first_block(wanted, blocks)
             await response.prepare(request)
             try:
@@ -607,31 +615,6 @@ async def _write(request: web.Request, response: web.StreamResponse, block: byte
     with os.fdopen(block.fd, "rb", buffering=0, closefd=False) as file:
         if size and await asyncio.get_running_loop().sendfile(transport, file, offset, size) < size:
             raise TemporaryError("the file shrank while it was sent")
-
-
-@asynccontextmanager
-async def _signs_of_life(request: web.Request) -> AsyncIterator[None]:
-    """Keeps a client waiting for its response: clients give up after 10 seconds without a byte.
-
-    RFC 9110 lets a server send `100 Continue` as often as it likes before the answer, and clients read past it.
-    """
-
-    async def send() -> None:
-        while True:
-            await asyncio.sleep(LIFE_S)
-            _send_sign_of_life(request)
-
-    sending = asyncio.create_task(send())
-    try:
-        yield
-    finally:
-        sending.cancel()
-        await asyncio.gather(sending, return_exceptions=True)
-
-
-def _send_sign_of_life(request: web.Request) -> None:
-    if request.transport is not None and request.version >= (1, 1):
-        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 async def _has_no_such_version(_: web.Request) -> web.StreamResponse:

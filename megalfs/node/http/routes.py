@@ -32,6 +32,7 @@ from megalfs.node.http import status as node_status
 from megalfs.node.http.control_routes import control_routes
 from megalfs.node.http.requests import Handler, checked, send_blocks
 from megalfs.node.http.sending import holding_of, range_of, send_range
+from megalfs.node.http.signs_of_life import end_signs_of_life
 from megalfs.node.questions import READERS_MAX
 from megalfs.node.threads import for_asker
 from megalfs.store.find_chunk import ChunkFinder
@@ -118,6 +119,7 @@ def make_app(node: PeerNode) -> web.Application:
     app = web.Application(
         middlewares=[checked(node.guard), for_readers(node)], client_max_size=ANNOUNCE_BYTES_MAX
     )
+    app.on_response_prepare.append(end_signs_of_life)
     app.add_routes(
         [
             web.get("/healthz", routes.healthz),

@@ -397,7 +397,7 @@ def test_a_model_that_only_a_token_could_fetch_opens_when_the_hub_calls_it_publi
 def test_a_client_gets_signs_of_life_between_quick_failures(
     play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "LIFE_S", 600.0)
+    monkeypatch.setattr("megalfs.node.http.signs_of_life.LIFE_S", 600.0)
     monkeypatch.setattr(gateway, "OUTAGE_S", 15.0)
     upstream.refuses, upstream.refusal, upstream.refuses_below = ALWAYS, None, "/api/resolve-cache/"
 

@@ -219,8 +219,8 @@ def test_a_client_that_has_got_its_head_waits_for_the_file(
         hub.refuses = 0
         clock.skip(2)
 
-    monkeypatch.setattr(gateway, "_send_sign_of_life", on_retry)
-    monkeypatch.setattr(gateway, "LIFE_S", 600.0)
+    monkeypatch.setattr(gateway, "send_sign_of_life", on_retry)
+    monkeypatch.setattr("megalfs.node.http.signs_of_life.LIFE_S", 600.0)
 
     async def scene(node: PeerNode) -> None:
         await get(node, FILE + name, method="HEAD")
@@ -341,8 +341,8 @@ def test_a_client_is_served_only_if_the_hub_would_have_served_it(
 ) -> None:
     """The API hangs. If the files do too, the client gets no signs of life, so that it turns to its cache."""
     signs: list[object] = []
-    monkeypatch.setattr(gateway, "_send_sign_of_life", signs.append)
-    monkeypatch.setattr(gateway, "LIFE_S", 600.0)
+    monkeypatch.setattr(gateway, "send_sign_of_life", signs.append)
+    monkeypatch.setattr("megalfs.node.http.signs_of_life.LIFE_S", 600.0)
     monkeypatch.setattr("megalfs.node.hf.outage.PROBE_S", 0.0)
     monkeypatch.setattr("megalfs.node.hf.outage.PROBE_TIMEOUT_S", 40.0)  # two probes use up the wait
     clock.api_s, hub.is_down = 1000, not serves_files

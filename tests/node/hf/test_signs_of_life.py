@@ -1,0 +1,57 @@
+"""Clients read past the interim responses of a node, however long they wait."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from hub_nodes import get, hub_node
+from stand_in_hub import StandInHub
+
+from megalfs.node.hf.gateway import HubGateway
+from megalfs.node.http.signs_of_life import SIGNS_IN_ONE, send_sign_of_life
+
+FILE = "/acme/minilm/resolve/main/config.json"
+
+
+def received(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signs: int, header: str = "") -> list[bytes]:
+    """The interim responses of a request that gets so many signs."""
+    answer = HubGateway._file
+
+    async def late(gateway, request):
+        for _ in range(signs):
+            send_sign_of_life(request)
+        return await answer(gateway, request)
+
+    async def run(url: str) -> bytes:
+        async with hub_node(tmp_path, url) as node:
+            assert (await get(node, FILE)).body == b"{}"
+            reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+            writer.write(
+                f"GET {FILE} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{header}\r\n".encode()
+            )
+            whole = await reader.read()
+            writer.close()
+            return whole
+
+    monkeypatch.setattr(HubGateway, "_file", late)
+    with StandInHub().running() as hub:
+        hub.add("acme/minilm", {"config.json": b"{}"})
+        *interim, final, body = asyncio.run(run(hub.url)).split(b"\r\n\r\n")
+    assert (final[:12], body) == (b"HTTP/1.1 200", b"{}")
+    return interim
+
+
+@pytest.mark.parametrize("signs", [0, 1, 2, 3, SIGNS_IN_ONE + 1, SIGNS_IN_ONE + 2, 10 * SIGNS_IN_ONE])
+def test_hours_of_waiting_take_few_interim_responses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signs: int
+) -> None:
+    """`http.client` of Python 3.13.16 fails on the 100th."""
+    interim = received(tmp_path, monkeypatch, signs)
+    assert min(signs, 2) <= len(interim) <= min(signs, 11)
+    assert all(each.rstrip(b".") == b"HTTP/1.1 100 Continue" for each in interim)
+
+
+def test_fetch_gets_no_100_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert received(tmp_path, monkeypatch, 3, "sec-fetch-mode: cors\r\n") == [b"HTTP/1.1 102 Processing"] * 3
