@@ -29,6 +29,7 @@ from megalfs.git.repos.shared import (
     keep_head,
     not_copied,
     place_to_clone,
+    refs_under_patches,
     shared_refs,
     snapshot,
 )
@@ -129,7 +130,7 @@ def check_persona(root: Root, repos: Repos, repo: Repo, refs: dict[str, str] | N
     public = [
         *(oid for state in states for oid in state.refs.values()),
         *(push.new for push in read_pushes(root)[repo.id] if push.new.strip("0")),
-        *run_git(git_dir, "for-each-ref", "--format=%(objectname)", "refs/patches").decode().split(),
+        *refs_under_patches(git_dir)[0].values(),
     ]
     try:
         Persona(root.path).check_commits(git_dir, tips, public)

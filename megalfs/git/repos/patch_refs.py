@@ -9,22 +9,18 @@ from typing import TYPE_CHECKING
 from megalfs.errors import IntegrityError, StoreError, TemporaryError
 from megalfs.git.gitcmd import only_writer, run_git
 from megalfs.git.repos.bundles import STRICT, commit_of, has_objects
+from megalfs.git.repos.shared import refs_under_patches
 
 if TYPE_CHECKING:
     from megalfs.core.repos.versions import PatchVersion
     from megalfs.store.repos import Repo
 
-PATCHES = "refs/patches/"
 _INCOMING = "refs/megalfs/patch"
 
 
 def patch_refs(row: Repo) -> dict[str, str]:
     """Maps the patch refs in our copy to their commits."""
-    if not row.path:
-        return {}
-    listed = run_git(Path(row.path), "for-each-ref", "--format=%(refname) %(objectname)", PATCHES)
-    pairs = (line.partition(" ")[::2] for line in listed.decode().splitlines())
-    return dict(pairs)
+    return refs_under_patches(Path(row.path))[0] if row.path else {}
 
 
 def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None:

@@ -27,8 +27,9 @@ from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, Temporar
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos.bundles import PATCH_BYTES_MAX, commit_of, has_objects
 from megalfs.git.repos.mails import bundle_mails
-from megalfs.git.repos.patch_refs import PATCHES, has_changes, patch_refs, take_patch
+from megalfs.git.repos.patch_refs import has_changes, patch_refs, take_patch
 from megalfs.git.repos.repo_queue import RepoQueue
+from megalfs.git.repos.shared import PATCHES
 from megalfs.git.repos.transfer import OFFER_BUNDLES
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import for_asker

@@ -33,7 +33,7 @@ from megalfs.git.repos.objects import SharedObjects
 from megalfs.git.repos.owner import check_persona
 from megalfs.git.repos.pipes import LinkPipe, Pipe, StreamPipe, splice
 from megalfs.git.repos.push_log import push_log
-from megalfs.git.repos.shared import place_to_clone, snapshot
+from megalfs.git.repos.shared import place_to_clone, refs_under_patches, snapshot
 from megalfs.git.repos.wants import CheckedPipe
 from megalfs.net.p2p.stream import Stream
 from megalfs.node.threads import for_asker
@@ -202,14 +202,14 @@ class GitServing:
             "git-receive-pack": ("receive-pack",),
             "git-upload-archive": ("upload-archive",),
         }[service]
-        settings = SHARED_REFS
+        directory = await for_asker(self.check_place, repo)
+        settings = await for_asker(serving_settings, directory)
         # git does not tell its helper the version. The client adopts the one in the server's first answer.
         more = {"GIT_PROTOCOL": "version=2"}
         if service == "git-receive-pack":
-            settings = (*SHARED_REFS, *await for_asker(self._push_settings, repo))
+            settings = (*settings, *await for_asker(self._push_settings, repo))
             more |= {"MEGALFS_PEER": str(peer), "MEGALFS_PUSH_LOG": str(self._log)}
             more |= {"MEGALFS_REPO": str(repo.id), "MEGALFS_SIGNERS": str(self._signers(repo))}
-        directory = await for_asker(self.check_place, repo)
         if service == "git-upload-pack":
             client = CheckedPipe(client, partial(self._objects.hidden, repo))
         if service != "git-upload-archive":
@@ -274,6 +274,12 @@ def _is_silent(stream: Stream) -> bool:
     """Whether a client is idle. A push never is, because its git-lfs may be uploading large files."""
     pause_s = asyncio.get_running_loop().time() - stream.moved_at
     return pause_s > SILENCE_S_MAX and stream.service != "git-receive-pack"
+
+
+def serving_settings(git_dir: Path) -> tuple[Setting, ...]:
+    """The settings with which git shows only branches, tags and patches to a client. Blocks."""
+    others = {"/".join(name.split("/")[:3]) for name in refs_under_patches(git_dir)[1]}
+    return (*SHARED_REFS, *(("uploadpack.hideRefs", name) for name in sorted(others)))
 
 
 def _show(git_dir: Path, directory: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -21,7 +23,9 @@ from megalfs.store.repos import Repo, Repos
 DEFAULT_BRANCH = "refs/heads/main"
 ROOT_KEY = "megalfs.root"
 _SHARED_HEAD = "megalfs"  # in the .git of a work tree
-_SHOWN = (b"refs/heads/", b"refs/tags/", b"refs/patches/")  # as SHARED_REFS of server.py
+PATCHES = "refs/patches/"
+_PATCH = rb"refs/patches/[0-9a-f]{7,64}"  # StGit and guilt keep private work in refs/patches/BRANCH/NAME
+_SHOWN = re.compile(rb"HEAD|refs/(heads|tags)/.*|" + _PATCH)  # as `serving_settings` of server.py
 
 
 class SharedRefs(Struct, frozen=True):
@@ -148,7 +152,15 @@ def shown_tips(git_dir: Path) -> list[str]:
     with suppress(StoreError):  # there is no ref yet
         listed = run_git(place_to_clone(git_dir), "show-ref", "--head", "--dereference")
     lines = (line.partition(b" ") for line in listed.splitlines())
-    return sorted({oid.decode() for oid, _, ref in lines if ref == b"HEAD" or ref.startswith(_SHOWN)})
+    return sorted({oid.decode() for oid, _, ref in lines if _SHOWN.fullmatch(ref)})
+
+
+def refs_under_patches(git_dir: Path) -> tuple[dict[str, str], list[str]]:
+    """The refs of patches with their commits, and the names of other programs' refs beside them."""
+    listed = run_git(git_dir, "for-each-ref", "--format=%(refname) %(objectname)", PATCHES)
+    pairs = [line.partition(b" ")[::2] for line in listed.splitlines()]
+    ours = {ref.decode(): oid.decode() for ref, oid in pairs if re.fullmatch(_PATCH, ref)}
+    return ours, [name for ref, _ in pairs if (name := os.fsdecode(ref)) not in ours]
 
 
 def refs_stamp(git_dir: Path) -> tuple[tuple[str, int | str], ...]:

@@ -22,7 +22,7 @@ from megalfs.core.repos.repoid import RepoId, parse_repo_name
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.git.gitcmd import end_git, start_git
 from megalfs.git.repos.objects import SharedObjects
-from megalfs.git.repos.server import SHARED_REFS, GitServing
+from megalfs.git.repos.server import GitServing, serving_settings
 from megalfs.git.repos.shared import place_to_clone, shown_tips
 from megalfs.git.repos.wants import only_shown
 from megalfs.node.threads import Turns, for_asker
@@ -160,7 +160,8 @@ class SmartHttp:
         async with self._clients.turn():
             directory = place_to_clone(Path(repo.path))
             more = {"GIT_PROTOCOL": version} if version else {}
-            process = await start_git(directory, *words, settings=SHARED_REFS, more=more)
+            settings = await for_asker(serving_settings, Path(repo.path))
+            process = await start_git(directory, *words, settings=settings, more=more)
             assert process.stdout is not None
             assert process.stderr is not None
             response = web.StreamResponse(headers={"Content-Type": kind, **_NO_CACHE})

@@ -1,0 +1,53 @@
+"""What the owner's node does with patches: their refs, their bundles, and noticing a merge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from helpers_p2p import P2pNode
+from processes import wait_until
+
+
+class Project:
+    """Ann shares her work tree, and Bob has a clone of it."""
+
+    def __init__(self, ann: P2pNode, bob: P2pNode) -> None:
+        self.ann, self.bob = ann, bob
+        self.anns, self.bobs = ann.repository(), bob.directory / "tiny"
+        ann.share(self.anns)
+        for node in (ann, bob):
+            node.megalfs.environ = node.git_environ
+            node.start()
+        bob.git("clone", "-q", ann.url(), "tiny")
+
+    def patch(self, who: P2pNode, *argv: object) -> str:
+        return who.megalfs.ok("patch", *argv, cwd=who.directory / "tiny").out.strip()
+
+    def until_refs(self, *shorts: str) -> None:
+        """Waits until Ann's repository has exactly these patches."""
+        argv = ("for-each-ref", "--format=%(refname:lstrip=2)", "refs/patches/???????")
+        wait_until(lambda: {*self.ann.git(*argv, cwd=self.anns).out.split()} == {*shorts}, f"refs {shorts}")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    with closing(P2pNode(tmp_path / "ann")) as ann, closing(P2pNode(tmp_path / "bob")) as bob:
+        yield Project(ann, bob)
+
+
+def test_the_refs_of_stgit_are_neither_deleted_nor_shared(project: Project) -> None:
+    ann, bob, ref = project.ann, project.bob, "refs/patches/main/unfinished"
+    private = ann.git("commit-tree", "-m", "Private", "HEAD^{tree}", cwd=project.anns).out.strip()
+    ann.git("update-ref", ref, private, cwd=project.anns)
+    for url in (ann.url(), f"{ann.http}/tiny.git"):
+        assert private not in bob.git("ls-remote", url).out
+        assert bob.git("fetch", url, private, cwd=project.bobs, ok=False).code != 0
+    bob.commit(project.bobs, "fix.txt", "fixed\n")
+    short = project.patch(bob, "open")
+    project.until_refs(short)
+    project.patch(bob, "close", short)
+    project.until_refs()
+    assert ann.head(project.anns, ref) == private
