@@ -8,12 +8,13 @@ travel as a bundle.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.refs import ObjectFormat
+from megalfs.core.repos.refs import ObjectFormat, object_format
 from megalfs.core.repos.repo_state import BundleRef, RepoState
 from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import IntegrityError, StoreError, UsageError
@@ -118,6 +119,16 @@ def kinds_of(git_dir: Path, oids: Iterable[str]) -> dict[str, str]:
     answer = run_git(git_dir, "cat-file", "--batch-check=%(objectname) %(objecttype)", stdin=asked).decode()
     pairs = (line.split() for line in answer.splitlines())
     return {name: kind for name, kind in pairs if kind != "missing"}
+
+
+@contextmanager
+def scratch_repository(git_dir: Path, commit: str) -> Iterator[Path]:
+    """A temporary bare repository that can read the objects of `git_dir`, such as `commit`."""
+    with map_os_errors("cannot write a temporary repository"), TemporaryDirectory(prefix="megalfs-") as top:
+        desk = Path(top, "desk.git")
+        run_git(None, "init", "--quiet", "--bare", f"--object-format={object_format(commit)}", desk)
+        (desk / "objects" / "info" / "alternates").write_text(f"{git_dir / 'objects'}\n")
+        yield desk
 
 
 def make_mirror(mirror: Path, names: ObjectFormat) -> None:

@@ -11,13 +11,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from megalfs.core.repos.refs import object_format
 from megalfs.errors import IntegrityError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos.bundles import commit_of, make_bundle
+from megalfs.git.repos.bundles import commit_of, make_bundle, scratch_repository
 
 if TYPE_CHECKING:
     from megalfs.core.repos.notes import Note
@@ -40,10 +38,7 @@ def bundle_mails(git_dir: Path, mails: Sequence[Note], head: str, path: Path) ->
     """
     named = mails[0].first("parent-commit")
     base = (commit_of(git_dir, named) if re.fullmatch(r"[0-9a-f]{40,64}", named) else "") or head
-    with TemporaryDirectory(prefix="megalfs-") as directory:
-        desk = Path(directory, "desk.git")
-        run_git(None, "init", "--quiet", "--bare", f"--object-format={object_format(base)}", desk)
-        (desk / "objects" / "info" / "alternates").write_text(f"{git_dir / 'objects'}\n")
+    with scratch_repository(git_dir, base) as desk:
         run_git(desk, "read-tree", base)
         tip = base
         for mail in mails:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import IntegrityError, StoreError, TemporaryError
 from megalfs.git.gitcmd import only_writer, run_git
-from megalfs.git.repos.bundles import STRICT, commit_of, has_objects
+from megalfs.git.repos.bundles import STRICT, commit_of, has_objects, scratch_repository
 from megalfs.git.repos.shared import refs_under_patches
 
 if TYPE_CHECKING:
@@ -46,13 +46,30 @@ def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None
 
 
 def has_changes(git_dir: Path, head: str, tip: str) -> bool:
-    """Whether a branch contains the changes of a patch, even under other commit ids."""
+    """Whether a branch contains the changes of a patch: merged, rebased, cherry-picked or squashed."""
     try:
-        compared = run_git(git_dir, "cherry", head, tip, is_strangers=True).decode().splitlines()
-    except StoreError:  # they are too large to compare
+        base = run_git(git_dir, "merge-base", head, tip).decode().strip()
+        if base in {head, tip}:
+            return base == tip
+        trees = run_git(git_dir, "rev-parse", *(f"{each}^{{tree}}" for each in (base, tip, head)))
+        base_tree, tip_tree, head_tree = trees.decode().split()
+        if base_tree == tip_tree:  # to git, all empty commits are the same change
+            return False
+        if _is_picked(git_dir, head, tip):
+            return True
+        with scratch_repository(git_dir, head) as desk:
+            author = (("user.name", "megalfs"), ("user.email", "megalfs@invalid"))
+            squashed = run_git(desk, "commit-tree", "-p", base, "-m", "all", tip_tree, settings=author)
+            if _is_picked(desk, head, squashed.decode().strip()):
+                return True
+            # `git cherry` also compares the lines around a change, which the branch may have edited.
+            merged = run_git(desk, "merge-tree", "--write-tree", head, tip, is_strangers=True)
+            return merged.decode().strip() == head_tree
+    except StoreError:  # they are unrelated, conflict or are too large, or git is older than 2.38
         return False
-    return all(line.startswith("-") for line in compared) if compared else _is_in(git_dir, head, tip)
 
 
-def _is_in(git_dir: Path, head: str, tip: str) -> bool:
-    return run_git(git_dir, "merge-base", head, tip).decode().strip() == tip
+def _is_picked(git_dir: Path, head: str, tip: str) -> bool:
+    """Whether each commit of a patch has an equivalent in a branch."""
+    compared = run_git(git_dir, "cherry", head, tip, is_strangers=True).splitlines()
+    return bool(compared) and all(line.startswith(b"-") for line in compared)

@@ -10,6 +10,9 @@ import pytest
 from helpers_p2p import P2pNode
 from processes import wait_until
 
+from megalfs.git.gitcmd import parse_git_version
+from megalfs.git.repos.patch_refs import has_changes
+
 
 class Project:
     """Ann shares her work tree, and Bob has a clone of it."""
@@ -51,3 +54,37 @@ def test_the_refs_of_stgit_are_neither_deleted_nor_shared(project: Project) -> N
     project.patch(bob, "close", short)
     project.until_refs()
     assert ann.head(project.anns, ref) == private
+
+
+def test_a_merge_is_recognised_however_it_was_made(tmp_path: Path) -> None:
+    ann = P2pNode(tmp_path)
+    work = ann.repository()
+
+    def git(*argv: str) -> str:
+        return ann.git(*argv, cwd=work).out.strip()
+
+    def is_merged(tip: str) -> bool:
+        return has_changes(work / ".git", ann.head(work), tip)
+
+    base = ann.commit(work, "text", "a\nb\nc\nd\n")
+    first = ann.commit(work, "text", "A\nb\nc\nd\n")
+    tip = ann.commit(work, "more", "more\n")
+    empty = git("commit-tree", "-p", base, "-m", "Nothing", f"{base}^{{tree}}")
+    git("reset", "--hard", base)
+    git("commit", "--allow-empty", "-m", "Release")
+    assert not is_merged(empty)
+    assert not is_merged(git("commit-tree", "-m", "Unrelated", f"{tip}^{{tree}}"))
+    git("cherry-pick", first)
+    assert (is_merged(first), is_merged(tip)) == (True, False)
+
+    git("reset", "--hard", base)
+    git("merge", "--squash", tip)
+    git("commit", "-m", "Squashed")
+    ann.commit(work, "more", "edited afterwards\n")
+    assert is_merged(tip)
+
+    git("reset", "--hard", base)
+    ann.commit(work, "text", "a\nb\nC\nd\n")
+    assert not is_merged(tip)
+    git("cherry-pick", first, tip)
+    assert is_merged(tip) == (parse_git_version(git("version").encode()) >= (2, 38))
