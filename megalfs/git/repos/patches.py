@@ -108,7 +108,7 @@ class PatchKeeper:
         if await asyncio.to_thread(self._repos.notes(row).add_places, author):
             self._noted()
         items = await asyncio.to_thread(self._patches, row)
-        if row.path and not row.is_external and await asyncio.to_thread(self._close_merged, row, items):
+        if await asyncio.to_thread(self._close_merged, row, items):
             self._noted()
             return  # the new note queues this repository again
         failure: MegalfsError | None = None
@@ -120,6 +120,10 @@ class PatchKeeper:
                 log.info("patch %s of %s: %s", item.short, row.name, error)
                 failure = error
         await asyncio.to_thread(self._forget, row, items, refs)
+        # A maintainer may have pushed the changes before the patch arrived here.
+        has_new = await asyncio.to_thread(patch_refs, row) != refs
+        if has_new and await asyncio.to_thread(self._close_merged, row, items):
+            self._noted()
         if failure is not None:
             raise failure
 
@@ -269,7 +273,9 @@ class PatchKeeper:
         return made.tip if made is not None and is_made else version.tip
 
     def _close_merged(self, row: Repo, items: Sequence[Item]) -> bool:
-        """Marks open patches as merged if the repository has them, by merge, rebase or cherry-pick."""
+        """Marks open patches as merged if our own repository has their changes."""
+        if row.is_external or not row.path:
+            return False
         git_dir = Path(row.path)
         states = self._repos.states.newest(row.id)
         head = commit_of(git_dir, states[0].state.branch) if states else ""

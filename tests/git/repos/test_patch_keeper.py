@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode
+from nodes import running
 from processes import wait_until
 
+from megalfs.formats.hostport import HostPort
 from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.repos.patch_refs import has_changes
+from megalfs.git.repos.patches import PatchKeeper
+from megalfs.git.repos.service import repo_layer
+from megalfs.node.p2p import P2pOptions
+from megalfs.store.repos import Repos
+from megalfs.store.root import Root
 
 
 class Project:
@@ -88,3 +97,33 @@ def test_a_merge_is_recognised_however_it_was_made(tmp_path: Path) -> None:
     assert not is_merged(tip)
     git("cherry-pick", first, tip)
     assert is_merged(tip) == (parse_git_version(git("version").encode()) >= (2, 38))
+
+
+def test_a_patch_that_arrives_after_its_changes_is_merged(project: Project, monkeypatch) -> None:
+    ann, bob = project.ann, project.bob
+    ann.stop()
+    bob.commit(project.bobs, "fix.txt", "fixed\n")
+    short = project.patch(bob, "open")
+    ann.commit(project.anns, "other.txt", "other\n")
+    ann.commit(project.anns, "fix.txt", "fixed\n")
+    bob.megalfs.ok("issue", "export", bob.directory / "notes", cwd=project.bobs)
+    ann.megalfs.ok("issue", "import", bob.directory / "notes", cwd=project.anns)
+    bob.stop()
+    shutil.copytree(*map(_bundles, (bob, ann)), dirs_exist_ok=True)
+    monkeypatch.setattr(PatchKeeper, "start", lambda _: None)  # the test runs the only round
+
+    async def run() -> None:
+        services = [repo_layer(P2pOptions(addr=HostPort("127.0.0.1", 0)))]
+        async with running(ann.megalfs.root, services=services) as node:
+            (layer,) = node.services
+            (repo,) = layer.repos.all()
+            await layer.sync.bring(repo.id)
+            await layer.patches._keep(repo.id)
+
+    asyncio.run(run())
+    assert project.patch(ann, "--all").startswith(f"{short} merged")
+
+
+def _bundles(who: P2pNode) -> Path:
+    with closing(Repos(Root.open(who.megalfs.root, create=False))) as repos:
+        return repos.bundles
