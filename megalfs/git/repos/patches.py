@@ -300,11 +300,19 @@ class PatchKeeper:
         gone = "".join(f"delete {ref}\n" for ref in refs if ref not in wanted)
         if gone:
             run_git(Path(row.path), "update-ref", "--stdin", stdin=gone.encode())
+        # Versions with the same commits have the same bundle, even in different patches.
+        needed = {item.versions[-1].bundle for item in items if item.is_open}
+        needed |= {
+            each.bundle
+            for item in items
+            if item.author.node == self._node.key.public
+            for each in item.versions
+        }
+        kept = {bundle.oid for bundle in needed if bundle}
         for item in items:
-            settled = item.versions if not item.is_open else item.versions[:-1]
-            for bundle in filter(None, [version.bundle for version in settled]):
+            for bundle in filter(None, [version.bundle for version in item.versions]):
                 path = self._repos.bundle_path(str(bundle.oid))
-                if item.author.node != self._node.key.public and path.exists():
+                if bundle.oid not in kept and path.exists():
                     path.unlink()
                     self._node.store.forget(bundle.oid)
 

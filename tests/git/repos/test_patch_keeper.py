@@ -124,6 +124,23 @@ def test_a_patch_that_arrives_after_its_changes_is_merged(project: Project, monk
     assert project.patch(ann, "--all").startswith(f"{short} merged")
 
 
+def test_a_bundle_stays_while_an_open_patch_needs_it(project: Project) -> None:
+    """Bob closes a patch, and offers the same commits under a better title."""
+    bob = project.bob
+    bob.commit(project.bobs, "fix.txt", "fixed\n")
+    project.patch(bob, "close", project.patch(bob, "open"))
+    again = project.patch(bob, "open", "-m", "A better title")
+    project.until_refs(again)
+    bob.stop()
+    project.ann.git("switch", "-q", "-c", "hers", cwd=project.anns)
+    project.ann.commit(project.anns, "hers.txt", "hers\n")
+    hers = project.patch(project.ann, "open")
+    project.until_refs(again, hers)  # so the round that took Bob's patch has ended
+    with closing(Repos(Root.open(project.ann.megalfs.root, create=False))) as repos:
+        named = repos.notes(*repos.all()).bundles()
+        assert [repos.bundle_path(str(oid)).exists() for oid in named] == [True, True]
+
+
 def _bundles(who: P2pNode) -> Path:
     with closing(Repos(Root.open(who.megalfs.root, create=False))) as repos:
         return repos.bundles
