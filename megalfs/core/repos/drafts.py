@@ -113,7 +113,8 @@ def sign(
     named = {note.first("prev") for note in own}
     last = max((note for note in own if note.id not in named), key=lambda note: note.created_at, default=None)
     answered = (note.created_at for note in known if draft.about and draft.about in {note.id, note.root})
-    later = min(max(answered, default=0) + 1, now + EARLY_S_MAX // 2)
+    # A date beyond this comes from our own clock, which was wrong. Peers would refuse a reply after it too.
+    later = max((time for time in answered if time < now + 2 * EARLY_S_MAX), default=0) + 1
     prev: tuple[Tag, ...] = (("prev", last.id),) if last else ()
     return author.write(
         kind=draft.kind,

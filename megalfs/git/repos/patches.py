@@ -83,6 +83,8 @@ class PatchKeeper:
         self._noted = noted
         self._made: dict[tuple[RepoId, str], _Made] = {}
         self._lacking: dict[RepoId, tuple[str, frozenset[str]]] = {}  # (branch head, tips not merged into it)
+        # A note has no effect if an earlier one is dated far ahead. It must not be written again and again.
+        self._marked: set[tuple[str, int, str]] = set()
         # Repositories with new notes or moved branches.
         self.queue = RepoQueue(node, "patches", self._keep)
         self._tasks = Tasks()
@@ -287,10 +289,11 @@ class PatchKeeper:
         here = set(has_objects(git_dir, sorted({*tips.values()} - lacking - {""})))
         in_head = {tip for tip in here if has_changes(git_dir, head, tip)}
         self._lacking[row.id] = head, lacking | here - in_head
-        found = [item for item in items if tips.get(item.id) in in_head]
+        found = [item for item in items if tips.get(item.id) in in_head and _moment(item) not in self._marked]
         notes = self._repos.notes(row)
         for item in found:
             notes.write(load_note_author(self._node.store.root, self._node.key), merged(item, head))
+            self._marked.add(_moment(item))
             log.info("patch %s of %s is merged", item.short, row.name)
         return bool(found)
 
@@ -315,6 +318,11 @@ class PatchKeeper:
                 if bundle.oid not in kept and path.exists():
                     path.unlink()
                     self._node.store.forget(bundle.oid)
+
+
+def _moment(item: Item) -> tuple[str, int, str]:
+    """A value that changes when a patch gets a new version or status."""
+    return item.id, len(item.versions), item.status_note.id if item.status_note else ""
 
 
 def _newest(items: Sequence[Item]) -> Iterator[Item]:

@@ -111,6 +111,15 @@ def test_the_last_status_within_one_second_wins(talk: Talk) -> None:
         assert talk.item.status == "open"
 
 
+def test_a_reply_follows_a_note_from_a_clock_that_is_ahead(talk: Talk) -> None:
+    talk.say("b", drafts.reopen(talk.item), minutes=10)
+    talk.say("a", drafts.close(talk.item), minutes=-10)
+    assert talk.item.status == "closed"
+    talk.say("a", drafts.comment(talk.item, "Tomorrow"), minutes=24 * 60)
+    today = talk.say("a", drafts.comment(talk.item, "My clock is right again"), minutes=-24 * 60)
+    assert today.created_at < talk.now + 11 * 60
+
+
 def test_only_maintainers_hide_and_label(talk: Talk) -> None:
     rude = talk.say("e", drafts.comment(talk.item, "Rude"))
     for who in "eb":

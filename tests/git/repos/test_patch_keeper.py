@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,6 +14,8 @@ from helpers_p2p import P2pNode
 from nodes import running
 from processes import wait_until
 
+from megalfs.core.repos.drafts import reopen
+from megalfs.core.repos.notes import MERGED, NoteAuthor
 from megalfs.formats.hostport import HostPort
 from megalfs.git.gitcmd import parse_git_version
 from megalfs.git.repos.patch_refs import has_changes
@@ -99,7 +102,10 @@ def test_a_merge_is_recognised_however_it_was_made(tmp_path: Path) -> None:
     assert is_merged(tip) == (parse_git_version(git("version").encode()) >= (2, 38))
 
 
-def test_a_patch_that_arrives_after_its_changes_is_merged(project: Project, monkeypatch) -> None:
+@pytest.mark.parametrize("is_reopened_tomorrow", [False, True])
+def test_a_patch_that_arrives_after_its_changes_is_marked_once(
+    project: Project, monkeypatch: pytest.MonkeyPatch, is_reopened_tomorrow: bool
+) -> None:
     ann, bob = project.ann, project.bob
     ann.stop()
     bob.commit(project.bobs, "fix.txt", "fixed\n")
@@ -110,7 +116,7 @@ def test_a_patch_that_arrives_after_its_changes_is_merged(project: Project, monk
     ann.megalfs.ok("issue", "import", bob.directory / "notes", cwd=project.anns)
     bob.stop()
     shutil.copytree(*map(_bundles, (bob, ann)), dirs_exist_ok=True)
-    monkeypatch.setattr(PatchKeeper, "start", lambda _: None)  # the test runs the only round
+    monkeypatch.setattr(PatchKeeper, "start", lambda _: None)  # the test runs each round
 
     async def run() -> None:
         services = [repo_layer(P2pOptions(addr=HostPort("127.0.0.1", 0)))]
@@ -118,10 +124,16 @@ def test_a_patch_that_arrives_after_its_changes_is_merged(project: Project, monk
             (layer,) = node.services
             (repo,) = layer.repos.all()
             await layer.sync.bring(repo.id)
-            await layer.patches._keep(repo.id)
+            notes = layer.repos.notes(repo)
+            if is_reopened_tomorrow:
+                notes._now = lambda: time.time() + 86_400
+                notes.write(NoteAuthor.of(node.key), reopen(*layer.patches._patches(repo)))
+            for _ in range(3):
+                await layer.patches._keep(repo.id)
+                assert [note.kind for note in notes.all()].count(MERGED) == 1
 
     asyncio.run(run())
-    assert project.patch(ann, "--all").startswith(f"{short} merged")
+    assert is_reopened_tomorrow or project.patch(ann, "--all").startswith(f"{short} merged")
 
 
 def test_a_bundle_stays_while_an_open_patch_needs_it(project: Project) -> None:
