@@ -90,6 +90,8 @@ def _update(context: Context) -> int:
             raise NotAuthorisedError(
                 f"{item.short} is a patch of {workspace.author_name(item.author)}", hint="megalfs patch open"
             )
+        if item.status == "merged":
+            raise UsageError(f"{item.short} is merged already", hint="megalfs patch open")
         version = _version(context, workspace)
         if version.tip == item.versions[-1].tip:
             raise UsageError(f"{item.short} has these commits already", hint="git commit first")

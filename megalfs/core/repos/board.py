@@ -45,6 +45,7 @@ STATUSES = {OPEN: "open", MERGED: "merged", CLOSED: "closed", DRAFT: "draft"}
 LABELS, HIDDEN = "#t", "megalfs"  # NIP-32 namespaces: users' labels, and those of megalfs
 HIDDEN_WORD = "hidden"
 UNDONE = "undone"  # the tag of a label note that takes back an earlier one
+MERGED_TIP = "merged-tip"  # the tag that says which version of a patch was merged
 
 
 class Author(Struct, frozen=True):
@@ -238,7 +239,7 @@ class _Threads:
         replies = self._about[root.id]
         if revision is not None:
             replies = sorted([*replies, *self._about[revision.id]], key=_age)
-        status = self._status(root, replies, revision)
+        status = self._status(root, replies, revision, versions)
         comments = [note for note in replies if self._is_comment(note, root) and not self._is_hidden(note.id)]
         subject, text = subject_of(root)
         return Item(
@@ -262,7 +263,9 @@ class _Threads:
             merge_commit=status.first("merge-commit") if status else "",
         )
 
-    def _status(self, root: Note, replies: Sequence[Note], revision: Note | None) -> Note | None:
+    def _status(
+        self, root: Note, replies: Sequence[Note], revision: Note | None, versions: Sequence[PatchVersion]
+    ) -> Note | None:
         """The latest valid status note of an item.
 
         A client that continues a mailed patch closes the mails, so the pull request's status counts then.
@@ -272,6 +275,8 @@ class _Threads:
             for note in replies
             if note.kind in STATUSES and (self._is_by_author(note, root) or self._is_maintainer(note))
         ]
+        if versions:
+            words = list(_despite_races(words, versions))
         if revision is not None and not any(note.kind == MERGED for note in words[-1:]):
             words = [note for note in words if revision.id in note.all("e")]
         return words[-1] if words else None
@@ -303,6 +308,19 @@ class _Threads:
             return (*mails, *(self._versions(revision) if revision else ()))
         notes = [root, *(note for note in replies if note.kind == UPDATE)]
         return tuple(version for note in notes if (version := version_of(note)) is not None)
+
+
+def _despite_races(words: Iterable[Note], versions: Sequence[PatchVersion]) -> Iterator[Note]:
+    """The status notes of a patch that count, although its author may not have known of a merge.
+
+    Closing does not undo a merge. The merge of an earlier version leaves the newest one on offer.
+    """
+    earlier = {version.tip for version in versions} - {versions[-1].tip, ""}
+    is_merged = False
+    for note in words:
+        if note.first(MERGED_TIP) not in earlier and not (is_merged and note.kind == CLOSED):
+            is_merged = note.kind == MERGED
+            yield note
 
 
 def _is_patch(root: Note) -> bool:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.repos.board import HIDDEN, HIDDEN_WORD, LABELS, UNDONE
+from megalfs.core.repos.board import HIDDEN, HIDDEN_WORD, LABELS, MERGED_TIP, UNDONE
 from megalfs.core.repos.notes import (
     CLOSED,
     COMMENT,
@@ -85,7 +85,8 @@ def reopen(of: Item) -> Draft:
 
 def merged(of: Item, commit: str) -> Draft:
     """Marks a patch as merged. `commit` is the repository's newest commit."""
-    return _status(MERGED, of, ("merge-commit", commit))
+    tips = [(MERGED_TIP, version.tip) for version in of.versions[-1:] if version.tip]
+    return _status(MERGED, of, ("merge-commit", commit), *tips)
 
 
 def label(of: Item, words: Sequence[str], *, is_undone: bool) -> Draft:

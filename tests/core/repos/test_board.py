@@ -147,8 +147,25 @@ def test_only_its_author_updates_a_patch(talk: Talk) -> None:
     assert talk.notes[-1].all("clone") == [CLONE], "other programs for Nostr fetch from there"
     assert talk.board.items[0].versions == (FIRST, second)
     assert [comment.text for comment in talk.board.items[0].comments] == ["As Ann wished"]
-    talk.say("a", drafts.merged(patch, "4" * 40))
+    talk.say("a", drafts.merged(talk.board.items[0], "4" * 40))
     assert (talk.board.items[0].status, talk.board.items[0].merge_commit) == ("merged", "4" * 40)
+
+
+def test_an_author_who_does_not_know_of_the_merge(talk: Talk) -> None:
+    talk.say("b", drafts.patch("Check", FIRST, branch="fix", clone=CLONE))
+    patch = talk.board.items[0]
+    talk.say("a", drafts.merged(patch, "4" * 40))
+    second = PatchVersion("3" * 40, "1" * 40, BundleRef(Oid(b"q" * 32), 200))
+    update = talk.say("b", drafts.update(patch, second, "", clone=CLONE))
+    assert talk.board.items[0].status == "open", "nobody merged these commits"
+    talk.say("a", drafts.merged(talk.board.items[0], "5" * 40))
+    talk.say("b", drafts.close(patch))
+    assert (talk.board.items[0].status, talk.board.items[0].merge_commit) == ("merged", "5" * 40)
+    talk.notes.remove(update)
+    assert talk.board.items[0].status == "merged"
+    talk.say("a", drafts.reopen(patch))
+    talk.say("a", drafts.close(patch))
+    assert talk.board.items[0].status == "closed"
 
 
 @pytest.mark.parametrize("size", ["", "-1", "0", "9" * 5000, "x"])

@@ -86,6 +86,8 @@ def test_review_and_merge(people: tuple[P2pNode, P2pNode]) -> None:
     assert bob.git("merge-base", "--is-ancestor", second, "origin/main", cwd=bobs, ok=False).code == 0
     wait_until(lambda: " merged " in patch(bob, "--all"), "Bob's list says merged")
     assert patch(bob) == ""
+    bob.commit(bobs, "late.txt", "late\n")
+    patch(bob, "update", short, code=UsageError.exit_code)
 
 
 def test_a_patch_on_a_trial_branch_stays_open(new: Callable[..., P2pNode]) -> None:
