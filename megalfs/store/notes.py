@@ -124,8 +124,8 @@ class RepoNotes:
         """
         with self._db.writing() as db:
             about = (draft.about or author.pubkey).encode()
-            counting = "pubkey = ? OR kind = ? OR instr(event, ?)"  # reading all notes would be slow
-            known = [Note.read(event) for event in self._events(counting, author.pubkey, ANNOUNCEMENT, about)]
+            counting = "node = ? OR kind = ? OR instr(event, ?)"  # reading all notes would be slow
+            known = [Note.read(event) for event in self._events(counting, author.did[1], ANNOUNCEMENT, about)]
             place = places(known, self._owner)[-1:]
             common: list[Tag] = [("r", self._root), *(("a", each) for each in place)]
             note = sign(author, draft, repo=self._repo, common=common, known=known, now=int(self._now()))

@@ -148,6 +148,13 @@ def test_a_comment_of_another_client_belongs_to_its_issues_repository(tmp_path: 
     assert owner.take([each.encode() for each in (issue, comment, lost, foreign)]) == 2
 
 
+def test_a_new_nostr_key_continues_the_notes_of_its_node(tmp_path: Path) -> None:
+    world = World(tmp_path, 0)
+    for secret in (None, b"n" * 32, None):
+        world.notes[OWNER].write(NoteAuthor.of(KEYS[OWNER], secret=secret), drafts.issue("It breaks", []))
+    assert world.board(OWNER).forked == ()
+
+
 def test_quota_of_strangers(tmp_path: Path) -> None:
     world = World(tmp_path, 0)
     stranger = NoteAuthor.of(KEYS[STRANGER])
