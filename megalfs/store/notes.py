@@ -13,7 +13,16 @@ from megalfs.core.repos.board import places
 from megalfs.core.repos.broadcasts import is_about_one
 from megalfs.core.repos.copies import missing_copies
 from megalfs.core.repos.drafts import sign
-from megalfs.core.repos.notes import ANNOUNCEMENT, BROADCAST, EARLY_S_MAX, PATCH, UPDATE, Note, over_quota
+from megalfs.core.repos.notes import (
+    ANNOUNCEMENT,
+    BROADCAST,
+    COPY,
+    EARLY_S_MAX,
+    PATCH,
+    UPDATE,
+    Note,
+    over_quota,
+)
 from megalfs.core.repos.versions import version_of
 from megalfs.errors import BusyError, PolicyError, UsageError
 
@@ -154,13 +163,14 @@ class RepoNotes:
         known = [Note.read(event) for event in self._events("kind = ?", ANNOUNCEMENT)]
         place = places([*known, *notes], self._owner)
         kept: list[Note] = []
-        for note in notes:
-            is_early = note.created_at > self._now() + EARLY_S_MAX
+        waiting = [note for note in notes if note.created_at <= self._now() + EARLY_S_MAX]
+        # A reply of another client belongs here only if the note that it answers does, and may precede it.
+        for note in sorted(waiting, key=lambda note: (note.root != "", note.created_at, note.first(COPY))):
             if note.kind == BROADCAST:
                 is_ours = is_about_one(note, self._names)
             else:
                 is_ours = note.is_about(self._repo, place, here.__contains__)
-            if is_ours and not is_early:
+            if is_ours:
                 kept.append(note)
                 here.add(note.id)
         with self._db.writing() as db:

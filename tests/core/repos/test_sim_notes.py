@@ -13,6 +13,7 @@ from sim import IS_LONG
 
 from megalfs.core.repos import drafts
 from megalfs.core.repos.board import Board, fold
+from megalfs.core.repos.copies import missing_copies
 from megalfs.core.repos.note_exchange import answer, exchange
 from megalfs.core.repos.notes import AUTHOR_NOTES_MAX, EARLY_S_MAX, ISSUE, NoteAuthor
 from megalfs.core.repos.repoid import RepoId
@@ -153,6 +154,15 @@ def test_a_new_nostr_key_continues_the_notes_of_its_node(tmp_path: Path) -> None
     for secret in (None, b"n" * 32, None):
         world.notes[OWNER].write(NoteAuthor.of(KEYS[OWNER], secret=secret), drafts.issue("It breaks", []))
     assert world.board(OWNER).forked == ()
+
+
+def test_notes_are_taken_in_any_order(tmp_path: Path) -> None:
+    """`issue import` reads them in the order of their ids."""
+    writer, other = NoteAuthor.of(KEYS[FRIEND]), NoteAuthor(b"n" * 32, ("client", "ngit"))
+    issue = writer.write(kind=ISSUE, tags=[("repo", str(REPO))], content="It breaks", now=5)
+    (copy,) = missing_copies(writer, [issue], "place")
+    comment = other.write(kind=1111, tags=[("E", copy.id)], content="From a slow clock", now=4)
+    assert World(tmp_path, 0).notes[OWNER].take([each.encode() for each in (comment, copy, issue)]) == 3
 
 
 def test_quota_of_strangers(tmp_path: Path) -> None:
