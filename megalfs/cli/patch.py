@@ -75,10 +75,10 @@ def _head() -> tuple[str, str]:
     from megalfs.git.gitcmd import git_as_user
 
     try:
-        tip, branch = git_as_user("rev-parse", "HEAD", "--abbrev-ref", "HEAD").decode().split()
+        tip = git_as_user("rev-parse", "--verify", "HEAD").decode().strip()
     except StoreError as error:
         raise UsageError("there is no commit here yet", hint="git commit first") from error
-    return tip, branch
+    return tip, git_as_user("branch", "--show-current").decode(errors="replace").rstrip("\n") or "HEAD"
 
 
 def _update(context: Context) -> int:
@@ -130,9 +130,8 @@ def _message(version: PatchVersion) -> str:
     from megalfs.git.gitcmd import git_as_user
 
     commits = f"{version.base}..{version.tip}"
-    whole = (
-        git_as_user("log", "--reverse", "--format=%B%x00", commits).decode(errors="replace").split("\0")[:-1]
-    )
+    form = ("--format=%B%x00", "--no-show-signature", "--encoding=UTF-8")  # whatever the user's settings say
+    whole = git_as_user("log", "--reverse", *form, commits, "--").decode(errors="replace").split("\0")[:-1]
     if len(whole) == 1:
         return whole[0]
     subjects = [message.strip().partition("\n")[0] for message in whole]
@@ -168,8 +167,10 @@ def _merge(context: Context) -> int:
         item = workspace.patch(context.args.id)
         workspace.check(None)
         tip = _fetch(workspace, item)
+        message = f"Merge patch {item.short}: {item.subject}"
         try:
-            git_as_user("merge", "--no-edit", "-m", f"Merge patch {item.short}: {item.subject}", tip)
+            # branch.NAME.mergeOptions must not leave the merge without a commit.
+            git_as_user("merge", "--no-edit", "--commit", "--no-squash", "-m", message, tip)
         except StoreError as error:
             raise type(error)(
                 str(error), hint="git status shows it; once it is merged and pushed, the patch is closed"

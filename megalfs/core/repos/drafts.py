@@ -128,7 +128,10 @@ def sign(
 def _parts(message: str) -> tuple[str, str]:
     subject, _, text = message.strip().partition("\n")
     if not subject or len(subject) > SUBJECT_CHARS_MAX:
-        raise UsageError(f"the first line is the subject, and must have 1 to {SUBJECT_CHARS_MAX} characters")
+        raise UsageError(
+            f"the first line is the subject, and must have 1 to {SUBJECT_CHARS_MAX} characters",
+            hint="-m SUBJECT -m TEXT",
+        )
     return subject.strip(), text.strip()
 
 

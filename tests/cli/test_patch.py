@@ -1,0 +1,70 @@
+"""Patch commands with the settings, branches and habits that people have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from helpers_p2p import P2pNode
+from processes import Done
+
+
+class Desk:
+    """Ann's clone of the bare repository that she shares. No node runs."""
+
+    def __init__(self, ann: P2pNode) -> None:
+        self.ann, self.work = ann, ann.directory / "work"
+        self.shared = ann.repository(bare=True)
+        ann.share(self.shared, "--name", "tiny")
+        ann.megalfs.environ = ann.git_environ
+        ann.git("clone", "-q", self.shared, self.work)
+
+    def git(self, *argv: object) -> str:
+        return self.ann.git(*argv, cwd=self.work).out.strip()
+
+    def run(self, *argv: object) -> Done:
+        return self.ann.megalfs.run("patch", *argv, "--repo", "tiny", cwd=self.work)
+
+    def ok(self, *argv: object) -> str:
+        done = self.run(*argv)
+        assert done.code == 0, done.err
+        return done.out.strip()
+
+    def offer(self, *argv: object) -> str:
+        """Opens a patch of one commit on the branch `fix`, and returns to `main`."""
+        self.git("switch", "-q", "-c", "fix")
+        self.ann.commit(self.work, "fix.txt", "fixed\n")
+        short = self.ok("open", *argv)
+        self.git("switch", "-q", "main")
+        return short
+
+
+@pytest.fixture
+def desk(tmp_path: Path) -> Iterator[Desk]:
+    with closing(P2pNode(tmp_path)) as ann:
+        yield Desk(ann)
+
+
+def test_the_subject_and_the_branch_do_not_depend_on_settings(desk: Desk) -> None:
+    branch = "fix\N{IDEOGRAPHIC SPACE}size"
+    desk.git("switch", "-q", "-c", branch)
+    desk.git("commit", "-q", "--allow-empty", "-m", "Größe")
+    signature = "gpgsig -----BEGIN SSH SIGNATURE-----\n x\n -----END SSH SIGNATURE-----"
+    signed = desk.git("cat-file", "commit", "HEAD").replace("\n\n", f"\n{signature}\n\n")
+    made = desk.ann.git("hash-object", "-wt", "commit", "--stdin", cwd=desk.work, stdin=signed)
+    desk.git("reset", "-q", made.out.strip())
+    desk.git("config", "log.showSignature", "true")
+    desk.git("config", "i18n.logOutputEncoding", "latin1")
+    (record,) = desk.run("show", desk.ok("open"), "--json").records
+    assert (record["subject"], record["branch"]) == ("Größe", branch)
+
+
+@pytest.mark.parametrize("options", ["--no-ff --no-commit", "--squash"])
+def test_a_patch_that_is_called_merged_is_in_the_branch(desk: Desk, options: str) -> None:
+    short = desk.offer()
+    desk.git("config", "branch.main.mergeOptions", options)
+    desk.git("tag", "main")  # git then abbreviates the branch as heads/main
+    assert desk.ok("merge", short).startswith(f"{short} merged")
+    assert "fix.txt" in desk.ann.git("ls-tree", "refs/heads/main", cwd=desk.shared).out
