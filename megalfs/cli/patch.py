@@ -152,9 +152,31 @@ def _checkout(context: Context) -> int:
             )
             return 0
         branch = f"patch-{item.short}"
-        git_as_user("checkout", "--quiet", "-B", branch, tip)
+        git_as_user("checkout", "--quiet", "-B", branch, _next_tip(branch, item, tip))
         context.ui.answer({"branch": branch, "tip": tip}, branch)
     return 0
+
+
+def _next_tip(branch: str, item: Item, tip: str) -> str:
+    """Where the branch of a patch goes. Commits that the reviewer added to it are never dropped."""
+    from megalfs.errors import StoreError
+    from megalfs.git.gitcmd import git_as_user
+    from megalfs.git.repos.bundles import commit_of
+
+    ref = f"refs/heads/{branch}"
+    at = commit_of(Path().absolute(), ref)
+    if not at or at in {tip, *(version.tip for version in item.versions)}:
+        return tip
+    if git_as_user("reflog", "-1", "--no-show-signature", "--format=%gs", ref, "--").startswith(b"branch: "):
+        return tip  # it is as we left it: the versions of a mailed patch may name no commit
+    try:
+        git_as_user("merge-base", "--is-ancestor", tip, at)
+    except StoreError as error:
+        raise UsageError(
+            f"{branch} has your own commits, and lacks the newest ones of the patch",
+            hint=f"keep them under another name: git branch -m {branch} NAME",
+        ) from error
+    return at
 
 
 def _merge(context: Context) -> int:

@@ -68,3 +68,25 @@ def test_a_patch_that_is_called_merged_is_in_the_branch(desk: Desk, options: str
     desk.git("tag", "main")  # git then abbreviates the branch as heads/main
     assert desk.ok("merge", short).startswith(f"{short} merged")
     assert "fix.txt" in desk.ann.git("ls-tree", "refs/heads/main", cwd=desk.shared).out
+
+
+def test_a_second_checkout_keeps_the_reviewers_commits(desk: Desk) -> None:
+    short = desk.offer()
+
+    def update() -> str:
+        desk.git("switch", "-q", "fix")
+        desk.git("commit", "-q", "--amend", "-m", f"After {desk.git('rev-parse', 'HEAD')}")
+        desk.ok("update", short)
+        return desk.git("rev-parse", "HEAD")
+
+    branch = desk.ok("checkout", short)
+    second = update()
+    desk.ok("checkout", short)
+    assert desk.git("rev-parse", "HEAD") == second
+    own = desk.ann.commit(desk.work, "fix.txt", "better\n")
+    desk.git("switch", "-q", "main")
+    desk.ok("checkout", short)
+    assert desk.git("rev-parse", "HEAD") == own
+    update()
+    assert "git branch -m" in desk.run("checkout", short).err
+    assert desk.git("rev-parse", branch) == own
