@@ -120,9 +120,19 @@ def _version(context: Context, workspace: Workspace) -> PatchVersion:
 
 
 def _main_branch(workspace: Workspace) -> str:
-    """The branch of the repository's HEAD, or the work tree's branch while no state is known."""
-    states = workspace.repos.states.newest(workspace.repo.id)
-    return states[0].state.branch.removeprefix("refs/heads/") if states else _head()[1]
+    """The repository's default branch. If neither a state nor git names it, the work tree's branch."""
+    from megalfs.errors import StoreError
+    from megalfs.git.gitcmd import git_as_user
+    from megalfs.git.repos.shared import snapshot
+
+    if states := workspace.repos.states.newest(workspace.repo.id):
+        return states[0].state.branch.removeprefix("refs/heads/")
+    if workspace.is_at_home:
+        return snapshot(Path(workspace.repo.path)).branch.removeprefix("refs/heads/")
+    with suppress(StoreError):
+        ref = git_as_user("symbolic-ref", "refs/remotes/origin/HEAD").decode(errors="replace")
+        return ref.rstrip("\n").removeprefix("refs/remotes/origin/")
+    return _head()[1]
 
 
 def _message(version: PatchVersion) -> str:

@@ -70,6 +70,17 @@ def test_a_patch_that_is_called_merged_is_in_the_branch(desk: Desk, options: str
     assert "fix.txt" in desk.ann.git("ls-tree", "refs/heads/main", cwd=desk.shared).out
 
 
+def test_the_default_branch_is_known_before_a_node_has_run(desk: Desk) -> None:
+    short = desk.offer()
+    desk.git("switch", "-q", "-c", "trial")
+    assert desk.ok("merge", short).startswith(f"{short} open")
+    own = desk.ann.repository("own")
+    desk.ann.share(own)
+    desk.ann.git("switch", "-q", "-c", "fix", cwd=own)
+    desk.ann.commit(own, "fix.txt", "fixed\n")
+    desk.ann.megalfs.ok("patch", "open", cwd=own)
+
+
 def test_a_second_checkout_keeps_the_reviewers_commits(desk: Desk) -> None:
     short = desk.offer()
 
