@@ -18,7 +18,7 @@ from megalfs.cli.board import (
     message_of,
     show_line,
 )
-from megalfs.errors import NotAuthorisedError, UsageError
+from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
@@ -198,6 +198,10 @@ def _merge(context: Context) -> int:
     with Workspace.opened(context) as workspace:
         item = workspace.patch(context.args.id)
         workspace.check(None)
+        if _head()[1] in {"HEAD", f"patch-{item.short}"}:  # as `patch checkout` leaves it
+            raise UsageError(
+                "switch to the branch that gets the patch", hint=f"git switch {_main_branch(workspace)}"
+            )
         tip = _fetch(workspace, item)
         message = f"Merge patch {item.short}: {item.subject}"
         try:
@@ -210,7 +214,7 @@ def _merge(context: Context) -> int:
         if workspace.is_at_home:
             context.ui.detail("this is the shared repository itself: nothing to push")
         else:
-            git_as_user("push", "--quiet", "origin", "HEAD")
+            _push()
         commit, branch = _head()
         if branch == _main_branch(workspace):  # otherwise the patch stays open until this branch is merged
             workspace.write(merged(item, commit))
@@ -218,9 +222,22 @@ def _merge(context: Context) -> int:
     return 0
 
 
+def _push() -> None:
+    from megalfs.errors import StoreError
+    from megalfs.git.gitcmd import git_as_user
+
+    try:
+        git_as_user("push", "--quiet", "origin", "HEAD")
+    except StoreError as error:
+        error.hint = "the merge is committed here; to finish: git pull --no-rebase, then git push"
+        if "currently checked out" in str(error):
+            error.hint = "the owner has this branch checked out, and can run `megalfs patch merge` there"
+        raise
+
+
 def _fetch(workspace: Workspace, item: Item) -> str:
     """Fetches the newest commits of a patch into the work tree, and returns their tip."""
-    from megalfs.errors import IntegrityError, StoreError, TemporaryError
+    from megalfs.errors import IntegrityError, StoreError
     from megalfs.git.gitcmd import git_as_user
 
     version, ref = item.versions[-1], f"refs/patches/{item.short}"
@@ -230,18 +247,38 @@ def _fetch(workspace: Workspace, item: Item) -> str:
     if version.urls:
         _fetch_elsewhere(workspace, version)
     elif workspace.is_at_home:
-        raise TemporaryError(f"the commits of {item.short} have not arrived yet", hint="megalfs node start")
+        raise _absence(workspace, item)
     else:
-        git_as_user("fetch", "--quiet", "origin", ref)
+        try:
+            git_as_user("fetch", "--quiet", "origin", ref)
+        except StoreError as error:
+            if ref in str(error):  # "couldn't find remote ref", in the user's language
+                raise _absence(workspace, item) from error
+            raise
     tip = git_as_user("rev-parse", "FETCH_HEAD").decode().strip()
     if not version.mails and tip != version.tip:
+        if tip in {each.tip for each in item.versions}:
+            raise _absence(workspace, item)
         raise IntegrityError(f"the commits of {item.short} differ from those that its author signed")
     return tip
 
 
+def _absence(workspace: Workspace, item: Item) -> MegalfsError:
+    """Why the repository lacks the newest commits of a patch."""
+    if not item.is_open:
+        verb = "hide --undo" if item.is_hidden else "reopen"
+        return NotFoundError(
+            f"nodes keep only the commits of open patches, and {item.short} is not open",
+            hint=f"megalfs patch {verb} {item.short}",
+        )
+    return TemporaryError(
+        f"the newest commits of {item.short} have not arrived yet",
+        hint="megalfs node start" if workspace.is_at_home else "try again when its author's node has run",
+    )
+
+
 def _fetch_elsewhere(workspace: Workspace, version: PatchVersion) -> None:
     """Fetches a patch that was made with another program, from the URLs that its author gave."""
-    from megalfs.errors import MegalfsError, TemporaryError
     from megalfs.git.gitcmd import git_as_user
     from megalfs.net.reach import check_unresolved
 

@@ -175,7 +175,7 @@ def _reason(said: bytes, code: int) -> str:
     """Extracts git's error line from output that continues with hints and file names."""
     lines = said.decode(errors="replace").strip().splitlines() or [f"exit {code}"]
     first = next(
-        (at for at, line in enumerate(lines) if line.startswith(("fatal:", "error:"))), len(lines) - 1
+        (at for at, line in enumerate(lines) if line.startswith(("fatal:", "error:", " ! ["))), len(lines) - 1
     )
     more = lines[first + 1].strip() if lines[first].endswith(":") and lines[first + 1 :] else ""
     return f"{lines[first]} {more}".strip()[:300]

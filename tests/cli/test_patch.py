@@ -10,6 +10,8 @@ import pytest
 from helpers_p2p import P2pNode
 from processes import Done
 
+from megalfs.errors import NotFoundError, TemporaryError, UsageError
+
 
 class Desk:
     """Ann's clone of the bare repository that she shares. No node runs."""
@@ -101,3 +103,36 @@ def test_a_second_checkout_keeps_the_reviewers_commits(desk: Desk) -> None:
     update()
     assert "git branch -m" in desk.run("checkout", short).err
     assert desk.git("rev-parse", branch) == own
+
+
+def test_a_merge_that_cannot_finish_says_why(desk: Desk) -> None:
+    short = desk.offer()
+    branch = desk.ok("checkout", short)
+    refused = desk.run("merge", short)
+    assert (refused.code, "git switch main" in refused.err) == (UsageError.exit_code, True)
+    assert branch not in desk.git("ls-remote", "origin")
+    desk.git("switch", "-q", "main")
+    desk.ann.commit(desk.work, "other.txt", "of another maintainer\n")
+    desk.git("push", "-q")
+    desk.git("reset", "-q", "--hard", "HEAD^")
+    refused = desk.run("merge", short)
+    assert "[rejected]" in refused.err
+    assert "git pull" in refused.err
+    assert desk.ok("list").startswith(f"{short} open")
+
+
+def test_commits_that_have_not_arrived_are_not_called_forged(desk: Desk) -> None:
+    short, reviewer = desk.offer(), desk.ann.directory / "reviewer"
+    desk.ann.git("clone", "-q", desk.shared, reviewer)
+
+    def checkout() -> int:
+        return desk.ann.megalfs.run("patch", "checkout", short, "--repo", "tiny", cwd=reviewer).code
+
+    assert checkout() == TemporaryError.exit_code
+    desk.git("switch", "-q", "fix")
+    desk.git("push", "-q", "origin", f"HEAD:refs/patches/{short}")
+    desk.ann.commit(desk.work, "fix.txt", "better\n")
+    desk.ok("update", short)
+    assert checkout() == TemporaryError.exit_code
+    desk.ok("close", short)
+    assert checkout() == NotFoundError.exit_code
