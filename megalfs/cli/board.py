@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+import unicodedata
 from collections.abc import Callable
 from contextlib import closing
 from functools import cached_property
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from megalfs.store.repos import Repo, Repos
 
 WAKE_S_MAX = 0.1  # do not wait for a busy node: it soon checks the table anyway
+_INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200c\u200d\ufeff"))  # soft hyphen, joiners, byte order mark
 _HELP = """
 
 # The first line is the subject; the rest is the text. Lines that begin with '#' are ignored, and an
@@ -254,7 +256,13 @@ def _line(workspace: Workspace, item: Item) -> str:
     words = [f"by {workspace.author_name(item.author)}"]
     words += [count_text(len(item.comments), "comment")] if item.comments else []
     words += [*item.labels, *(["hidden"] if item.is_hidden else [])]
-    return f"{item.short} {item.status:6} {item.subject}  {', '.join(words)}"
+    return readable(f"{item.short} {item.status:6} {item.subject}  {', '.join(words)}")
+
+
+def readable(line: str) -> str:
+    """Replaces the tabs, special spaces and joiners of ordinary prose, which would be shown as escapes."""
+    line = line.translate(_INVISIBLE).expandtabs(4)
+    return "".join(" " if unicodedata.category(char) == "Zs" else char for char in line)
 
 
 def show_item(context: Context) -> int:
@@ -275,7 +283,9 @@ def show_item(context: Context) -> int:
         for comment in item.comments:
             context.ui.result("")
             context.ui.result(
-                f"{comment.id[:7]} by {workspace.author_name(comment.author)}, {_time(comment.created)}"
+                readable(
+                    f"{comment.id[:7]} by {workspace.author_name(comment.author)}, {_time(comment.created)}"
+                )
             )
             _show_text(context, comment.text)
     return 0
@@ -284,7 +294,7 @@ def show_item(context: Context) -> int:
 def _show_text(context: Context, text: str) -> None:
     context.ui.result("")
     for line in text.splitlines():
-        context.ui.result(f"    {line}")
+        context.ui.result(f"    {readable(line)}")
 
 
 def _fields(item: Item) -> dict[str, object]:

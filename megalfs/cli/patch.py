@@ -16,8 +16,10 @@ from megalfs.cli.board import (
     add_verbs,
     list_items,
     message_of,
+    readable,
     show_line,
 )
+from megalfs.cli.ui import plain
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError, UsageError
 
 if TYPE_CHECKING:
@@ -203,7 +205,7 @@ def _merge(context: Context) -> int:
                 "switch to the branch that gets the patch", hint=f"git switch {_main_branch(workspace)}"
             )
         tip = _fetch(workspace, item)
-        message = f"Merge patch {item.short}: {item.subject}"
+        message = plain(f"Merge patch {item.short}: {readable(item.subject)}")  # git log prints it as it is
         try:
             # branch.NAME.mergeOptions must not leave the merge without a commit.
             git_as_user("merge", "--no-edit", "--commit", "--no-squash", "-m", message, tip)

@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, BinaryIO
 
 from megalfs.errors import MegalfsError, NotFoundError, StoreError
+from megalfs.formats.text import decode_text
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process
@@ -248,7 +249,10 @@ def edit_as_user(text: str) -> str:
         path.write_text(text, encoding="utf-8")
         if subprocess.run(["sh", "-c", f'{editor} "$@"', "editor", str(path)], check=False).returncode:
             raise StoreError(f"the editor {editor!r} failed; nothing is changed")
-        return path.read_text(encoding="utf-8", errors="replace")
+        written = path.read_bytes()
+    with suppress(UnicodeDecodeError):
+        return decode_text(written)
+    return written.decode(errors="replace")
 
 
 @contextmanager

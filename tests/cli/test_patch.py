@@ -11,6 +11,7 @@ from helpers_p2p import P2pNode
 from processes import Done
 
 from megalfs.errors import NotFoundError, TemporaryError, UsageError
+from megalfs.git.gitcmd import edit_as_user
 
 
 class Desk:
@@ -136,3 +137,20 @@ def test_commits_that_have_not_arrived_are_not_called_forged(desk: Desk) -> None
     assert checkout() == TemporaryError.exit_code
     desk.ok("close", short)
     assert checkout() == NotFoundError.exit_code
+
+
+def test_prose_is_shown_as_prose_and_terminal_codes_are_escaped(desk: Desk) -> None:
+    short = desk.offer("-m", "Vite\N{NO-BREAK SPACE}! \x1b[2J", "-m", "if x:\r\n\treturn\r\n")
+    shown = desk.ok("show", short)
+    assert "Vite ! \\x1b[2J" in shown
+    assert shown.endswith("    if x:\n        return")
+    desk.git("config", "merge.ff", "false")
+    desk.ok("merge", short)
+    assert desk.git("log", "-1", "--format=%s") == f"Merge patch {short}: Vite ! \\x1b[2J"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_message_from_a_windows_editor(tmp_path: Path, monkeypatch, encoding: str) -> None:
+    (tmp_path / "saved").write_bytes("Größe\r\n".encode(encoding))
+    monkeypatch.setenv("GIT_EDITOR", f"cp '{tmp_path}/saved'")
+    assert edit_as_user("") == "Größe\n"
