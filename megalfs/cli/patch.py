@@ -19,7 +19,7 @@ from megalfs.cli.board import (
     readable,
     show_line,
 )
-from megalfs.cli.ui import plain
+from megalfs.cli.ui import count_text, plain
 from megalfs.errors import MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError, UsageError
 
 if TYPE_CHECKING:
@@ -105,6 +105,7 @@ def _update(context: Context) -> int:
 
 def _version(context: Context, workspace: Workspace) -> PatchVersion:
     """The commits of HEAD that the repository lacks."""
+    from megalfs.git.lfs.pointers import pointers_of
     from megalfs.git.repos.bundles import make_version
 
     branch = _main_branch(workspace)
@@ -118,7 +119,13 @@ def _version(context: Context, workspace: Workspace) -> PatchVersion:
             for oid in signed.state.refs.values()
         ]
         Persona(context.root_path).check_commits(workspace.tree.git_dir, [_head()[0]], public)
-    return make_version(workspace.repos, Path().absolute(), upstreams)
+    version = make_version(workspace.repos, Path().absolute(), upstreams)
+    if large := pointers_of(Path().absolute(), [version.tip, f"^{version.base}"], with_history=True):
+        context.ui.warn(
+            f"these commits add {count_text(len(large), 'git-lfs file')}, and a patch carries only pointers;"
+            " reviewers need another source for the contents"
+        )
+    return version
 
 
 def _main_branch(workspace: Workspace) -> str:

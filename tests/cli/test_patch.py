@@ -154,3 +154,12 @@ def test_a_message_from_a_windows_editor(tmp_path: Path, monkeypatch, encoding: 
     (tmp_path / "saved").write_bytes("Größe\r\n".encode(encoding))
     monkeypatch.setenv("GIT_EDITOR", f"cp '{tmp_path}/saved'")
     assert edit_as_user("") == "Größe\n"
+
+
+def test_the_author_learns_that_large_files_do_not_travel(desk: Desk) -> None:
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'1' * 64}\nsize 5000\n"
+    desk.ann.commit(desk.work, "weights.bin", pointer)
+    assert "add 1 git-lfs file" in desk.run("open").err
+    desk.git("push", "-q")
+    desk.ann.commit(desk.work, "fix.txt", "fixed\n")
+    assert "git-lfs" not in desk.run("open").err
