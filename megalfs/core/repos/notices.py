@@ -93,8 +93,10 @@ class NoticeLog(Struct, frozen=True):
             return None
         waiting = [notice for notice in notices if not self.done.issuperset(notice.events)]
         count = len(self._recent(now))
-        if self.pending or not waiting or count > NOTICES_MAX:
-            return self.pending
+        if self.pending and any(notice.events[0] in self.pending.events for notice in waiting):
+            return self.pending  # unless its item was hidden or reopened meanwhile
+        if not waiting or count > NOTICES_MAX:
+            return None
         if count < NOTICES_MAX or len(waiting) == 1:
             return waiting[0]
         return Notice(tuple(notice.events[0] for notice in waiting), f"{name}: and {len(waiting)} more")

@@ -72,6 +72,13 @@ def test_ten_notices_in_ten_minutes_then_a_summary() -> None:
     assert drain(replace(log, not_before=1601), waiting, 1600)[1] == []
 
 
+def test_an_item_that_is_hidden_during_an_outage_is_not_posted() -> None:
+    spam, real = notices(issue("spam"), issue("real", 11))
+    log = NoticeLog(pending=spam)
+    assert log.next("tiny", [real, spam], 12) == spam
+    assert drain(log, [real], 12)[1] == [real.head]
+
+
 def test_only_loopback_gets_a_token_without_tls() -> None:
     assert SocialUrl.parse("matrix://m.example/%23a:example") == SocialUrl("https://m.example", "#a:example")
     assert SocialUrl.parse("mastodon://[::1]:3000/") == SocialUrl("http://[::1]:3000", "")
