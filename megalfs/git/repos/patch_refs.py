@@ -27,12 +27,14 @@ def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None
     """Imports the commits of a bundle, and sets `ref` to their tip.
 
     Raises:
-        TemporaryError: their base commit has not arrived yet.
+        TemporaryError: their base commit has not arrived yet, or the bundle was deleted.
         IntegrityError: they are damaged, or their tip is not the one that the author signed.
     """
     git_dir = Path(row.path)
     if not has_objects(git_dir, [version.base]):
         raise TemporaryError(f"it is based on {version.base}, which is not here")
+    if not bundle.exists():
+        raise TemporaryError("its bundle is no longer here")
     with only_writer(git_dir) if row.is_external else nullcontext() as fd:
         run_git(
             git_dir, "fetch", "--quiet", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", bundle,

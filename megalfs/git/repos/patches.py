@@ -89,7 +89,7 @@ class PatchKeeper:
         self.queue = RepoQueue(node, "patches", self._keep)
         self._tasks = Tasks()
         self._taking = asyncio.Lock()  # all imports use the same temporary ref
-        self._refused: set[str] = set()  # tips of patches that are damaged or too costly to read
+        self._refused: set[PatchVersion] = set()  # they are damaged, or too costly to read
         self._offered: set[tuple[NodeKey, Oid]] = set()
         p2p.register(OFFER_BUNDLES, self._accept_bundles)
 
@@ -121,7 +121,8 @@ class PatchKeeper:
             except MegalfsError as error:
                 log.info("patch %s of %s: %s", item.short, row.name, error)
                 failure = error
-        await asyncio.to_thread(self._forget, row, items, refs)
+        async with self._taking:  # git may be reading a bundle that a peer has offered
+            await asyncio.to_thread(self._forget, row, items, refs)
         # A maintainer may have pushed the changes before the patch arrived here.
         has_new = await asyncio.to_thread(patch_refs, row) != refs
         if has_new and await asyncio.to_thread(self._close_merged, row, items):
@@ -145,13 +146,13 @@ class PatchKeeper:
         if version.bundle is not None:
             path = await self._bundle(row, item, version.bundle, offerer)
             if row.path and not is_known:
-                if version.tip in self._refused:
+                if version in self._refused:
                     return
                 try:
                     async with self._taking:
                         await asyncio.to_thread(take_patch, row, path, version, ref)
                 except IntegrityError:
-                    self._refused.add(version.tip)
+                    self._refused.add(version)
                     raise
         elif version.mails and row.path and not is_known:
             async with self._taking:

@@ -21,7 +21,7 @@ from megalfs.core.repos.refs import REFS_MAX
 from megalfs.core.repos.repo_state import BundleRef, RepoState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.versions import PatchVersion
-from megalfs.errors import IntegrityError, NotAuthorisedError, UsageError
+from megalfs.errors import IntegrityError, NotAuthorisedError, TemporaryError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.git.gitcmd import STRANGERS_OBJECT_BYTES_MAX
 from megalfs.git.repos.bundles import apply_bundles
@@ -168,6 +168,16 @@ def test_a_decompression_bomb_in_a_patch_bundle_is_refused(tmp_path: Path) -> No
     row = Repo(id=RepoId.of(base, key), name="tiny", creator=key, path=str(path / ".git"))
     with pytest.raises(IntegrityError):
         take_patch(row, bundle, PatchVersion(tip, base), "refs/patches/x")
+
+
+def test_a_deleted_bundle_does_not_count_as_damaged(tmp_path: Path) -> None:
+    """A node never tries a damaged patch again. It deletes a bundle whenever a patch is closed."""
+    owner = P2pNode(tmp_path / "owner")
+    path, key = owner.repository(), NodeKey(bytes(32))
+    base = owner.head(path)
+    row = Repo(id=RepoId.of(base, key), name="tiny", creator=key, path=str(path / ".git"))
+    with pytest.raises(TemporaryError):
+        take_patch(row, tmp_path / "deleted.bundle", PatchVersion("1" * 40, base), "refs/patches/x")
 
 
 def test_an_automatic_sync_refuses_an_owners_decompression_bomb(tmp_path: Path) -> None:
