@@ -61,8 +61,9 @@ class NoteSync:
 
     def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, sources: BundleSources) -> None:
         self.listener: Callable[[RepoId], None] = lambda _: None  # called when a repository has new notes
-        # Called after an exchange, with the bundles of the user's patches whose notes the peer has now.
-        self.exchanged: Callable[[NodeKey, RepoId, set[Oid]], None] = lambda *_: None
+        # Called after an exchange, with the bundles of the user's patches whose notes the peer has now,
+        # and the number of notes before the exchange.
+        self.exchanged: Callable[[NodeKey, RepoId, set[Oid], int], None] = lambda *_: None
         self._node = node
         self._repos = repos
         self._p2p = p2p
@@ -139,8 +140,8 @@ class NoteSync:
         async with state.lock:
             peers = await asyncio.to_thread(self._sync_peers, repo, state)
             # Read first: a patch that is opened during the exchange reaches the peer only with the next one.
-            bundles = await asyncio.to_thread(self._own_bundles, repo)
-            answers = await asyncio.gather(*(self._try(peer, repo, bundles) for peer in peers))
+            count, bundles = state.count, await asyncio.to_thread(self._own_bundles, repo)
+            answers = await asyncio.gather(*(self._try(peer, repo, bundles, count) for peer in peers))
             state.silent = {peer for peer, received in zip(peers, answers, strict=True) if received is None}
             state.failures = state.failures + 1 if peers and len(state.silent) == len(peers) else 0
             if state.failures:
@@ -161,7 +162,7 @@ class NoteSync:
     def _own_bundles(self, repo: Repo) -> set[Oid]:
         return self._repos.notes(repo).bundles(by=self._p2p.key)
 
-    async def _try(self, peer: NodeKey, repo: Repo, bundles: set[Oid]) -> int | None:
+    async def _try(self, peer: NodeKey, repo: Repo, bundles: set[Oid], count: int) -> int | None:
         """Returns the number of notes received from a peer, or None if it did not answer."""
         try:
             async with self._room, asyncio.timeout(EXCHANGE_S_MAX):
@@ -172,7 +173,7 @@ class NoteSync:
         except (MegalfsError, TimeoutError) as error:
             log.debug("no notes of %s from %s: %s", repo.name, peer, error)
             return None
-        self.exchanged(peer, repo.id, bundles)
+        self.exchanged(peer, repo.id, bundles, count)
         if received:
             log.info("received %d notes of %s from %s", received, repo.name, peer)
         return received

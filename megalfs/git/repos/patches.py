@@ -90,7 +90,7 @@ class PatchKeeper:
         self._tasks = Tasks()
         self._taking = asyncio.Lock()  # all imports use the same temporary ref
         self._refused: set[PatchVersion] = set()  # they are damaged, or too costly to read
-        self._offered: set[tuple[NodeKey, Oid]] = set()
+        self._offered: dict[tuple[NodeKey, Oid], int] = {}  # with the number of notes at that time
         p2p.register(OFFER_BUNDLES, self._accept_bundles)
 
     def start(self) -> None:
@@ -198,21 +198,25 @@ class PatchKeeper:
 
     # --- nodes that cannot be dialled -----------------------------------------------------------------------
 
-    def met(self, peer: NodeKey, repo: RepoId, bundles: set[Oid]) -> None:
-        """Offers the user's patch bundles to a peer that has their notes, since it may be unable to dial us."""
-        self._tasks.start(self._offer_bundles(peer, repo, bundles))
+    def met(self, peer: NodeKey, repo: RepoId, bundles: set[Oid], count: int) -> None:
+        """Offers the user's patch bundles to a peer that has their notes, since it may be unable to dial us.
 
-    async def _offer_bundles(self, peer: NodeKey, repo: RepoId, bundles: set[Oid]) -> None:
+        Args:
+            count: the number of notes. A new note may reopen a patch whose bundle the peer has deleted.
+        """
+        self._tasks.start(self._offer_bundles(peer, repo, bundles, count))
+
+    async def _offer_bundles(self, peer: NodeKey, repo: RepoId, bundles: set[Oid], count: int) -> None:
         try:
             held = await asyncio.to_thread(self._held, repo, bundles)
-            if any((peer, oid) not in self._offered for oid in held):
+            if any(self._offered.get((peer, oid)) != count for oid in held):
                 await self._transfer.offer_bundles(peer, repo, held)
         except MegalfsError as error:
             log.debug("%s did not accept the patches of %s: %s", peer, repo, error)
             return
         if len(self._offered) > OFFERED_MAX:
             self._offered.clear()
-        self._offered |= {(peer, oid) for oid in held}
+        self._offered |= {(peer, oid): count for oid in held}
 
     def _held(self, repo: RepoId, bundles: set[Oid]) -> set[Oid]:
         row = self._repos.find(repo)

@@ -18,12 +18,14 @@ from megalfs.git.repos.service import repo_layer
 from megalfs.git.repos.transfer import BundleTransfer
 from megalfs.node.p2p import P2pOptions
 from megalfs.node.threads import in_daemon_thread
+from megalfs.store.repos import Repos
+from megalfs.store.root import Root
 
 
 def test_a_patch_opened_during_an_exchange_is_offered_after_its_note(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The owner ignores a bundle whose note it lacks, and each bundle is offered only once."""
+    """The owner ignores a bundle whose note it lacks, and a bundle is offered again only after a new note."""
     ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
     bob.megalfs.environ, work = bob.git_environ, bob.directory / "work"
     exchange = NoteSync._exchange
@@ -60,3 +62,34 @@ def test_a_patch_opened_during_an_exchange_is_offered_after_its_note(
         bob.git("clone", "-q", ann.url(), "work")
         bob.megalfs.ok("patch", cwd=work)
         asyncio.run(run(bob.commit(work, "fix.txt", "fixed\n")))
+
+
+def test_a_reopened_patch_is_offered_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The owner deleted its bundle when it was closed."""
+    ann, bob = P2pNode(tmp_path / "ann"), P2pNode(tmp_path / "bob")
+    bob.megalfs.environ, work = bob.git_environ, bob.directory / "work"
+
+    async def refuse(_, stream):
+        await stream.refuse(TemporaryError("cannot be dialled"))
+
+    def until(*, is_kept: bool) -> None:
+        def kept() -> set[bool]:
+            bundle = repos.bundle_path(str(*repos.notes(*repos.all()).bundles()))
+            return {bundle.exists(), "refs/patches" in ann.git("for-each-ref", cwd=shared).out}
+
+        wait_until(lambda: kept() == {is_kept}, f"Ann keeps it: {is_kept}")
+
+    monkeypatch.setattr(BundleTransfer, "_answer_bundle", refuse)
+    with closing(ann), closing(bob):
+        shared = ann.repository(bare=True)
+        ann.share(shared, "--name", "tiny")
+        ann.start()
+        bob.git("clone", "-q", ann.url(), "work")
+        bob.commit(work, "fix.txt", "fixed\n")
+        short = bob.megalfs.ok("patch", "open", cwd=work).out.strip()
+        with bob.in_process(), closing(Repos(Root.open(ann.megalfs.root, create=False))) as repos:
+            wait_until(lambda: short in ann.git("for-each-ref", cwd=shared).out, "Ann has the patch")
+            bob.megalfs.ok("patch", "close", short, cwd=work)
+            until(is_kept=False)
+            bob.megalfs.ok("patch", "reopen", short, cwd=work)
+            until(is_kept=True)
