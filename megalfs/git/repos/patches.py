@@ -122,7 +122,7 @@ class PatchKeeper:
                 log.info("patch %s of %s: %s", item.short, row.name, error)
                 failure = error
         async with self._taking:  # git may be reading a bundle that a peer has offered
-            await asyncio.to_thread(self._forget, row, items, refs)
+            await asyncio.to_thread(self._forget, row, refs)
         # A maintainer may have pushed the changes before the patch arrived here.
         has_new = await asyncio.to_thread(patch_refs, row) != refs
         if has_new and await asyncio.to_thread(self._close_merged, row, items):
@@ -302,8 +302,9 @@ class PatchKeeper:
             log.info("patch %s of %s is merged", item.short, row.name)
         return bool(found)
 
-    def _forget(self, row: Repo, items: Sequence[Item], refs: Iterable[str]) -> None:
+    def _forget(self, row: Repo, refs: Iterable[str]) -> None:
         """Deletes the refs and bundles of patches that are no longer open. Our own bundles are kept."""
+        items = self._patches(row)  # read again: one may have been opened during the downloads
         wanted = {f"{PATCHES}{item.short}" for item in items if item.is_open}
         gone = "".join(f"delete {ref}\n" for ref in refs if ref not in wanted)
         if gone:
