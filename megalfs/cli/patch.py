@@ -239,8 +239,8 @@ def _push() -> None:
         git_as_user("push", "--quiet", "origin", "HEAD")
     except StoreError as error:
         error.hint = "the merge is committed here; to finish: git pull --no-rebase, then git push"
-        if "currently checked out" in str(error):
-            error.hint = "the owner has this branch checked out, and can run `megalfs patch merge` there"
+        if "[remote rejected]" in str(error):  # as when the owner has this branch checked out
+            error.hint = "the merge is committed here; `git push origin HEAD` shows the owner's reason"
         raise
 
 

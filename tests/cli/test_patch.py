@@ -119,6 +119,9 @@ def test_a_merge_that_cannot_finish_says_why(desk: Desk) -> None:
     refused = desk.run("merge", short)
     assert "[rejected]" in refused.err
     assert "git pull" in refused.err
+    desk.git("pull", "-q", "--no-rebase", "--no-edit")
+    desk.ann.git("config", "receive.hideRefs", "refs/heads/main", cwd=desk.shared)
+    assert "shows the owner's reason" in desk.run("merge", short).err
     assert desk.ok("list").startswith(f"{short} open")
 
 
