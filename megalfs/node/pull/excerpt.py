@@ -97,12 +97,14 @@ class ExcerptPull:
         store, target, excerpt = self._node.store, self._target, self._excerpt
         name = Oid(hashlib.sha256(excerpt.header).digest())  # it names the original, and the tensors
         if self._is_here():
-            self._ranges.tally.bytes_reused += excerpt.size
+            self._ranges.tally.bytes_reused = excerpt.size
             remove_overtaken([(target, name)], store.root.owner())
             return
         if not self._may_replace() and not self._looks_equal():
             raise in_the_way(target)
         note_writing(store.root, target)
+        tally = self._ranges.tally  # the search for the header has read more than the new file gets of it
+        tally.bytes_reused = min(tally.bytes_reused, len(excerpt.header))
         partial = Partial.create_or_resume(target, None, root=store.root, oid=name, size=excerpt.size)
         try:
             hasher, self._written = partial.rehash_prefix(self._stop.go_on)

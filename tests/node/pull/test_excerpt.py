@@ -94,6 +94,13 @@ def test_only_the_chosen_tensors_are_fetched(machine: Megalfs, hub: StandInHub, 
     check(place, shared | {name for name in TENSORS if ".0." in name.partition("experts")[0]})
 
 
+def test_an_excerpt_of_a_cached_file_reuses_no_more_than_its_size(machine: Megalfs, hub: StandInHub) -> None:
+    hub.add("acme/one", {"model.safetensors": FILES["consolidated.safetensors"]})
+    machine.ok("pull", "hf://acme/one", "--no-discover")
+    for _ in ("built", "found"):
+        assert "100% reused" in machine.ok("pull", "hf://acme/one", "--layers", "0", "--no-discover").err
+
+
 def test_another_machine_keeps_an_equal_excerpt_and_refuses_an_edited_one(
     machine: Megalfs, tmp_path: Path
 ) -> None:
