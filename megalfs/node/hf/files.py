@@ -34,6 +34,7 @@ from megalfs.net.tasks import Tasks
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
+from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.http.sending import open_whole
@@ -124,7 +125,7 @@ class HubFiles:
         self._cache = cache
         self._found = found
         self._coming: dict[Oid, _Download] = {}
-        self._spoiled_at: dict[Oid, float] = {}
+        self._spoiled = SpoiledFiles(others.directory / "spoiled", node.now)
         self._stalled: set[Oid] = set()  # files whose next bytes are late, or have failed to come
         self._tasks = Tasks()
         self._passing = Passing(node)
@@ -162,14 +163,16 @@ class HubFiles:
         """Whether a client may have received wrong bytes of a file. Its download must then start again."""
         download = self._coming.get(oid)
         if download is not None and download.refutations != download.reading.refutations:
-            download.refutations, self._spoiled_at[oid] = download.reading.refutations, self._node.now()
-        return self._spoiled_at.get(oid, -math.inf) > since
+            download.refutations = download.reading.refutations
+            self._spoiled.note(oid)
+        return self._spoiled.has(oid, since=since)
 
     async def close(self) -> None:
         """Stops all downloads, and keeps their partials."""
         self._stop.set()
         await self._tasks.close()
-        for download in list(self._coming.values()):
+        for oid, download in list(self._coming.items()):
+            self.is_spoiled(oid)  # records a refutation that no client saw
             await download.reading.close()
 
     def link_into_cache(self, wanted: WantedFile) -> None:
@@ -266,7 +269,7 @@ class HubFiles:
                 async for block in blocks:
                     yield block
         except IntegrityError:
-            self._spoiled_at[wanted.oid] = self._node.now()
+            self._spoiled.note(wanted.oid)
             raise
 
     async def _stored_blocks(
@@ -305,7 +308,7 @@ class HubFiles:
                     stored_to = offset + len(block)
                 offset += len(block)
                 if offset == size and not await for_asker(_has_blocks, reading.fileno(), unstored):
-                    self._spoiled_at[oid] = self._node.now()
+                    self._spoiled.note(oid)
                 if self.is_spoiled(oid, since=began_at):
                     raise IntegrityError(f"a source sent wrong bytes of {wanted.file.path!r}")
                 async with self.one_copy(wanted, reading.fileno(), is_last=offset == size):
