@@ -40,3 +40,16 @@ def test_a_restarted_node_remembers_wrong_bytes_for_a_while(tmp_path: Path, hub:
         assert not mark.exists()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("agent", ["Wget/1.21.3", "aria2/1.36.0", "llama-cpp"])
+def test_a_client_that_never_drops_bytes_gets_only_proven_ones(
+    tmp_path: Path, hub: StandInHub, agent: str
+) -> None:
+    async def run() -> None:
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE, User_Agent=agent)).body == WEIGHTS
+            assert hub.flips is None
+            assert (await get(node, FILE, User_Agent=agent, Range="bytes=2000-")).status == 206
+
+    asyncio.run(run())
