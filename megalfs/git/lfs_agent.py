@@ -57,12 +57,20 @@ LOCAL = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not boun
 class _Strict:
     """The scanner options that `json.loads` uses."""
 
-    strict, object_hook, object_pairs_hook = True, None, None
+    strict, object_hook, object_pairs_hook, array_hook = True, None, None, None  # the last since Python 3.15
     parse_float, parse_int, parse_constant = float, int, float
 
 
-_scan = _json.make_scanner(_Strict)  # type: ignore[arg-type]  # typeshed takes it for a scanner
-_encode = _json.make_encoder(None, str, _json.encode_basestring_ascii, None, ": ", ", ", False, False, True)
+try:
+    _scan: Any = _json.make_scanner(_Strict)  # type: ignore[arg-type]  # typeshed takes it for a scanner
+    _encode: Any = _json.make_encoder(
+        None, str, _json.encode_basestring_ascii, None, ": ", ", ", False, False, True
+    )
+except (AttributeError, TypeError):  # these functions are private, so a new Python may change them
+    import json
+
+    _scan = json.JSONDecoder().raw_decode
+    _encode = json.JSONEncoder(default=str).iterencode
 
 
 def loads(text: bytes) -> Any:
