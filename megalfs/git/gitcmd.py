@@ -77,7 +77,7 @@ def git_environment(
 
 def _global_config(directory: Path | None) -> str:
     """The path of git's global settings. They are empty, unless the repository belongs to another user."""
-    with suppress(OSError, AttributeError):  # only Linux has memfd_create
+    with suppress(OSError):
         if directory is not None and directory.stat().st_uid != os.geteuid():
             return f"/proc/{os.getpid()}/fd/{_safe_directory_file(directory)}"
     return os.devnull
@@ -85,11 +85,13 @@ def _global_config(directory: Path | None) -> str:
 
 @functools.cache
 def _safe_directory_file(directory: Path) -> int:
-    """A file in memory that stays open. Before 2.38, git reads `safe.directory` only from files."""
+    """A nameless file that stays open. Before 2.38, git reads `safe.directory` only from files."""
+    from tempfile import TemporaryFile  # conda's Python has no memfd_create
+
     quoted = os.fsencode(directory).replace(b"\\", b"\\\\").replace(b'"', b'\\"').replace(b"\n", b"\\n")
-    fd = os.memfd_create("gitconfig")
-    os.write(fd, b'[safe]\n\tdirectory = "%b"\n' % quoted)
-    return fd
+    with TemporaryFile() as file:
+        file.write(b'[safe]\n\tdirectory = "%b"\n' % quoted)
+        return os.dup(file.fileno())
 
 
 def check_git() -> None:
