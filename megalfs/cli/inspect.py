@@ -141,10 +141,11 @@ def _show_half_done(context: Context, begun: HalfDone) -> None:
 @contextmanager
 def _readers(store: Store) -> Iterator[Callable[[Oid], list[str]]]:
     """Yields a function that returns a blob's access list. The list is empty for a public blob."""
+    from megalfs.store.files import exists
     from megalfs.store.repos import Repos
     from megalfs.store.root import REPOS_NAME
 
-    if not (store.root.host / REPOS_NAME).exists():
+    if not exists(store.root.host / REPOS_NAME):
         yield lambda _: []
         return
     with closing(Repos(store.root)) as repos:

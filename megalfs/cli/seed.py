@@ -16,7 +16,7 @@ from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.net.tasks import wait_at_most
 from megalfs.node.control import SeedOptions, hand_over
 from megalfs.node.local_node import own_addresses
-from megalfs.store.files import one_spelling
+from megalfs.store.files import exists, one_spelling
 from megalfs.store.hf_found import FoundModels
 from megalfs.store.publishing import PublishedLink, PublishedPath, link_of, size_of
 from megalfs.store.repos import Repos
@@ -85,7 +85,7 @@ def show_others(context: Context, store: Store, paths: Sequence[Path]) -> None:
 
 def _shared_repositories(store: Store) -> list[str]:
     """The names of our repositories, and of our copies of others."""
-    if not (store.root.host / REPOS_NAME).exists():
+    if not exists(store.root.host / REPOS_NAME):
         return []
     with closing(Repos(store.root)) as repos:
         return [repo.name for repo in repos.all() if repo.path]

@@ -68,6 +68,7 @@ from megalfs.node.swarms import Swarms
 from megalfs.node.threads import in_daemon_thread
 from megalfs.node.watch import Watch
 from megalfs.store.blobs import Store
+from megalfs.store.files import exists
 from megalfs.store.root import REPOS_NAME
 from megalfs.store.state import FileState, state_of
 
@@ -342,7 +343,7 @@ class PeerNode:
 
     @property
     def _has_repos(self) -> bool:
-        return self._repos is not None or (self.store.root.host / REPOS_NAME).exists()
+        return self._repos is not None or exists(self.store.root.host / REPOS_NAME)
 
     @property
     def repos(self) -> Repos:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from megalfs.formats.ids import Oid
-from megalfs.store.files import one_spelling
+from megalfs.store.files import exists, one_spelling
 from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Audience(Struct):
         """
         typed, path = path.absolute(), one_spelling(path)
         real = Path(os.path.realpath(path))
-        if not readers and not (store.root.host / REPOS_NAME).exists():
+        if not readers and not exists(store.root.host / REPOS_NAME):
             return cls(store, path)
         from megalfs.store.repos import Repos  # a public root needs none of its many modules
 

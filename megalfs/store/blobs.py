@@ -26,7 +26,7 @@ from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signat
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.batches import FILES_MAX
-from megalfs.store.files import map_os_errors, one_spelling, pread_into
+from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found, note_found
@@ -581,7 +581,7 @@ class Store:
     def _is_used_by_other_host(self, oid: Oid) -> bool:
         """Whether any host has a place record of the blob. Hosts of a root share manifests and small blobs."""
         name = f"places/{oid}.json"
-        return (self.root.path / name).exists() or any(self.root.path.glob(f"hosts/*/{name}"))
+        return exists(self.root.path / name) or any(self.root.path.glob(f"hosts/*/{name}"))
 
     # Manifests.
 

@@ -318,6 +318,19 @@ def read_json(path: Path) -> dict[str, Json] | None:
     return cast("dict[str, Json]", document) if isinstance(document, dict) else None
 
 
+def exists(path: Path) -> bool:
+    """Whether a path exists. Raises OSError if that is unknown; `Path.exists` then returns False since Python 3.14."""
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno not in {errno.ENOENT, errno.ENOTDIR, errno.ELOOP}:
+            raise
+        return False
+    except ValueError:  # a zero byte
+        return False
+    return True
+
+
 def check_regular(path: Path) -> os.stat_result:
     """The stat result of a regular file. Symlinks are followed, as other Unix tools do.
 

@@ -19,7 +19,7 @@ from megalfs.core.tree import TREE_BYTES_MAX, listed_files
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
-from megalfs.store.files import read_json
+from megalfs.store.files import exists, read_json
 from megalfs.store.owner import Owner, machine_id
 from megalfs.store.partial_state import read_state
 from megalfs.store.state import FileState, place_state
@@ -242,7 +242,7 @@ def _partial_directories(root: Root) -> list[Path]:
     for entry in root.partials.iterdir() if root.partials.exists() else ():
         with suppress(OSError):
             directory = Path(os.fsdecode(entry.read_bytes()))
-            if directory.is_absolute() and directory.is_dir():
+            if directory.is_absolute() and exists(directory) and directory.is_dir():
                 found.append(directory)
             elif not root.is_read_only:
                 entry.unlink()
@@ -265,7 +265,7 @@ def _remove_partials(store: Store, directory: Path, report: GcReport) -> set[Oid
     for part in directory.glob(f".*{PART_SUFFIX}"):  # its sidecar is gone: a crash between two removals
         state_path = part.with_name(part.name.removesuffix(PART_SUFFIX) + STATE_SUFFIX)
         with suppress(OSError):
-            if not state_path.exists() and silence_s(part) >= PARTIAL_AGE_S:
+            if not exists(state_path) and silence_s(part) >= PARTIAL_AGE_S:
                 report.partials.append(part)
                 report.remove(part)
     return begun

@@ -27,7 +27,7 @@ from msgspec import Struct
 from megalfs.core.hf import CachedCommit, HfFile, HfRepo, is_commit, merged
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import write_atomic
+from megalfs.store.files import exists, write_atomic
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
@@ -354,7 +354,7 @@ def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
 
 def give_out(store: Store, oids: Iterable[Oid]) -> None:
     """Lifts the restriction from found files, since the user publishes them."""
-    if not (store.root.host / REPOS_NAME).exists():
+    if not exists(store.root.host / REPOS_NAME):
         return
     from megalfs.store.repos import Repos
 

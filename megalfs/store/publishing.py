@@ -20,6 +20,7 @@ from megalfs.core.link import Link
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
+from megalfs.store.files import exists
 from megalfs.store.ignore import exclude_rules, is_ignored
 from megalfs.store.ingest import Published, publish
 from megalfs.store.path_marks import clear_unpublished, spellings, unpublished_paths
@@ -118,7 +119,7 @@ def _check_path(path: Path) -> None:
     root = next((each for each in (real, *real.parents) if is_root(each)), None)
     if root is not None and {"models", PIPED}.isdisjoint(real.relative_to(root).parts):
         raise PolicyError(f"{str(path)!r} is in megalfs's own directory, which holds a private key")
-    if not path.exists():
+    if not exists(path):
         raise NotFoundError(f"no such file: {str(path)!r}")
 
 

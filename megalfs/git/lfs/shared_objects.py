@@ -17,6 +17,7 @@ from megalfs.errors import MegalfsError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import is_shown, pointers_of
+from megalfs.store.files import exists
 from megalfs.store.repos import Repos
 from megalfs.store.root import REPOS_NAME
 
@@ -161,7 +162,7 @@ def expect_from(storage: Path, store: Store, oids: Iterable[Oid]) -> None:
 
     Does nothing unless the storage belongs to one of our repositories.
     """
-    if (store.root.host / REPOS_NAME).exists():
+    if exists(store.root.host / REPOS_NAME):
         with closing(Repos(store.root)) as repos:
             if (repo := repos.at(storage.parent.resolve())) is not None:
                 new = {oid for oid in oids if not store.holds(oid)}

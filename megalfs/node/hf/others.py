@@ -32,7 +32,7 @@ from megalfs.formats.ids import Oid
 from megalfs.net.hf import Hub, HubLimitError
 from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
-from megalfs.store.files import write_atomic
+from megalfs.store.files import exists, write_atomic
 from megalfs.store.hf_found import FoundModels, cached_id, repo_of
 
 if TYPE_CHECKING:
@@ -156,7 +156,7 @@ class Others:
 
     def is_closed(self, repo: HfRepo) -> bool:
         """Whether the Hub has told this machine that a repository is gated or private."""
-        return (self.directory / repo.folder / _CLOSED).exists()
+        return exists(self.directory / repo.folder / _CLOSED)
 
     def answer(self, folder: str, name: str) -> bytes | None:
         """An answer of the Hub that a trusted node has kept."""
@@ -168,7 +168,7 @@ class Others:
         return self._fetch(
             _HubQuery(folder, name, 0),
             asks=lambda key: key in trusted or cluster.has(key),
-            is_secret=is_only_found or (self.directory / folder / _CLOSED).exists(),
+            is_secret=is_only_found or exists(self.directory / folder / _CLOSED),
         )
 
     def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:

@@ -32,6 +32,7 @@ from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.claim import remove_overtaken
+from megalfs.store.files import exists
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
@@ -252,7 +253,7 @@ class HfPull:
 
     def _refusal(self, file: HfFile, place: Path) -> PolicyError:
         shown, repo = escape_for_terminal(file.path), self._target.repo.path
-        if place.exists() and not os.access(place, os.R_OK):
+        if exists(place) and not os.access(place, os.R_OK):
             text = f"{str(place)!r}, which is '{shown}' of {repo}, is not readable by this user"
             return PolicyError(
                 text, hint="its owner can allow that with chmod; -o DIR pulls the model elsewhere"

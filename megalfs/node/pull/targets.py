@@ -27,7 +27,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.formats.pointer import POINTER_BYTES_MAX, Pointer, pointer_damage
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.request import Located
-from megalfs.store.files import one_spelling
+from megalfs.store.files import exists, one_spelling
 from megalfs.store.gc import half_done
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def read_target(text: str, *, cwd: Path) -> Target:
             hint=f"megalfs pull TARGET --peer {text}",
         )
     if _PATH.match(text):
-        if not path.exists():
+        if not exists(path):
             raise NotFoundError(f"no such file: '{escape_for_terminal(text)}'")
         return Target(text, "file", path)
     return Target(text, "name", path)
