@@ -129,7 +129,7 @@ class Session(Struct, eq=False):
         lanes_failed: how many lanes have ended since a whole piece was last received or sent.
         name: the peer's `host:port` for display: the dialled address, or its advertised one.
         is_dialer: whether we opened the connections.
-        dialled: the address at which we reached the peer, if we dialled.
+        dialled: the addresses at which we reached the peer.
         source: the peer's source host with its advertised port, if it dialled us.
         joins_sent: the swarms that we told the peer we joined. Each event is set once the peer is not in that swarm.
         addresses: the peer's known addresses, for others to dial. The first is the observed or advertised one.
@@ -145,7 +145,7 @@ class Session(Struct, eq=False):
     number: int = 0
     counts: Counts = field(default_factory=Counts)
     tickets_made: int = 0
-    dialled: tuple[str, int] | None = None
+    dialled: set[tuple[str, int]] = field(default_factory=set)
     source: tuple[str, int] | None = None
     addresses: list[HostPort] = field(default_factory=list)
     totals: SessionTotals = field(default_factory=SessionTotals)

@@ -198,8 +198,8 @@ class PeerHub:
         # An address that the user named must be dialled. A peer's claim to listen there proves nothing.
         is_named = reach.is_named(HostPort(host, port))
         for session in self.sessions.values():
-            known = (session.dialled, None if is_named else session.source)
-            if (host, port) in known and not session.is_closed:
+            is_known = (host, port) in session.dialled or (not is_named and (host, port) == session.source)
+            if is_known and not session.is_closed:
                 return session
         task = self._dialling.get((host, port))
         if task is None:
@@ -255,7 +255,7 @@ class PeerHub:
             control=control,
             root=lane_root(hello.secret, self.key.public, control.peer),
             is_plain=self._is_plain(connection, hello),
-            dialled=(host, port),
+            dialled={(host, port)},
             addresses=[HostPort(host, port)],
         )
         self._dial_s = max(self._dial_s / 2, self._loop.time() - started_at)
@@ -358,7 +358,7 @@ class PeerHub:
             if (other.key, other.hello.instance) == (session.key, session.hello.instance):
                 if not (other.is_dialer or session.is_dialer):
                     continue
-                session.dialled = other.dialled = session.dialled or other.dialled
+                session.dialled = other.dialled = session.dialled | other.dialled
                 ours_is_lower = self.instance < session.hello.instance
                 if other.is_dialer == session.is_dialer or other.is_dialer == ours_is_lower:
                     session.control.connection.close()

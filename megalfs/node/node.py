@@ -485,8 +485,9 @@ class PeerNode:
         """Nodes that can test our reachability: trackers, and the relays of peers that we dialled."""
         yield from ((place_of(tracker), None) for tracker in self.settings.trackers)
         for session in list(self.hub.sessions.values()):
-            if session.dialled and (waiting := split_relayed(HostPort(*session.dialled))):
-                yield waiting[0], None
+            for address in session.dialled:
+                if waiting := split_relayed(HostPort(*address)):
+                    yield waiting[0], None
 
     def _moved(self) -> None:
         """Notifies trackers and peers that our addresses have changed."""
