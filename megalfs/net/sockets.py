@@ -11,6 +11,7 @@ import errno
 import select
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -46,6 +47,8 @@ NOTSENT_LOWAT_BYTES = 16 * 1024
 # wait for that segment to leave before queueing more. On loopback a segment has 64 KiB.
 NOTSENT_SEGMENTS_MIN = 4
 LONG_RUN_BYTES = 4 << 20
+# conda's Python is built with old headers, which lack the name.
+TCP_NOTSENT_LOWAT: int = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
 
 
 class SocketOptions(Struct, frozen=True):
@@ -127,10 +130,10 @@ def tune(sock: socket.socket | TransportSocket, options: SocketOptions) -> None:
     """Sets what every connected peer socket has: no Nagle, a short unsent queue."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     notice_death(sock)
-    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+    if TCP_NOTSENT_LOWAT:
         segment_bytes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
         unsent_bytes = max(NOTSENT_LOWAT_BYTES, NOTSENT_SEGMENTS_MIN * segment_bytes)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent_bytes)
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, unsent_bytes)
     if options.congestion and hasattr(socket, "TCP_CONGESTION"):
         # If the kernel lacks this algorithm, the transfer continues with the system's default.
         with contextlib.suppress(OSError):
@@ -143,15 +146,15 @@ def longer_send_queue(sock: socket.socket, run_bytes: int) -> Iterator[None]:
 
     Only fast links get long runs: such a run is what a peer receives in 50 ms.
     """
-    if run_bytes < LONG_RUN_BYTES or not hasattr(socket, "TCP_NOTSENT_LOWAT"):
+    if run_bytes < LONG_RUN_BYTES or not TCP_NOTSENT_LOWAT:
         yield
         return
-    usual = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, min(run_bytes // 8, LONG_RUN_BYTES))
+    usual = sock.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, min(run_bytes // 8, LONG_RUN_BYTES))
     try:
         yield
     finally:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, usual)
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, usual)
 
 
 def dialler(family: int) -> socket.socket:

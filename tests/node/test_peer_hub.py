@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -25,7 +26,8 @@ from megalfs.net import reach
 from megalfs.net.p2p import stream
 from megalfs.net.p2p.connection import Connection
 from megalfs.net.p2p.tls import TlsCarrier
-from megalfs.net.sockets import SocketOptions, tune
+from megalfs.net.sockets import TCP_NOTSENT_LOWAT, SocketOptions, tune
+from megalfs.node import hub
 from megalfs.node.api import http_server
 from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
@@ -61,6 +63,26 @@ def test_a_silent_expected_peer_does_not_delay_shutdown(
                 return await loop.sock_recv(caller, 1)
 
     assert asyncio.run(run()) == b""
+
+
+def test_a_peer_with_two_addresses_is_dialled_once_at_each(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pull asks both addresses for each of its files."""
+    dialling = Mock(wraps=hub.connect)
+    monkeypatch.setattr(hub, "connect", dialling)
+
+    async def run() -> None:
+        here, there = node_in(tmp_path / "here"), node_in(tmp_path / "there")
+        await there.start(HostPort("127.0.0.1", 0), http=http_server)
+        hosts = ["127.0.0.1", "localhost"]
+        reach.name([HostPort(host, there.port) for host in hosts])
+        assert len({await here.hub.connect(host, there.port) for host in hosts * 3}) == 1
+        await here.close()
+        await there.close()
+
+    asyncio.run(run())
+    assert dialling.call_count == 2
 
 
 def test_a_silent_peer_is_redialled_but_not_waited_for(tmp_path: Path) -> None:
@@ -322,7 +344,7 @@ def note_ports(ports: set[int], peers: Sequence[PeerAddress]) -> None:
     ports |= {peer.port for peer in peers}
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="this system has no TCP_NOTSENT_LOWAT")
+@pytest.mark.skipif(not TCP_NOTSENT_LOWAT, reason="this system has no TCP_NOTSENT_LOWAT")
 def test_the_send_queue_holds_some_whole_segments() -> None:
     """sendfile holds back a segment that is not full, 0.2 s at a time: on loopback a pull took minutes."""
     with (
@@ -331,5 +353,5 @@ def test_the_send_queue_holds_some_whole_segments() -> None:
     ):
         tune(sock, SocketOptions())
         segment = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
-        unsent = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
+        unsent = sock.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
         assert unsent >= 4 * segment
