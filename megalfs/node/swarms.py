@@ -1,6 +1,6 @@
 """The swarms that a node takes part in, by manifest.
 
-A seeding swarm is opened when a peer joins it and closed when it has been idle. A pull supplies its own driver,
+A seeding swarm is opened when a peer joins it and closed when it has been idle, or is unused among many. A pull supplies its own driver,
 which stays here to seed.
 """
 
@@ -11,6 +11,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Container
+from itertools import islice
 from pathlib import Path
 from random import Random
 
@@ -39,6 +40,9 @@ log = logging.getLogger(__name__)
 IDLE_SWARM_S = 60.0
 IDLE_BYTES_PER_S = 1000.0  # a rate decays to this value some seconds after the last byte
 IDLE_CHECK_S = 15.0
+# Each swarm holds a file open, and a directory may have thousands. Beyond this number, unused swarms close at once.
+SWARMS_KEPT = 64
+FIRST_REQUEST_S = 5.0  # a leecher has this long to ask a swarm that has begun to seed
 
 
 class Totals(Struct):
@@ -63,7 +67,22 @@ class _Active(Struct, eq=False):
     driver: SwarmDriver
     source: OpenBlob
     is_pull: bool
+    seeds_since: float = 0.0
     idle_since: float | None = None
+
+    def is_sending(self, now: float) -> bool:
+        """Whether a peer is fetching. Bitfields cannot tell: complete peers need not announce their last pieces."""
+        return any(
+            peer.uploading or peer.rate_out > IDLE_BYTES_PER_S for peer in self.driver.swarm.peers(now)
+        )
+
+    def is_unused(self, now: float) -> bool:
+        """Whether no peer needs this swarm now. A peer that needs it later joins again."""
+        if self.is_pull:
+            return False
+        return not self.driver.has_leechers or (
+            now - self.seeds_since > FIRST_REQUEST_S and not self.is_sending(now)
+        )
 
 
 class Swarms:
@@ -140,13 +159,14 @@ class Swarms:
     def add_pull(self, driver: SwarmDriver, source: OpenBlob) -> None:
         """Registers the swarm of a pull."""
         self.remove(driver.manifest.id)
+        self._make_room()
         self._active[driver.manifest.id] = _Active(driver, source, is_pull=True)
         self.has_news.set()
 
     def keep_seeding(self, manifest_id: ManifestId) -> None:
         """Turns the swarm of a successful pull into a seeding swarm, which is closed when idle."""
         if (active := self._active.get(manifest_id)) is not None:
-            active.is_pull = False
+            active.is_pull, active.seeds_since = False, self._loop.time()
 
     def open(self, join: Join) -> SwarmDriver | None:
         """Opens a seeding swarm for a stored blob, if the peer names a known or a growing manifest of it."""
@@ -177,8 +197,16 @@ class Swarms:
             withdrawn=self.withdrawn,
             exchanges=self._settings.discover,
         )
-        self._active[manifest.id] = _Active(driver, source, is_pull=False)
+        self._make_room()
+        self._active[manifest.id] = _Active(driver, source, is_pull=False, seeds_since=self._loop.time())
         return driver
+
+    def _make_room(self) -> None:
+        """Closes the oldest unused swarms until one more fits."""
+        now, excess = self._loop.time(), max(0, len(self._active) + 1 - SWARMS_KEPT)
+        unused = (manifest_id for manifest_id, active in self._active.items() if active.is_unused(now))
+        for manifest_id in list(islice(unused, excess)):
+            self.remove(manifest_id)
 
     def remove(self, manifest_id: ManifestId) -> None:
         """Leaves a swarm."""
@@ -215,8 +243,7 @@ class Swarms:
     def let_go_below(self, directory: Path, inodes: Container[tuple[int, int]]) -> None:
         """Closes the files at or below a path that no peer is fetching, also if they were opened by another name.
 
-        A later check for open files then finds only other programs. The peers' bitfields cannot show whether they still
-        fetch, because complete peers need not announce their last pieces to each other.
+        A later check for open files then finds only other programs.
 
         Args:
             inodes: the device and inode of those files.
@@ -228,8 +255,7 @@ class Swarms:
             is_linked = stamp is not None and (stamp.dev, stamp.ino) in inodes
             if active.is_pull or not (is_linked or active.source.path.is_relative_to(directory)):
                 continue
-            peers = active.driver.swarm.peers(now)
-            if not any(peer.uploading or peer.rate_out > IDLE_BYTES_PER_S for peer in peers):
+            if not active.is_sending(now):
                 self.remove(manifest_id)
 
     def close(self) -> None:

@@ -66,7 +66,8 @@ async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
     for driver in node.swarms.drivers_of(oid):
         source = node.swarms.source(driver.manifest.id)
         if source is not None:
-            yield ServedFile(source, driver.manifest.size, driver.manifest, driver.have_chunks())
+            with source.reading():  # the swarm may be closed meanwhile
+                yield ServedFile(source, driver.manifest.size, driver.manifest, driver.have_chunks())
             return
     raise await for_asker(node.absence, f"blob {oid}", oid)
 

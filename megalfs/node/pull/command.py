@@ -349,6 +349,8 @@ class PullSet:
                     self._jobs.watch(job)
                 await job.pull.run()
                 job.done(job.target.stat().st_size, job.pull.tally())
+                self._notes += job.pull.notes
+                job.pull = None  # it holds some 20 kB, and a directory may have 100,000 files
             except MegalfsError as error:
                 job.error = error
                 self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)

@@ -1,0 +1,69 @@
+"""Each file of more than 1 MiB has a swarm. A directory of thousands must not exhaust open files or memory."""
+
+from __future__ import annotations
+
+import gc
+from pathlib import Path
+
+import pytest
+from helpers_store import MIB, random_bytes
+
+import megalfs
+from megalfs.node import swarms
+from megalfs.node.pull.blob import Pull
+from megalfs.node.pull.command import PULLS_AT_ONCE, PullSet
+
+COUNT = 20
+
+
+@pytest.fixture
+def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("MEGALFS_DISCOVER", "false")
+    (tmp_path / "data").mkdir()
+    for number in range(COUNT):
+        (tmp_path / "data" / f"{number}").write_bytes(random_bytes(MIB + 1, seed=number))
+    return tmp_path / "data"
+
+
+def pull(data: Path) -> None:
+    with megalfs.Node(data, listen="127.0.0.1:0", root=data.with_name("seeder")) as node:
+        megalfs.pull(node.links[0], data.with_name("got"), root=data.with_name("puller"))
+    for path in data.iterdir():
+        assert (data.with_name("got") / path.name).read_bytes() == path.read_bytes()
+
+
+def test_both_ends_close_unused_swarms(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts, make_room = [], swarms.Swarms._make_room
+
+    def counting(self: swarms.Swarms) -> None:
+        make_room(self)
+        counts.append(len(self.drivers()))
+
+    monkeypatch.setattr(swarms, "SWARMS_KEPT", 2)
+    monkeypatch.setattr(swarms.Swarms, "_make_room", counting)
+    pull(data)
+    assert len(counts) >= 2 * COUNT
+    assert max(counts) <= 2 * PULLS_AT_ONCE
+
+
+def test_a_leecher_rejoins_a_swarm_that_was_closed_too_early(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(swarms, "SWARMS_KEPT", 1)
+    monkeypatch.setattr(swarms, "FIRST_REQUEST_S", -1.0)
+    monkeypatch.setattr("megalfs.node.pull.attempt.RECONNECT_S_MIN", 0.02)
+    pull(data)
+
+
+def test_a_finished_file_does_not_keep_its_pull(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts, summary = [], PullSet.summary
+
+    def count_pulls() -> int:
+        gc.collect()
+        return sum(type(each) is Pull for each in gc.get_objects())
+
+    monkeypatch.setattr(swarms, "SWARMS_KEPT", 2)
+    monkeypatch.setattr(PullSet, "summary", lambda *given: counts.append(count_pulls()) or summary(*given))
+    before = count_pulls()
+    pull(data)
+    assert counts[-1] - before < COUNT // 2
