@@ -1,8 +1,8 @@
 """Times publish, seeder start and pull for many small files, and compares other tools that copy directories.
 
-    .venv/bin/python bench/bench_many.py [--files 10000] [--rounds 3] [--few]
+    .venv/bin/python bench/bench_many.py [--files 10000] [--kib 1 20] [--rounds 3] [--few]
 
-Files hold 1 to 20 KiB of noise, 250 to a directory. There is one seeder, and everything uses loopback and one disk.
+Files hold noise, 250 to a directory. There is one seeder, and everything uses loopback and one disk.
 Each round runs every contender once, interleaved. Times are the best and median of whole processes. CPU and memory are
 the client's. An uncounted first round writes the bytecode, which an installed package already has.
 
@@ -66,13 +66,13 @@ class Contender:
             self.peak_mb = max(self.peak_mb, used.ru_maxrss * 1024 / 1e6)
 
 
-def make_files(directory: Path, count: int) -> int:
+def make_files(directory: Path, count: int, kib_min: int = 1, kib_max: int = 20) -> int:
     """Writes the tree; returns its bytes."""
     rng, total = random.Random(20_261_126), 0
     for number in range(count):
         path = directory / f"{number // FILES_PER_DIRECTORY:03d}" / f"{number:05d}.bin"
         path.parent.mkdir(parents=True, exist_ok=True)
-        total += path.write_bytes(rng.randbytes(rng.randint(1 << 10, 20 << 10)))
+        total += path.write_bytes(rng.randbytes(rng.randint(kib_min << 10, kib_max << 10)))
     return total
 
 
@@ -170,6 +170,9 @@ def main() -> None:
     """Runs the rounds and prints the table."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--files", type=int, default=10_000)
+    parser.add_argument(
+        "--kib", type=int, nargs=2, default=(1, 20), help="the least and the greatest file size"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
         "--few", action="store_true", help="without cp, curl and the pull that is not durable"
@@ -178,7 +181,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="megalfs-bench-") as name:
         directory = Path(name)
         tree, out = directory / "tree", directory / "out"
-        size = make_files(tree, args.files)
+        size = make_files(tree, args.files, *args.kib)
         ours = Megalfs(directory, tree)
         others, end = rivals(directory, tree, out)
         contenders = [*others, *ours.contenders(out)]

@@ -4,8 +4,9 @@ The store copies nothing: a blob is in one or more of the user's files. A file i
 that it had when it was hashed. A modified file is suspect, and is not served until it is hashed again: by `recheck`,
 or by `open` if it is small. The index and the sidecars are changed together.
 
-A blob of up to 1 MiB is recorded as a line of the record log. Larger blobs, trees, and files that were published
-individually have sidecars: links name their manifests, and every version of megalfs reads sidecars.
+A blob of up to 1 MiB is recorded as a line of the record log. So is a file of up to 64 MiB in a tree. Larger blobs,
+trees, and files that were published individually have sidecars: links name their manifests, and every version of
+megalfs reads sidecars.
 """
 
 from __future__ import annotations
@@ -50,7 +51,9 @@ if TYPE_CHECKING:
     from megalfs.store.root import Root
 
 LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
+LOGGED_IN_TREE_BYTES_MAX = 64 << 20  # its manifest has about 20 kB, which each change logs again
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
+READ_AT_ONCE = 256  # manifests in one query
 UNRECORDED_BYTES_MAX = 32 << 20  # `verify` and `recheck` record their results after hashing this much
 GOOD_PATHS_MAX = 4096
 SAMPLED_PATHS_MAX = 4096
@@ -131,13 +134,9 @@ class Store:
     @cached_property
     def known_chunks(self) -> KnownChunks:
         """Which blob has which chunk."""
-        from megalfs.formats.profile import DEFAULT_PROFILE
         from megalfs.store.known_chunks import KnownChunks
 
-        # A smaller file is one short chunk that no other file has. Reading 10,000 such manifests took 10 s.
-        return KnownChunks(
-            lambda: self.index.held_manifests(bytes_min=DEFAULT_PROFILE.min), self.load_manifest
-        )
+        return KnownChunks(self.index.held_manifests, self._each_encoded)
 
     def version(self) -> tuple[int, int, int]:
         """A value that changes when this or another process changes what the store holds."""
@@ -306,6 +305,7 @@ class Store:
         signatures: Iterable[ManifestSignature] = (),
         is_computed: bool = False,
         has_sidecars: bool = False,
+        is_in_tree: bool = False,
     ) -> Blob:
         """Records that a file holds a blob, after its bytes were verified. The result lists only this file.
 
@@ -313,6 +313,7 @@ class Store:
             stamp: the file's stamp at verification; None takes the current stamp.
             is_computed: this machine hashed every chunk itself, with SHA-256 as well.
             has_sidecars: write sidecars for a small blob too.
+            is_in_tree: the file belongs to a directory, which may have thousands like it.
         """
         path = path.absolute()
         if stamp is None:
@@ -320,7 +321,8 @@ class Store:
                 stamp = Stamp.of(path.lstat())
         if stamp.size != manifest.size:
             raise ChangedError(f"{str(path)!r} has {stamp.size} bytes, its manifest {manifest.size}")
-        if manifest.size <= LOGGED_BYTES_MAX and not has_sidecars and path.parent != self.root.blobs:
+        bytes_max = LOGGED_IN_TREE_BYTES_MAX if is_in_tree else LOGGED_BYTES_MAX
+        if manifest.size <= bytes_max and not has_sidecars and path.parent != self.root.blobs:
             text = ""
             if signatures := tuple(signatures):
                 text = format_signatures(
@@ -339,7 +341,7 @@ class Store:
             return self.record(Place(path, stamp), manifest.oid, known)
 
     def adopt_small(self, files: Sequence[HashedFile], *, is_signed: bool = False) -> None:
-        """As `adopt`, for many files of up to 1 MiB in one transaction.
+        """As `adopt`, for many files of the record log in one transaction.
 
         Args:
             is_signed: this host signs their manifests. A signature is computed when it is asked for.
@@ -632,6 +634,17 @@ class Store:
                 if hashlib.sha256(encoded).digest() == manifest_id.raw:
                     return encoded
         return self.sidecars.read_manifest(manifest_id, oid)
+
+    def _each_encoded(self, wanted: Sequence[tuple[ManifestId, Oid]]) -> Iterator[tuple[ManifestId, bytes]]:
+        """As `encoded_manifest`, for thousands. Those that cannot be read are left out."""
+        for start in range(0, len(wanted), READ_AT_ONCE):
+            some = wanted[start : start + READ_AT_ONCE]
+            logged = self.index.logged_manifests(manifest_id for manifest_id, _ in some)
+            for manifest_id, oid in some:
+                encoded = logged.get(manifest_id.raw, b"")
+                is_right = hashlib.sha256(encoded).digest() == manifest_id.raw
+                with suppress(NotFoundError):
+                    yield manifest_id, encoded if is_right else self.encoded_manifest(manifest_id, oid)
 
     def _derived_manifests(self, oid: Oid) -> Iterator[bytes]:
         """The manifests that follow from the present bytes of each file of a blob."""

@@ -17,8 +17,17 @@ from megalfs.store.files import NO_SYNC
 
 if TYPE_CHECKING:
     from pathlib import Path
+from urllib.parse import quote
 
 LOCK_AGE_S_MAX = 60.0  # transactions take milliseconds
+
+
+class Connection(sqlite3.Connection):
+    """Closes without a warning when it is dropped. A thread that outlives its store may have opened it again."""
+
+    def __del__(self) -> None:
+        with suppress(sqlite3.Error):  # it never opened
+            self.close()
 
 
 def open_database(path: Path, *, busy_s: float) -> sqlite3.Connection:
@@ -43,11 +52,12 @@ def open_database(path: Path, *, busy_s: float) -> sqlite3.Connection:
         _remove_stale(path.with_name(f"{path.name}.lock"))
     vfs = "" if has_locks else "?vfs=unix-dotfile"
     database = sqlite3.connect(
-        f"{path.absolute().as_uri()}{vfs}",
+        f"file://{quote(os.fsencode(path.absolute()))}{vfs}",  # `as_uri` imports much since Python 3.14
         uri=True,
         timeout=busy_s,
         isolation_level=None,
         check_same_thread=False,
+        factory=Connection,
     )
     if not syncs:
         database.execute("PRAGMA synchronous = OFF")

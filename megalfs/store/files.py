@@ -27,7 +27,7 @@ from megalfs.errors import (
 )
 
 if TYPE_CHECKING:
-    pass
+    from collections.abc import Iterable
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
@@ -154,7 +154,9 @@ def _pread_once(fd: int, view: memoryview, offset: int) -> int:
     return len(block)
 
 
-def write_atomic(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = False) -> None:
+def write_atomic(
+    path: Path, content: bytes | Iterable[bytes], *, mode: int = 0o600, durable: bool = False
+) -> None:
     """Replaces `path` by `content`; a reader sees the old bytes or the new ones.
 
     Args:
@@ -190,12 +192,17 @@ def write_new(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = 
     return True
 
 
-def write_file(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = False) -> None:
+def write_file(
+    path: Path, content: bytes | Iterable[bytes], *, mode: int = 0o600, durable: bool = False
+) -> None:
     """Creates a file, and removes it again if it cannot be written."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
         leave_to_owner(fd, path.parent)
-        write_all(fd, content, 0)
+        offset = 0
+        for block in [content] if isinstance(content, bytes) else content:
+            write_all(fd, block, offset)
+            offset += len(block)
         if durable:
             sync(fd)
     except BaseException:

@@ -31,7 +31,7 @@ from msgspec import Struct
 
 from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.store.database import ask_for_locks
+from megalfs.store.database import Connection, ask_for_locks
 from megalfs.store.files import map_os_errors, nonce
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import NewRecords, add_small_tables, put_files, select_in, take_records
@@ -329,12 +329,17 @@ class Index:
             known = self._guarded(lambda connection: select_in(connection, query, list(by_raw)))
         return {by_raw[raw] for raw in by_raw.keys() - {raw for (raw,) in known}}
 
-    def held_manifests(self, *, bytes_min: int = 0) -> list[tuple[ManifestId, Oid]]:
-        """The stored, unrefuted manifests of all held blobs of at least `bytes_min` bytes."""
-        held = "SELECT oid FROM places WHERE NOT suspect AND size >= ?"
-        query = f"SELECT id, oid FROM all_manifests WHERE NOT (is_refuted OR is_derived) AND oid IN ({held})"  # noqa: S608
-        rows = self._ask(query, (bytes_min,))
-        return [(ManifestId(row[0]), Oid(row[1])) for row in rows]
+    def held_manifests(self) -> list[tuple[ManifestId, Oid]]:
+        """The unrefuted manifests of held blobs with several chunks. Other files rarely contain a whole blob."""
+        query = """SELECT id, oid FROM all_manifests WHERE NOT is_refuted AND chunks != 1
+            AND EXISTS (SELECT 1 FROM places WHERE oid = all_manifests.oid AND NOT suspect AND size > 0)"""
+        return [(ManifestId(row[0]), Oid(row[1])) for row in self._ask(query, ())]
+
+    def logged_manifests(self, ids: Iterable[ManifestId]) -> dict[bytes, bytes]:
+        """Those of the manifests that the record log has, encoded, by their raw ids."""
+        query, raw = "SELECT id, encoded FROM small_manifests WHERE id IN ({})", [each.raw for each in ids]
+        with self._lock:
+            return dict(self._guarded(lambda connection: select_in(connection, query, raw)))
 
     def manifest(self, manifest_id: ManifestId) -> KnownManifest | None:
         """One manifest by its id."""
@@ -649,7 +654,9 @@ class Index:
         )
         if self._connection is None or seen != self._seen:
             self.close()
-            connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+            connection = sqlite3.connect(
+                ":memory:", factory=Connection, isolation_level=None, check_same_thread=False
+            )
             connection.executescript(_SCHEMA)
             self._connection, self._seen, self._ino = connection, seen, self._ino + 1
             self._filling = True
@@ -774,7 +781,9 @@ def _index_in(directory: Path) -> Path:
 
 
 def _connect(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    connection = sqlite3.connect(
+        path, factory=Connection, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+    )
     with suppress(OSError):  # the file system has no modes; the directory is private
         path.chmod(0o600)
     connection.execute("PRAGMA journal_mode = TRUNCATE")

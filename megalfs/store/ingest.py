@@ -110,6 +110,7 @@ def take_up(
     *,
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
+    is_in_tree: bool = False,
 ) -> bool:
     """As `publish`, for a file that should hold `oid`. On a mismatch, records nothing and returns False.
 
@@ -129,7 +130,7 @@ def take_up(
         return False
     if coming is not None:
         coming([oid])
-    store.adopt(path, manifest, stamp=stamp, is_computed=True)
+    store.adopt(path, manifest, stamp=stamp, is_computed=True, is_in_tree=is_in_tree)
     return True
 
 
@@ -141,6 +142,7 @@ def publish_many(
     profile: Profile | None = None,
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
+    is_in_tree: bool = False,
 ) -> Iterator[Published]:
     """As `publish`, for many paths in order.
 
@@ -155,9 +157,9 @@ def publish_many(
         group.append(found)
         bytes_hashed += 0 if found.manifest is None else found.published.size
         if len(group) == GROUP_FILES or bytes_hashed >= GROUP_BYTES:
-            yield from _record(store, group, signer, coming)
+            yield from _record(store, group, signer, coming, is_in_tree=is_in_tree)
             group, bytes_hashed = [], 0
-    yield from _record(store, group, signer, coming)
+    yield from _record(store, group, signer, coming, is_in_tree=is_in_tree)
 
 
 class _Found(Struct, frozen=True):
@@ -194,6 +196,7 @@ def _record(
     coming: Callable[[Sequence[Oid]], None] | None,
     *,
     has_sidecars: bool = False,
+    is_in_tree: bool = False,
 ) -> Sequence[Published]:
     if coming is not None and group:
         coming([found.published.oid for found in group])
@@ -202,7 +205,12 @@ def _record(
         for found in fresh:
             assert found.manifest is not None
             store.adopt(
-                found.real, found.manifest, stamp=found.stamp, is_computed=True, has_sidecars=has_sidecars
+                found.real,
+                found.manifest,
+                stamp=found.stamp,
+                is_computed=True,
+                has_sidecars=has_sidecars,
+                is_in_tree=is_in_tree,
             )
         published = [found.published for found in group]
         for each in published:

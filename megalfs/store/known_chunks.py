@@ -7,21 +7,26 @@ cost a million reads.
 from __future__ import annotations
 
 import threading
+import time
 from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec import Struct
 
-from megalfs.errors import NotFoundError
+from megalfs.formats.columns import find_column
+from megalfs.formats.ids import DIGEST_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from numpy.typing import NDArray
 
-    from megalfs.core.manifest import Manifest
     from megalfs.formats.digests import Digests
     from megalfs.formats.ids import ManifestId, Oid
+
+# A directory is pulled file by file. In a store with more manifests, listing them may take only this share of the time.
+ALWAYS_LISTED_MAX = 256
+LISTING_SHARE = 0.02
 
 
 class _Column(Struct, frozen=True):
@@ -47,14 +52,15 @@ class KnownChunks:
     def __init__(
         self,
         held: Callable[[], Sequence[tuple[ManifestId, Oid]]],
-        load: Callable[[ManifestId, Oid], Manifest],
+        read: Callable[[Sequence[tuple[ManifestId, Oid]]], Iterable[tuple[ManifestId, bytes]]],
     ) -> None:
         """
         Args:
             held: lists the manifests of all blobs that are here.
-            load: reads one; may raise NotFoundError.
+            read: yields those of some manifests that can be read, encoded.
         """
-        self._held, self._load = held, load
+        self._held, self._read = held, read
+        self._list_at = 0.0
         self._lock = threading.Lock()
         self._manifests: list[ManifestId] = []  # by number
         self._listed: set[ManifestId] = set()
@@ -62,24 +68,31 @@ class KnownChunks:
         self._columns: list[_Column] = []
 
     def catch_up(self) -> None:
-        """Adds the manifests of blobs that arrived since the last call. Blocks."""
+        """Adds the manifests of blobs that arrived since the last listing. Blocks."""
         with self._lock:
-            fresh = [each for each in self._held() if each[0] not in self._listed]
-            keys, owners = [], []
-            for manifest_id, oid in fresh:
-                self._listed.add(manifest_id)
-                try:
-                    column = _keys(self._load(manifest_id, oid).blake3)
-                except NotFoundError:
-                    continue
-                keys.append(column)
-                owners.append(np.full(len(column), len(self._manifests), np.int32))
-                self._manifests.append(manifest_id)
-            if keys:
-                self._columns.append(_Column.of(np.concatenate(keys), np.concatenate(owners)))
-            while len(self._columns) > 1 and len(self._columns[-2].keys) < 2 * len(self._columns[-1].keys):
-                newer = self._columns.pop()
-                self._columns[-1] = self._columns[-1].merged(newer)
+            if time.monotonic() < self._list_at:
+                return
+            cpu_s = time.thread_time()
+            held = self._held()
+            fresh = [each for each in held if each[0] not in self._listed]
+            pause_s = (time.thread_time() - cpu_s) / LISTING_SHARE if len(held) > ALWAYS_LISTED_MAX else 0.0
+            self._add(fresh)
+            self._list_at = time.monotonic() + pause_s
+
+    def _add(self, fresh: Sequence[tuple[ManifestId, Oid]]) -> None:
+        keys, counts, first = [], [], len(self._manifests)
+        for manifest_id, encoded in self._read(fresh):
+            chunk_ids = find_column(encoded, "blake3")
+            keys.append(memoryview(chunk_ids).cast("Q")[:: DIGEST_BYTES // 8].tobytes())
+            counts.append(len(chunk_ids) // DIGEST_BYTES)
+            self._manifests.append(manifest_id)
+        self._listed.update(manifest_id for manifest_id, _ in fresh)
+        if any(counts):
+            owners = np.repeat(np.arange(first, len(self._manifests), dtype=np.int32), counts)
+            self._columns.append(_Column.of(np.frombuffer(b"".join(keys), np.uint64), owners))
+        while len(self._columns) > 1 and len(self._columns[-2].keys) < 2 * len(self._columns[-1].keys):
+            newer = self._columns.pop()
+            self._columns[-1] = self._columns[-1].merged(newer)
 
     def best_for(self, chunk_ids: Digests) -> ManifestId | None:
         """The manifest that has most of these chunks; None if no manifest has any."""

@@ -82,7 +82,13 @@ def publish_tree(
 
     files = list(
         publish_many(
-            store, other_paths(), is_signed=is_signed, profile=profile, progress=progress, coming=coming
+            store,
+            other_paths(),
+            is_signed=is_signed,
+            profile=profile,
+            progress=progress,
+            coming=coming,
+            is_in_tree=True,
         )
     )
     entries = [

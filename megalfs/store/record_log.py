@@ -9,6 +9,7 @@ other line. Compaction writes the valid lines to a new file, syncs it, and renam
 from __future__ import annotations
 
 import fcntl
+import io
 import os
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, BinaryIO, TypeAlias
@@ -20,7 +21,7 @@ from msgspec import Struct
 from megalfs.store.files import leave_to_owner, map_os_errors, write_atomic
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
 LOG_NAME = "small-1.log"  # the number is the version of the format
@@ -66,38 +67,31 @@ class RecordLog:
     def read(self) -> Iterator[tuple[bytes, BlobRecord]]:
         """The current record of each blob with its oid, the latest first."""
         decode = msgspec.json.Decoder(BlobRecord).decode
-        with map_os_errors(f"cannot read {str(self.path)!r}"):
-            lines = self._current_lines()
-        for line in reversed(lines):
-            with suppress(ValueError, msgspec.DecodeError):
-                yield bytes.fromhex(line[_OID].decode()), decode(line[_RECORD])
+        with map_os_errors(f"cannot read {str(self.path)!r}"), self._opened() as file:
+            for line in _lines_at(file, reversed(_current_extents(file))):
+                with suppress(ValueError, msgspec.DecodeError):
+                    yield bytes.fromhex(line[_OID].decode()), decode(line[_RECORD])
 
     def forgotten(self) -> set[bytes]:
         """The blobs whose last line says that they are forgotten."""
-        with map_os_errors(f"cannot read {str(self.path)!r}"):
-            is_forgotten = {line[_OID]: line[_RECORD] == _FORGOTTEN for line in self._valid_lines()}
+        with map_os_errors(f"cannot read {str(self.path)!r}"), self._opened() as file:
+            is_forgotten = {line[_OID]: line[_RECORD] == _FORGOTTEN for _, line in _valid_lines(file)}
         return {bytes.fromhex(oid.decode()) for oid, is_so in is_forgotten.items() if is_so}
 
     def compact(self) -> None:
         """Drops outdated lines if they are half of the log. On a full disk the log stays as it is."""
         if not self.path.exists():
             return
-        with suppress(OSError), self._locked() as file:
-            lines = self._current_lines()
-            if 2 * sum(map(len, lines)) < os.fstat(file.fileno()).st_size:
-                write_atomic(self.path, b"".join(lines), durable=True)
+        with suppress(OSError), self._locked(), self._opened() as file:
+            extents = _current_extents(file)
+            if 2 * sum(size for _, size in extents) < os.fstat(file.fileno()).st_size:
+                write_atomic(self.path, _lines_at(file, extents), durable=True)
 
-    def _current_lines(self) -> list[bytes]:
-        lines: dict[bytes, bytes] = {}
-        for line in self._valid_lines():
-            lines.pop(line[_OID], None)
-            if line[_RECORD] != _FORGOTTEN:
-                lines[line[_OID]] = line
-        return list(lines.values())
-
-    def _valid_lines(self) -> Iterator[bytes]:
-        with suppress(FileNotFoundError), self.path.open("rb") as file:
-            yield from (line for line in file if line.startswith(b"%08x " % crc32(line[_OID.start :])))
+    def _opened(self) -> BinaryIO:
+        try:
+            return self.path.open("rb")
+        except FileNotFoundError:
+            return io.BytesIO()
 
     @contextmanager
     def _locked(self) -> Iterator[BinaryIO]:
@@ -111,3 +105,26 @@ class RecordLog:
                 if os.path.samestat(os.fstat(file.fileno()), self.path.stat()):  # else it was just compacted
                     yield file
                     return
+
+
+def _valid_lines(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
+    """Each line with the right CRC, and its offset."""
+    offset = 0
+    for line in file:
+        if line.startswith(b"%08x " % crc32(line[_OID.start :])):
+            yield offset, line
+        offset += len(line)
+
+
+def _current_extents(file: BinaryIO) -> list[tuple[int, int]]:
+    """The offset and size of each blob's last line, in order. The lines themselves may have hundreds of megabytes."""
+    extents: dict[bytes, tuple[int, int]] = {}
+    for offset, line in _valid_lines(file):
+        extents.pop(line[_OID], None)
+        if line[_RECORD] != _FORGOTTEN:
+            extents[line[_OID]] = offset, len(line)
+    return list(extents.values())
+
+
+def _lines_at(file: BinaryIO, extents: Iterable[tuple[int, int]]) -> Iterator[bytes]:
+    return (os.pread(file.fileno(), size, offset) for offset, size in extents)

@@ -8,6 +8,7 @@ import random
 import shutil
 import signal
 import sqlite3
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,9 @@ from megalfs.store.blobs import HashedFile, Store
 from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.gc import collect
 from megalfs.store.holdings import count_holdings, holdings, remove
-from megalfs.store.ingest import hash_file, publish
+from megalfs.store.ingest import hash_file, publish, take_up
 from megalfs.store.publishing import publish_path
+from megalfs.store.record_log import BlobRecord, RecordLog
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp
 
@@ -57,7 +59,9 @@ def test_a_derived_manifest_equals_the_hashed_one(tmp_path: Path, size: int) -> 
     )
 
 
-@pytest.mark.parametrize(("size", "profile"), [(100, None), (300_000, None), (100, Profile.sized("64K"))])
+@pytest.mark.parametrize(
+    ("size", "profile"), [(100, None), (300_000, None), (1_200_000, None), (100, Profile.sized("64K"))]
+)
 def test_a_directory_adds_a_handful_of_files(tmp_path: Path, size: int, profile: Profile | None) -> None:
     files = make_files(tmp_path / "data", 20, size)
     with make_store(tmp_path) as store:
@@ -75,6 +79,33 @@ def test_a_directory_adds_a_handful_of_files(tmp_path: Path, size: int, profile:
             assert store.encoded_manifest(right.id, oid) == right.encoded
             assert store.signatures(right.id, oid) == (sign_manifest(key, right.id),)
             assert chunks.find("blake3", store.load_manifest(right.id, oid).blake3[0].tobytes())
+
+
+def test_large_and_single_files_have_sidecars(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The hosts of a root share their manifests, and the previous release serves them to a swarm."""
+    monkeypatch.setattr("megalfs.store.blobs.LOGGED_IN_TREE_BYTES_MAX", 1_500_000)
+    [logged] = make_files(tmp_path / "data" / "a", 1, 1_200_000).values()
+    [large] = make_files(tmp_path / "data" / "b", 1, 1_600_000).values()
+    [(path, single)] = make_files(tmp_path / "single", 1, 1_200_000).items()
+    with make_store(tmp_path) as store:
+        publish_path(store, tmp_path / "data")
+        assert take_up(store, path, single)
+        assert [store.sidecars.has_blob(oid) for oid in (logged, large, single)] == [False, True, True]
+
+
+def test_the_log_is_never_in_memory_as_a_whole(tmp_path: Path) -> None:
+    log, record = RecordLog(tmp_path), BlobRecord(1, 0, 0, [], [(bytes(32), 1, 0, 0, "", bytes(20_000))])
+    for number in range(900):
+        log.append({(number % 300).to_bytes(32): record})
+    before = log.path.stat().st_size
+    tracemalloc.start()
+    try:
+        log.compact()
+        assert sum(found == record for _, found in log.read()) == 300
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    assert log.path.stat().st_size < before / 2
 
 
 def test_only_changed_files_are_hashed_again(tmp_path: Path) -> None:

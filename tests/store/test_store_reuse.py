@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,9 +14,11 @@ from megalfs.core.bitfield import Bitfield, Run
 from megalfs.core.manifest import Manifest
 from megalfs.errors import CancelledByUserError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
+from megalfs.store import known_chunks
 from megalfs.store.blobs import Store
 from megalfs.store.link_file import _reflink, link_file
 from megalfs.store.partial import Partial
+from megalfs.store.publishing import publish_path
 from megalfs.store.reuse import ReusePlan, chunk_file, copy, plan
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp
@@ -65,6 +68,27 @@ def test_a_changed_tensor_costs_exactly_that_tensor(tmp_path: Path) -> None:
         verified, failed, copied = _copy_all(reuse, NEW, tmp_path / "v2", store)
         assert verified == reuse.chunks
         assert (failed, copied) == ([], reuse.bytes_planned)
+
+
+def test_a_data_set_does_not_slow_down_later_plans(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each file of a pull makes a plan. None decodes the data set's manifests, and only the first lists them."""
+    manifest, data = _manifest_of(tmp_path, NEW), tmp_path / "data"
+    data.mkdir()
+    (data / "v1").write_bytes(OLD)
+    for number in range(5):
+        (data / f"{number}.parquet").write_bytes(random_bytes(MIB + 1, seed=50 + number))
+        (data / f"{number}.jpg").write_bytes(random_bytes(66_000, seed=60 + number))
+    monkeypatch.setattr(known_chunks, "ALWAYS_LISTED_MAX", 5)
+    monkeypatch.setattr(known_chunks, "LISTING_SHARE", 1e-12)
+    with make_store(tmp_path) as store:
+        publish_path(store, data)
+        assert len(store.index.held_manifests()) == 6
+        listing, decoding = Mock(wraps=store.index.held_manifests), Mock(wraps=Manifest.decode)
+        monkeypatch.setattr(store.index, "held_manifests", listing)
+        monkeypatch.setattr(Manifest, "decode", decoding)
+        for _ in range(3):
+            assert plan(manifest, store).sources == (data / "v1",)
+        assert (listing.call_count, decoding.call_count) == (1, 1)
 
 
 def test_tensors_in_another_order_are_all_found(tmp_path: Path) -> None:

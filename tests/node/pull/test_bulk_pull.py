@@ -104,6 +104,38 @@ def requests_of(seeder: Running) -> int:
     return int(next(line.split()[1] for line in lines if line.startswith("megalfs_bulk_answers_total ")))
 
 
+def test_files_of_some_megabytes_share_the_record_log(stage: Stage, tmp_path: Path) -> None:
+    data, rng = tmp_path / "data", random.Random(1)
+    data.mkdir()
+    for number in range(8):
+        (data / f"{number}.parquet").write_bytes(rng.randbytes(2_000_000))
+    publisher, first, second, third = map(stage.node, ("publisher", "first", "second", "third"))
+    seeder = publisher.seed(data)
+    link = link_alone(seeder)
+    assert pull_tree(first, link, "--peer", seeder.address).code == 0
+    seeder.stop()
+    first.ok("repair")
+    served = first.serve("node", "start")
+    assert pull_tree(second, link, "--peer", served.address).code == 0
+    assert found_in(second.directory / "data") == found_in(data)
+    shutil.copytree(data, third.directory / "data")
+    assert pull_tree(third, link, "--peer", served.address).records[-1]["bytes_reused"] == 16_000_000
+    for node in (publisher, first, second, third):
+        assert len(list(node.root.glob("manifests/*"))) == len(list(node.root.glob("places/*.json"))) == 1
+    signers = [
+        node.ok("info", path, "--json").records[0]["signed_by"]
+        for node, path in ((publisher, data / "0.parquet"), (second, "data/0.parquet"))
+    ]
+    assert signers[0] == signers[1] != []
+
+    with (data / "0.parquet").open("ab") as file:
+        file.write(b"one more row")
+    seeder = publisher.seed(data)
+    done = pull_tree(second, link_alone(seeder), "--peer", seeder.address)
+    assert found_in(second.directory / "data") == found_in(data)
+    assert 0 < done.records[-1]["bytes_fetched"] < 1_100_000  # type: ignore[operator]
+
+
 def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage, tree: Path) -> None:
     contents = found_in(tree)
     seeder = stage.node("seeder").seed(tree)
@@ -224,7 +256,8 @@ def older_node(seeder: Running) -> Iterator[str]:
                 with urllib.request.urlopen(f"http://{seeder.address}{self.path}") as reply:
                     status, body = reply.status, reply.read()
             except urllib.error.HTTPError as error:
-                status, body = error.code, b""
+                with error:
+                    status, body = error.code, b""
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
