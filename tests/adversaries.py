@@ -13,6 +13,7 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -196,12 +197,10 @@ def _splice(true: Manifest, content: bytes, *, is_recomputed: bool) -> Forgery:
 
 
 def _manifest_of_bytes(content: bytes) -> Manifest:
-    fd = os.memfd_create("spliced")
-    try:
-        os.write(fd, content)
-        return Manifest.decode(hash_file(fd, len(content)).encoded)
-    finally:
-        os.close(fd)
+    with tempfile.TemporaryFile() as file:
+        file.write(content)
+        file.flush()
+        return Manifest.decode(hash_file(file.fileno(), len(content)).encoded)
 
 
 FORGERIES: dict[str, Callable[[Manifest, bytes], Forgery]] = {

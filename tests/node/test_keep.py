@@ -180,9 +180,11 @@ def test_all_users_of_a_machine_have_one_node(lan: Lan) -> None:
     gpu = lan.make("gpu", user=4001)
     # The environment's Python may lie in root's home.
     libraries = Path(pytest.__file__).parents[1]
-    megalfs = f"env HOME=/nowhere PYTHONPATH={REPOSITORY}:{libraries} /usr/bin/python3 -m megalfs"
-    if gpu.run(f"{megalfs} --version").code:
+    pythons = (f"/usr/bin/python3.{sys.version_info.minor}", sys.executable)
+    python = next((each for each in pythons if not gpu.run(f"{each} -c pass").code), None)
+    if python is None:
         pytest.skip("other users cannot run this Python")
+    megalfs = f"env HOME=/nowhere PYTHONPATH={REPOSITORY}:{libraries} {python} -m megalfs"
     service = f"env MEGALFS_KEEP_DIR={gpu.home}/models {megalfs} --root {gpu.home}/root"
     users = {"root": 0, "megalfs": 4001, "bob": 4002, "eve": 4003}
     etc = CONFIGURATION / gpu.host.name

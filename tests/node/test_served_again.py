@@ -86,7 +86,8 @@ def _answer(seeder: Running, path: str) -> tuple[int, str]:
         with urllib.request.urlopen(f"http://{seeder.address}{path}") as reply:
             return reply.status, reply.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, str(error.headers["Retry-After"])
+        with error:
+            return error.code, str(error.headers["Retry-After"])
 
 
 def test_a_file_that_was_touched_is_served(

@@ -75,6 +75,8 @@ SLURMD = debian("slurm-wlm", "slurmd")
 GITEA = conda("gitea", "gitea=1.25")
 # The oldest git that can share repositories, and a new one. The tests also run with the git of this machine.
 GITS = {"oldest": conda("git", "git=2.31.0"), "newest": conda("git", "git>=2.55")}
+# conda builds Python with old system headers, so it also lacks some functions of Linux.
+NEWEST_PYTHON = conda("python", "python=3.15")
 LIBTORRENT = pip("python", "libtorrent>=2.0.9,<2.2")
 MICROSOCKS = debian("microsocks", "microsocks")
 TOR = debian("tor", "tor")
@@ -95,6 +97,8 @@ HUB_CLIENTS = {
 OLDEST_HUB_CLIENT = pip("huggingface-cli", "huggingface_hub==0.20.3")
 # Build 6999 downloads with libcurl to a cache of its own. Build 9222 uses cpp-httplib and the Hub's cache.
 LLAMA_CPP = {build: conda("llama-embedding", f"llama.cpp={build}=cpu*") for build in ("6999", "9222")}
+WGET = debian("wget", "wget")
+ARIA2 = debian("aria2", "aria2c")
 GGUF = pip("python", "gguf")
 HUB_JS = npm("hfjs", "@huggingface/hub@2")
 TRANSFORMERS = pip("hf", "transformers>=5", "torch==2.13.0")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from processes import REPOSITORY, environment
-from real.parts import need, pip
+from real.parts import NEWEST_PYTHON, need, pip
 
 PIPX = pip("pipx", "pipx")
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -105,6 +105,17 @@ def test_install_with_extras(place: Path, run: Run, clone: Path, wheel: Path, to
     else:
         run(need(PIPX) / "pipx", "install", spec, cwd=cwd)
     use(run, place, venv / "bin")
+
+
+def test_the_newest_python(place: Path, run: Run, clone: Path) -> None:
+    venv = place / "newest"
+    run(need(NEWEST_PYTHON) / "python", "-m", "venv", venv)
+    run(venv / "bin" / "pip", "install", f"{clone}[s3]")
+    use(run, place, venv / "bin")
+    megalfs = venv / "bin" / "megalfs"
+    assert "too long" in run(megalfs, "publish", "n" * 300, code=2)
+    agent = "from megalfs.git.lfs_agent import dumps, loads; import sys; assert 'json' not in sys.modules"
+    assert run(venv / "bin" / "python", "-c", f"{agent}; print(loads(dumps({{'a': [1]}})))") == "{'a': [1]}\n"
 
 
 def test_the_hint_for_a_missing_extra_works_with_pipx(place: Path, run: Run, wheel: Path) -> None:

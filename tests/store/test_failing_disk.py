@@ -60,7 +60,8 @@ def status_of(url: str) -> int:
         with urllib.request.urlopen(url) as reply:
             return int(reply.status)
     except urllib.error.HTTPError as error:
-        return error.code
+        with error:
+            return error.code
 
 
 def test_a_pull_completes_from_a_second_seeder(

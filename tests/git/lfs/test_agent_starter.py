@@ -257,3 +257,14 @@ def as_nobody(sock, call):
     """Calls a method of the socket as another user, whom the socket's peer then sees."""
     code = f"import os, socket; os.setuid({NOBODY}); socket.socket(fileno={sock.fileno()}).{call}"
     subprocess.run([sys.executable, "-c", code], pass_fds=[sock.fileno()], check=True)
+
+
+def test_the_agent_outlives_a_change_of_pythons_private_json_functions() -> None:
+    program = """
+import _json, json
+_json.make_scanner = lambda options: options.a_new_option
+from megalfs.git.lfs_agent import dumps, loads
+print(dumps(loads(b' {"a": [1, "\\\\u00e9"]}')).decode())
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == '{"a": [1, "\\u00e9"]}\n'

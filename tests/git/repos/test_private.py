@@ -52,7 +52,8 @@ def status_of(url: str) -> int:
         with urllib.request.urlopen(url, timeout=10) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
-        return error.code
+        with error:
+            return error.code
 
 
 def test_every_copy_of_a_private_repository_enforces_its_access_list(new: New) -> None:

@@ -13,7 +13,7 @@ import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -474,9 +474,8 @@ def test_an_exported_name_is_all_that_others_see(owner: P2pNode, client: P2pNode
     for path in ("very-private-directory", "not-shared"):
         assert client.git("ls-remote", f"{owner.http}/{path}.git", ok=False).code != 0
     seen = client.git("ls-remote", owner.url("exported.git"), GIT_TRACE_PACKET="1", ok=True)
-    record = (
-        sqlite3.connect(owner.megalfs.root / "repos.sqlite").execute("SELECT record FROM states").fetchall()
-    )
+    with closing(sqlite3.connect(owner.megalfs.root / "repos.sqlite")) as database:
+        record = database.execute("SELECT record FROM states").fetchall()
     for told in (seen.out, seen.err.replace(str(client.directory), ""), str(record)):
         assert "very-private" not in told
 

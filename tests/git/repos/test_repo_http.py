@@ -46,7 +46,8 @@ def get(node: P2pNode, path: str, **headers: str) -> tuple[int, bytes]:
         with urllib.request.urlopen(request, timeout=60) as response:
             return response.status, response.read()
     except urllib.error.HTTPError as error:
-        return error.code, error.read()
+        with error:
+            return error.code, error.read()
 
 
 def listed(node: P2pNode, path: str) -> dict[str, object]:
@@ -169,8 +170,9 @@ def test_only_upload_pack_accepts_compressed_requests(node: P2pNode) -> None:
 
     head = node.head(node.directory / "tiny")
     assert b"PACK" in ask("/tiny.git/git-upload-pack", f"0032want {head}\n00000009done\n".encode())
-    with pytest.raises(urllib.error.HTTPError, match="400"):
+    with pytest.raises(urllib.error.HTTPError, match="400") as refusal:
         ask("/x.git/info/lfs/objects/batch", b'{"operation": "download", "objects": []}')
+    refusal.value.close()
 
 
 def test_a_hostile_request_does_not_stop_the_node(node: P2pNode) -> None:

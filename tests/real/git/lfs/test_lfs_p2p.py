@@ -292,8 +292,9 @@ def test_large_files_of_a_private_repository_are_restricted_at_once(new: New) ->
     def check_stranger(node: Peer) -> None:
         port = node.node_running.ready["port"]
         for data in FILES.values():
-            with pytest.raises(urllib.error.HTTPError, match="404"):
+            with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/file/{oid_of(data)}", timeout=60)
+            refusal.value.close()
             refused = eve.run("pull", oid_of(data), "--peer", f"127.0.0.1:{port}", "-o", "stolen")
             assert refused.code != 0
 
@@ -321,7 +322,8 @@ def is_given(node: Peer, data: bytes) -> bool:
         with urllib.request.urlopen(url, timeout=60) as answer:
             return bool(answer.read() == data)
     except urllib.error.HTTPError as error:
-        return error.code != 404
+        with error:
+            return error.code != 404
 
 
 def test_an_attackers_pointer_does_not_make_a_reader_expose_a_private_file(new: New) -> None:

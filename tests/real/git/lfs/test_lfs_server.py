@@ -200,14 +200,16 @@ def test_an_allow_list_and_a_token(new_person: NewPerson) -> None:
     for path, method in (("/locks", "GET"), ("/locks/verify", "POST"), ("/verify", "POST")):
         assert ask(server, path, None if method == "GET" else {}, method=method)[0] == 401
     assert ask(server, f"/objects/{oid}", data, method="PUT")[0] == 401
-    with pytest.raises(urllib.error.HTTPError, match="401"):
+    with pytest.raises(urllib.error.HTTPError, match="401") as refusal:
         urllib.request.urlopen(f"http://{server.address}/v1/file/{oid}", timeout=60)
+    refusal.value.close()
     # A token opens objects and nothing else of the node.
     basic = {"Authorization": "Basic " + base64.b64encode(f"ann:{token}".encode()).decode()}
     for path in ("/v1/status", f"/v1/file/{oid}/manifests", "/v1/names?name=x"):
         request = urllib.request.Request(f"http://{server.address}{path}", headers=basic)
-        with pytest.raises(urllib.error.HTTPError, match="401"):
+        with pytest.raises(urllib.error.HTTPError, match="401") as refusal:
             urllib.request.urlopen(request, timeout=60)
+        refusal.value.close()
     node.ok("lfs", "token", "ann", "--revoke")
     assert ask(server, "/objects/batch", batch, login=f"ann:{token}")[0] == 401
 

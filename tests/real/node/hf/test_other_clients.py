@@ -1,4 +1,4 @@
-"""llama.cpp and the Hub's JavaScript client, unmodified, get their models from a node."""
+"""llama.cpp, the Hub's JavaScript client, wget and aria2, unmodified, get their models from a node."""
 
 from __future__ import annotations
 
@@ -150,3 +150,16 @@ def test_the_javascript_client_waits_for_late_bytes(
     delay_first_block(upstream)
     argv = ["node", "--input-type=module", "-e", DOWNLOAD_JS, new_node("ann")]
     assert subprocess.check_output(argv, cwd=project, timeout=RUN_S_MAX) == model
+
+
+@pytest.mark.parametrize(("part", "output"), [(parts.WGET, "-O"), (parts.ARIA2, "-o")], ids=["wget", "aria2"])
+def test_downloaders_wait_and_keep_no_wrong_byte(
+    tmp_path: Path, upstream: StandInHub, new_node: NewNode, model: bytes, part: parts.Part, output: str
+) -> None:
+    delay_first_block(upstream)
+    upstream.flips, upstream.limiter = len(model) // 2, RateLimiter(4e6)
+    url = f"{new_node('ann')}/acme/tiny/resolve/main/tiny-Q8_0.gguf"
+    argv = [parts.need(part) / part.program, "--timeout=5", output, "got", url]
+    subprocess.run(argv, cwd=tmp_path, env=environment(tmp_path), timeout=RUN_S_MAX, check=True)
+    assert (tmp_path / "got").read_bytes() == model
+    assert upstream.flips is None
