@@ -1,7 +1,7 @@
 """The swarms that a node takes part in, by manifest.
 
-A seeding swarm is opened when a peer joins it and closed when it has been idle, or is unused among many. A pull supplies its own driver,
-which stays here to seed.
+A seeding swarm is opened when a peer joins it and closed when it has been idle, or is unused among many.
+A pull supplies its own driver, which stays here to seed.
 """
 
 from __future__ import annotations
