@@ -212,8 +212,10 @@ def _done(summary: PullSummary) -> dict[str, object]:
 def _totals(summary: PullSummary) -> str:
     """`pulled 1 file, 86.7 MiB in 0.31s (280 MiB/s): 4 sources, 0% origin, 12% reused, 50.8 MiB on the wire`."""
     size = sum(file.size for file in summary.files)
+    # An origin has a URL for each file.
+    sources = {name.split("://")[-1].partition("/")[0] for name in summary.tally.by_peer}
     parts = [
-        count_text(len(summary.tally.by_peer), "source"),
+        count_text(len(sources), "source"),
         f"{share_text(summary.tally.bytes_origin, size)} origin",
         f"{share_text(summary.tally.bytes_reused, size)} reused",
     ]

@@ -4,9 +4,8 @@ The store copies nothing: a blob is in one or more of the user's files. A file i
 that it had when it was hashed. A modified file is suspect, and is not served until it is hashed again: by `recheck`,
 or by `open` if it is small. The index and the sidecars are changed together.
 
-A blob of up to 1 MiB is recorded as a line of the record log. So is a file of up to 64 MiB in a tree. Larger blobs,
-trees, and files that were published individually have sidecars: links name their manifests, and every version of
-megalfs reads sidecars.
+A blob of up to 64 MiB is recorded as a line of the record log. Larger blobs, trees, and files that were published
+individually have sidecars: links name their manifests, and every version of megalfs reads sidecars.
 """
 
 from __future__ import annotations
@@ -50,8 +49,8 @@ if TYPE_CHECKING:
     from megalfs.store.known_chunks import KnownChunks
     from megalfs.store.root import Root
 
-LOGGED_BYTES_MAX = 1 << 20  # peers fetch such blobs in bulk, without a manifest
-LOGGED_IN_TREE_BYTES_MAX = 64 << 20  # its manifest has about 20 kB, which each change logs again
+QUICK_BYTES_MAX = 1 << 20  # hashing such a file costs less than loading its manifest
+LOGGED_BYTES_MAX = 64 << 20  # such a manifest has about 20 kB, which each change logs again
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
 READ_AT_ONCE = 256  # manifests in one query
 UNRECORDED_BYTES_MAX = 32 << 20  # `verify` and `recheck` record their results after hashing this much
@@ -260,7 +259,7 @@ class Store:
         except (OSError, ChangedError):
             return None  # moved or unmounted: not withdrawn, since it may return unchanged
         stamp = Stamp.of_fd(fd)
-        is_small = stamp.size == place.stamp.size <= LOGGED_BYTES_MAX
+        is_small = stamp.size == place.stamp.size <= QUICK_BYTES_MAX
         if stamp != place.stamp and not ((is_small or place.stamp.is_untouched(stamp)) and is_same(stamp)):
             os.close(fd)
             changed.append((oid, place.path))
@@ -279,7 +278,7 @@ class Store:
         from megalfs.store.verify import ChunkReader, sample_runs, sha256_of_fd
 
         try:
-            if found.size <= LOGGED_BYTES_MAX:
+            if found.size <= QUICK_BYTES_MAX:
                 settle(os.fstat(fd))
                 is_same = sha256_of_fd(fd)[0] == oid.raw
             elif manifests := self.manifests(oid):
@@ -305,7 +304,6 @@ class Store:
         signatures: Iterable[ManifestSignature] = (),
         is_computed: bool = False,
         has_sidecars: bool = False,
-        is_in_tree: bool = False,
     ) -> Blob:
         """Records that a file holds a blob, after its bytes were verified. The result lists only this file.
 
@@ -313,7 +311,6 @@ class Store:
             stamp: the file's stamp at verification; None takes the current stamp.
             is_computed: this machine hashed every chunk itself, with SHA-256 as well.
             has_sidecars: write sidecars for a small blob too.
-            is_in_tree: the file belongs to a directory, which may have thousands like it.
         """
         path = path.absolute()
         if stamp is None:
@@ -321,8 +318,7 @@ class Store:
                 stamp = Stamp.of(path.lstat())
         if stamp.size != manifest.size:
             raise ChangedError(f"{str(path)!r} has {stamp.size} bytes, its manifest {manifest.size}")
-        bytes_max = LOGGED_IN_TREE_BYTES_MAX if is_in_tree else LOGGED_BYTES_MAX
-        if manifest.size <= bytes_max and not has_sidecars and path.parent != self.root.blobs:
+        if manifest.size <= LOGGED_BYTES_MAX and not has_sidecars and path.parent != self.root.blobs:
             text = ""
             if signatures := tuple(signatures):
                 text = format_signatures(
@@ -523,7 +519,7 @@ class Store:
 
     def _manifest_for_checks(self, blob: Blob) -> Manifest | None:
         """A manifest of a large blob. Loading that of a small one costs more than the SHA-256 of its file."""
-        for manifest_id in blob.manifests if blob.size > LOGGED_BYTES_MAX else ():
+        for manifest_id in blob.manifests if blob.size > QUICK_BYTES_MAX else ():
             with suppress(MegalfsError):
                 return self.load_manifest(manifest_id, blob.oid)
         return None

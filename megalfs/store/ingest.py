@@ -110,7 +110,6 @@ def take_up(
     *,
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
-    is_in_tree: bool = False,
 ) -> bool:
     """As `publish`, for a file that should hold `oid`. On a mismatch, records nothing and returns False.
 
@@ -130,7 +129,7 @@ def take_up(
         return False
     if coming is not None:
         coming([oid])
-    store.adopt(path, manifest, stamp=stamp, is_computed=True, is_in_tree=is_in_tree)
+    store.adopt(path, manifest, stamp=stamp, is_computed=True)
     return True
 
 
@@ -142,7 +141,6 @@ def publish_many(
     profile: Profile | None = None,
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
-    is_in_tree: bool = False,
 ) -> Iterator[Published]:
     """As `publish`, for many paths in order.
 
@@ -157,9 +155,9 @@ def publish_many(
         group.append(found)
         bytes_hashed += 0 if found.manifest is None else found.published.size
         if len(group) == GROUP_FILES or bytes_hashed >= GROUP_BYTES:
-            yield from _record(store, group, signer, coming, is_in_tree=is_in_tree)
+            yield from _record(store, group, signer, coming)
             group, bytes_hashed = [], 0
-    yield from _record(store, group, signer, coming, is_in_tree=is_in_tree)
+    yield from _record(store, group, signer, coming)
 
 
 class _Found(Struct, frozen=True):
@@ -196,7 +194,6 @@ def _record(
     coming: Callable[[Sequence[Oid]], None] | None,
     *,
     has_sidecars: bool = False,
-    is_in_tree: bool = False,
 ) -> Sequence[Published]:
     if coming is not None and group:
         coming([found.published.oid for found in group])
@@ -205,12 +202,7 @@ def _record(
         for found in fresh:
             assert found.manifest is not None
             store.adopt(
-                found.real,
-                found.manifest,
-                stamp=found.stamp,
-                is_computed=True,
-                has_sidecars=has_sidecars,
-                is_in_tree=is_in_tree,
+                found.real, found.manifest, stamp=found.stamp, is_computed=True, has_sidecars=has_sidecars
             )
         published = [found.published for found in group]
         for each in published:

@@ -40,9 +40,8 @@ def test_a_node_behind_tls_is_a_full_source(
         done = puller.ok("pull", oid, "-o", "m.bin", "--origin", origin, "--listen", "127.0.0.1:0", "--json")
         assert (puller.directory / "m.bin").read_bytes() == content
         assert done.records[-1]["bytes_origin"] == SIZE
-        assert len(list((puller.root / "manifests" / oid).iterdir())) == 1, (
-            "the manifest came from the origin"
-        )
+        [row] = puller.ok("ls", "--json").records
+        assert len(row["manifests"]) == 1, "the manifest came from the origin"
         stranger = new_node("stranger")
         refused = stranger.run("pull", oid, "-o", "m.bin", "--origin", origin, "--listen", "127.0.0.1:0")
         assert refused.code == 5, "an untrusted certificate is rejected"

@@ -6,7 +6,7 @@ import gc
 from pathlib import Path
 
 import pytest
-from helpers_store import MIB, random_bytes
+from helpers_store import MIB, make_store, random_bytes
 
 import megalfs
 from megalfs.node import swarms
@@ -67,3 +67,16 @@ def test_a_finished_file_does_not_keep_its_pull(data: Path, monkeypatch: pytest.
     before = count_pulls()
     pull(data)
     assert counts[-1] - before < COUNT // 2
+
+
+def test_pulled_files_beyond_the_logs_limit_get_sidecars(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("megalfs.store.blobs.LOGGED_BYTES_MAX", MIB)
+    pull(data)
+    with make_store(data.parent, "puller") as store:
+        before = store.blobs()
+        store.index.rebuild()
+        assert store.blobs() == before
+        assert not store.index.log.path.exists()
+        for blob in before:
+            assert store.sidecars.has_manifest(blob.manifests[0], blob.oid)
+        assert sum(bool(store.sidecars.signatures(each.manifests[0], each.oid)) for each in before) >= COUNT

@@ -103,7 +103,9 @@ def test_gc_keeps_the_manifest_of_a_file_that_is_being_recorded(
     with make_store(tmp_path, "theirs") as theirs:
         manifest = published(theirs, path := tmp_path / "file", random_bytes(MIB + 1))
     after = store.sidecars, "write_manifest"
-    overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: collect(other))
+    overlap(
+        lambda: store.adopt(path, manifest, has_sidecars=True), after=after, second=lambda: collect(other)
+    )
     assert_served(store, path)
 
 

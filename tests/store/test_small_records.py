@@ -24,7 +24,7 @@ from megalfs.store.blobs import HashedFile, Store
 from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.gc import collect
 from megalfs.store.holdings import count_holdings, holdings, remove
-from megalfs.store.ingest import hash_file, publish, take_up
+from megalfs.store.ingest import hash_file, publish
 from megalfs.store.publishing import publish_path
 from megalfs.store.record_log import BlobRecord, RecordLog
 from megalfs.store.root import Root
@@ -81,16 +81,14 @@ def test_a_directory_adds_a_handful_of_files(tmp_path: Path, size: int, profile:
             assert chunks.find("blake3", store.load_manifest(right.id, oid).blake3[0].tobytes())
 
 
-def test_large_and_single_files_have_sidecars(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_files_have_sidecars(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The hosts of a root share their manifests, and the previous release serves them to a swarm."""
-    monkeypatch.setattr("megalfs.store.blobs.LOGGED_IN_TREE_BYTES_MAX", 1_500_000)
+    monkeypatch.setattr("megalfs.store.blobs.LOGGED_BYTES_MAX", 1_500_000)
     [logged] = make_files(tmp_path / "data" / "a", 1, 1_200_000).values()
     [large] = make_files(tmp_path / "data" / "b", 1, 1_600_000).values()
-    [(path, single)] = make_files(tmp_path / "single", 1, 1_200_000).items()
     with make_store(tmp_path) as store:
         publish_path(store, tmp_path / "data")
-        assert take_up(store, path, single)
-        assert [store.sidecars.has_blob(oid) for oid in (logged, large, single)] == [False, True, True]
+        assert [store.sidecars.has_blob(oid) for oid in (logged, large)] == [False, True]
 
 
 def test_the_log_is_never_in_memory_as_a_whole(tmp_path: Path) -> None:

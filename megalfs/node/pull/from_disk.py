@@ -283,14 +283,7 @@ class FromDisk:
             if job.shown is None and is_of_client(job.target):
                 note_found(store.root, job.target)
 
-        return take_up(
-            store,
-            job.target,
-            job.wanted.oid,
-            progress=self._stop.go_on,
-            coming=coming,
-            is_in_tree=job.below is not None,
-        )
+        return take_up(store, job.target, job.wanted.oid, progress=self._stop.go_on, coming=coming)
 
     @staticmethod
     def _found_here(job: Job, size: int) -> bool:

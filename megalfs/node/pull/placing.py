@@ -47,7 +47,6 @@ class Placement:
     def __init__(self, node: PeerNode, request: PullRequest, refuted: Set[ManifestId]) -> None:
         self._node = node
         self._request = request
-        self._is_in_tree = request.below is not None
         self._refuted = refuted
         self._verified: dict[ManifestId, tuple[Manifest, Bitfield]] = {}
         self._is_done = False
@@ -108,13 +107,9 @@ class Placement:
         attempt.source.settle(stamp if own.ino == stamp.ino else own)
         if isinstance(attempt.prover, GrowingProver):
             assert attempt.prover.computed is not None
-            store.adopt(
-                target, attempt.prover.computed, stamp=stamp, is_computed=True, is_in_tree=self._is_in_tree
-            )
+            store.adopt(target, attempt.prover.computed, stamp=stamp, is_computed=True)
         else:
-            store.adopt(
-                target, attempt.manifest, stamp=stamp, signatures=signatures, is_in_tree=self._is_in_tree
-            )
+            store.adopt(target, attempt.manifest, stamp=stamp, signatures=signatures)
         self._unmark()
         self.partial = None
 
@@ -126,14 +121,7 @@ class Placement:
         self._give_name(plain.partial)
         among_other_pulls(
             request.target,
-            lambda: list(
-                publish_many(
-                    self._node.store,
-                    [self._recorded_path()],
-                    progress=self.stop.go_on,
-                    is_in_tree=self._is_in_tree,
-                )
-            ),
+            lambda: list(publish_many(self._node.store, [self._recorded_path()], progress=self.stop.go_on)),
         )
         self._unmark()
         self._is_done = True

@@ -178,8 +178,13 @@ def test_only_upload_pack_accepts_compressed_requests(node: P2pNode) -> None:
 def test_a_hostile_request_does_not_stop_the_node(node: P2pNode) -> None:
     for body in (b"", b"\xff" * 1000, gzip.compress(b"0032want " + b"0" * 40 + b"\n00000009done\n")):
         request = urllib.request.Request(f"{node.http}/tiny.git/git-upload-pack", data=body)
-        with suppress(OSError, HTTPException), urllib.request.urlopen(request, timeout=60) as response:
-            response.read()
+        with suppress(OSError, HTTPException):
+            try:
+                response = urllib.request.urlopen(request, timeout=60)
+            except urllib.error.HTTPError as refusal:
+                response = refusal
+            with response:
+                response.read()
     assert get(node, "/healthz")[0] == 200
     assert node.git("ls-remote", f"{node.http}/tiny.git").out
 

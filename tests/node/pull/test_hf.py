@@ -77,6 +77,11 @@ def test_a_model_is_pulled_into_the_hub_cache(machine: Megalfs, hub: StandInHub)
     assert hub.bytes_sent == sent
 
 
+def test_the_hub_counts_as_one_source(machine: Megalfs, hub: StandInHub) -> None:
+    hub.add("acme/shards", {f"{number}.safetensors": WEIGHTS + bytes([number]) for number in range(3)})
+    assert ": 1 source, 100% origin" in machine.ok("pull", "hf://acme/shards", "--no-discover").err
+
+
 @pytest.mark.parametrize(("pattern", "has_list"), [("config.json", False), ("config.*", True)])
 def test_a_single_file_stores_no_list(machine: Megalfs, pattern: str, *, has_list: bool) -> None:
     """As for the Hub's clients. With a list, their offline `snapshot_download` requires all files."""
