@@ -639,7 +639,7 @@ class Store:
             for manifest_id, oid in some:
                 encoded = logged.get(manifest_id.raw, b"")
                 is_right = hashlib.sha256(encoded).digest() == manifest_id.raw
-                with suppress(NotFoundError):
+                with suppress(MegalfsError):
                     yield manifest_id, encoded if is_right else self.encoded_manifest(manifest_id, oid)
 
     def _derived_manifests(self, oid: Oid) -> Iterator[bytes]:

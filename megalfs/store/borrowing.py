@@ -20,9 +20,8 @@ def borrow_records(source: Root, target: Root) -> None:
     The access rules come first, and an error ends the copying, so private files stay private.
     """
     with suppress(OSError):
-        for name in (REPOS_NAME, LOG_NAME):
-            with suppress(FileNotFoundError):
-                shutil.copyfile(source.host / name, target.host / name)
+        with suppress(FileNotFoundError):
+            shutil.copyfile(source.host / REPOS_NAME, target.host / REPOS_NAME)
         for old, new in (
             (source.manifests, target.manifests),
             (source.places, target.places),
@@ -31,5 +30,8 @@ def borrow_records(source: Root, target: Root) -> None:
             for folder, _, names in os.walk(old):
                 copy = new / os.path.relpath(folder, old)
                 copy.mkdir(exist_ok=True)
-                for name in names:  # records are replaced by renames, never written in place
-                    (copy / name).symlink_to(f"{folder}/{name}")
+                for name in names:
+                    if name == LOG_NAME:
+                        shutil.copyfile(f"{folder}/{name}", copy / name)
+                    else:  # these records are replaced by renames, never written in place
+                        (copy / name).symlink_to(f"{folder}/{name}")

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from processes import Megalfs
 
+from megalfs.store.record_log import LOG_NAME
+
 READ_ONLY = 'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0"'
 WARM = 'shift 3 && exec megalfs "$@"'  # this replaces `python -m megalfs` with the command on PATH
 
@@ -56,6 +58,18 @@ def test_a_pull_finds_the_files_of_the_root(read_only: Megalfs, tmp_path: Path, 
     oid = Megalfs(read_only.directory).ok("publish", tmp_path / "file", "--json").records[0]["oid"]
     read_only.ok("pull", oid, "-o", tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == b"x" * size
+
+
+def test_a_pull_finds_the_files_of_the_record_log(read_only: Megalfs, tmp_path: Path) -> None:
+    contents = {"small": b"x" * 1000, "medium": b"x" * 3_000_000}
+    (tmp_path / "data").mkdir()
+    for name, content in contents.items():
+        (tmp_path / "data" / name).write_bytes(content)
+    oid = Megalfs(read_only.directory).ok("publish", tmp_path / "data", "--json").records[0]["oid"]
+    log = (read_only.root / "places" / LOG_NAME).read_bytes()
+    read_only.ok("pull", oid, "-o", tmp_path / "copy")
+    assert {path.name: path.read_bytes() for path in (tmp_path / "copy").iterdir()} == contents
+    assert (read_only.root / "places" / LOG_NAME).read_bytes() == log
 
 
 def test_a_pull_to_another_disk_works_while_the_root_is_full(megalfs: Megalfs, tmp_path: Path) -> None:

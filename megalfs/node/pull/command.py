@@ -223,6 +223,8 @@ class PullSet:
         """Pulls the tree blob into the root, then makes a job for each of its files."""
         store = self._node.store
         path = store.root.blob_path(wanted.oid)
+        if store.at(path) is None and store.holds(wanted.oid):  # as in the root that a temporary one replaces
+            await asyncio.to_thread(self._keep_tree, wanted.oid)
         if store.at(path) is None:
             pull = Pull(self._node, self._request(wanted, path, is_pointer=True))
             self._helpers.append(pull)
@@ -267,6 +269,10 @@ class PullSet:
         self._jobs.extend(jobs)  # all of them or none
         self._trees.append(holder)
 
+    def _keep_tree(self, oid: Oid) -> None:
+        """Copies a tree blob from another file into the root. Blocks."""
+        publish_bytes(self._node.store, self._node.store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
+
     def _is_known_tree(self, oid: Oid) -> bool:
         blob = self._node.store.find(oid)
         return blob is not None and bool(blob.directories)
@@ -276,7 +282,7 @@ class PullSet:
         store, oid = self._node.store, job.wanted.oid
 
         def take_away() -> None:
-            publish_bytes(store, store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
+            self._keep_tree(oid)
             with map_os_errors(f"cannot replace {str(job.target)!r} by a directory"):
                 job.target.unlink()
             store.drop_place(oid, job.target.absolute())
