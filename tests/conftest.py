@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from helpers_p2p import P2pNode
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, find, settings, strategies
 from processes import Megalfs
 
 from megalfs import core
@@ -38,6 +38,8 @@ def pytest_collection() -> Iterator[None]:
     try:
         return (yield)
     finally:
+        # hypothesis creates its generator at first use, and warns if the owner of that is already frozen.
+        find(strategies.none(), lambda _: True)
         gc.freeze()
         gc.set_threshold(GC_THRESHOLD)
         gc.enable()
