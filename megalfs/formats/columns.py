@@ -104,7 +104,7 @@ def unpack(magic: bytes, version: int, data: bytes) -> Columns:
 
 
 def find_column(data: bytes, name: str) -> bytes:
-    """The bytes of one column, in a hundredth of the time of `unpack`. Only for data that was validated before."""
+    """The bytes of one column. It skips the checks of `unpack`, so the data must have passed them before."""
     position = _PREAMBLE.size + _PREAMBLE.unpack_from(data)[2]
     for column in json.decode(data[_PREAMBLE.size : position], type=_Plan).columns:
         start = position + -position % ALIGNMENT

@@ -21,7 +21,7 @@ from megalfs.formats.ids import Oid
 from megalfs.net.tasks import wait_at_most
 from megalfs.node.threads import StopSignal
 from megalfs.store.batches import FILES_MAX
-from megalfs.store.blobs import QUICK_BYTES_MAX, Store
+from megalfs.store.blobs import SMALL_FILE_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
 from megalfs.store.index import Blob
 from megalfs.store.root import Root
@@ -145,8 +145,8 @@ class Watch:
     def _groups(self, oids: Sequence[Oid]) -> list[list[Blob]]:
         """The small blobs together, since a transaction costs more than hashing one; then each large blob. Blocks."""
         blobs = self._store.blobs(oids)
-        small = [blob for blob in blobs if blob.size <= QUICK_BYTES_MAX]
-        return [small, *([blob] for blob in blobs if blob.size > QUICK_BYTES_MAX)]
+        small = [blob for blob in blobs if blob.size <= SMALL_FILE_BYTES_MAX]
+        return [small, *([blob] for blob in blobs if blob.size > SMALL_FILE_BYTES_MAX)]
 
     async def _hash(self, blobs: Sequence[Blob]) -> dict[Oid, FileState]:
         """Hashes the changed files of these blobs, and returns their new states."""

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from megalfs.store.known_chunks import KnownChunks
     from megalfs.store.root import Root
 
-QUICK_BYTES_MAX = 1 << 20  # hashing such a file costs less than loading its manifest
+SMALL_FILE_BYTES_MAX = 1 << 20  # hashing such a file costs less than loading its manifest
 LOGGED_BYTES_MAX = 64 << 20  # such a manifest has about 20 kB, which each change logs again
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
 READ_AT_ONCE = 256  # manifests in one query
@@ -259,7 +259,7 @@ class Store:
         except (OSError, ChangedError):
             return None  # moved or unmounted: not withdrawn, since it may return unchanged
         stamp = Stamp.of_fd(fd)
-        is_small = stamp.size == place.stamp.size <= QUICK_BYTES_MAX
+        is_small = stamp.size == place.stamp.size <= SMALL_FILE_BYTES_MAX
         if stamp != place.stamp and not ((is_small or place.stamp.is_untouched(stamp)) and is_same(stamp)):
             os.close(fd)
             changed.append((oid, place.path))
@@ -278,7 +278,7 @@ class Store:
         from megalfs.store.verify import ChunkReader, sample_runs, sha256_of_fd
 
         try:
-            if found.size <= QUICK_BYTES_MAX:
+            if found.size <= SMALL_FILE_BYTES_MAX:
                 settle(os.fstat(fd))
                 is_same = sha256_of_fd(fd)[0] == oid.raw
             elif manifests := self.manifests(oid):
@@ -519,7 +519,7 @@ class Store:
 
     def _manifest_for_checks(self, blob: Blob) -> Manifest | None:
         """A manifest of a large blob. Loading that of a small one costs more than the SHA-256 of its file."""
-        for manifest_id in blob.manifests if blob.size > QUICK_BYTES_MAX else ():
+        for manifest_id in blob.manifests if blob.size > SMALL_FILE_BYTES_MAX else ():
             with suppress(MegalfsError):
                 return self.load_manifest(manifest_id, blob.oid)
         return None

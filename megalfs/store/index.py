@@ -336,7 +336,7 @@ class Index:
         return [(ManifestId(row[0]), Oid(row[1])) for row in self._ask(query, ())]
 
     def logged_manifests(self, ids: Iterable[ManifestId]) -> dict[bytes, bytes]:
-        """Those of the manifests that the record log has, encoded, by their raw ids."""
+        """The encoded manifests by raw id. Those that the record log lacks are left out."""
         query, raw = "SELECT id, encoded FROM small_manifests WHERE id IN ({})", [each.raw for each in ids]
         with self._lock:
             return dict(self._guarded(lambda connection: select_in(connection, query, raw)))

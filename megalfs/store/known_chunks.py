@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from megalfs.formats.digests import Digests
     from megalfs.formats.ids import ManifestId, Oid
 
-# A directory is pulled file by file. In a store with more manifests, listing them may take only this share of the time.
+# Each file of a pull lists the manifests. A store with more than this number pauses between listings.
 ALWAYS_LISTED_MAX = 256
-LISTING_SHARE = 0.02
+LISTING_SHARE = 0.02  # of the time, at most
 
 
 class _Column(Struct, frozen=True):
@@ -57,7 +57,7 @@ class KnownChunks:
         """
         Args:
             held: lists the manifests of all blobs that are here.
-            read: yields those of some manifests that can be read, encoded.
+            read: yields the encoded bytes of these manifests, and skips unreadable ones.
         """
         self._held, self._read = held, read
         self._list_at = 0.0

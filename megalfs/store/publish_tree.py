@@ -18,7 +18,7 @@ from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import UsageError
 from megalfs.formats.ids import Oid
 from megalfs.formats.weight_index import INDEX_BYTES_MAX, INDEX_SUFFIX, missing_shards
-from megalfs.store.blobs import QUICK_BYTES_MAX, HashedFile
+from megalfs.store.blobs import SMALL_FILE_BYTES_MAX, HashedFile
 from megalfs.store.ingest import GROUP_BYTES, Published, hash_path, publish_bytes, publish_many
 from megalfs.store.scan import FileFound, scan
 
@@ -126,7 +126,7 @@ class _SmallFiles:
         """False for a file that needs `publish_many`: a large one, a symlink, or one recorded in another way."""
         path, size = f"{self._prefix}/{found.name}", found.size
         stamp, oid = self._known.pop(os.fsencode(path), (None, None))
-        if found.is_link or size > QUICK_BYTES_MAX or (stamp == found.stamp and oid is None):
+        if found.is_link or size > SMALL_FILE_BYTES_MAX or (stamp == found.stamp and oid is None):
             return False
         if oid is None or stamp != found.stamp:
             manifest, stamp = hash_path(path, None, self._progress)

@@ -47,9 +47,10 @@ from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.files import FileBlock, HubFiles
-from megalfs.node.hf.llama_cpp import accepted_ranges, chosen_gguf, keeps_all_bytes
+from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
+from megalfs.node.hf.spoiled import accepted_ranges, keeps_all_bytes
 from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads

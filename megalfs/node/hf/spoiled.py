@@ -1,6 +1,8 @@
-"""Remembers the files of which a client may have got wrong bytes.
+"""Keeps wrong bytes out of clients' files.
 
-Such a client must not resume its download. It may return days later, so each file also gets a mark on the disk.
+The node cuts a connection when the SHA-256 of the bytes that it has sent is wrong. The client must then not resume its
+download. It may return days later, so the file gets a mark on the disk. llama.cpp, wget and aria2 need more: they keep
+the bytes that they have, and check no hash.
 """
 
 from __future__ import annotations
@@ -14,15 +16,34 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from aiohttp import web
+
     from megalfs.formats.ids import Oid
 
 log = logging.getLogger(__name__)
 
 KEPT_S = 30 * 86400.0
+_LLAMA_CPP = "llama-cpp"  # builds since 2026 add their number
+_DOWNLOADERS = ("Wget/", "aria2/")
+
+
+def accepted_ranges(request: web.Request) -> str:
+    """The `Accept-Ranges` for a client. With `none`, llama.cpp starts each try anew; the node's download goes on."""
+    return "none" if request.headers.get("User-Agent", "").startswith(_LLAMA_CPP) else "bytes"
+
+
+def keeps_all_bytes(request: web.Request) -> bool:
+    """Whether the client never drops bytes that it has. Such a client may get only proven ones.
+
+    llama.cpp before 2026 appends every body to its file, even that of an error. wget skips the start of a whole
+    file, and aria2 asks again for the missing ranges only.
+    """
+    agent = request.headers.get("User-Agent", "")
+    return (agent == _LLAMA_CPP or agent.startswith(_DOWNLOADERS)) and "/resolve/" in request.path
 
 
 class SpoiledFiles:
-    """One for each node. Owned by the event loop."""
+    """The files of which a client may have got wrong bytes. Owned by the event loop."""
 
     def __init__(self, directory: Path, now: Callable[[], float]) -> None:
         self._directory = directory
@@ -51,7 +72,7 @@ class SpoiledFiles:
             log.warning("cannot record that a client got wrong bytes of %s: %s", oid, error)
 
     def has(self, oid: Oid, *, since: float = -math.inf) -> bool:
-        """Whether a file was marked after a time of this run, or by default at all."""
+        """Whether a file is marked. With `since`, only later marks of this run count."""
         return self._noted_at.get(oid, -math.inf) > since or (
             since == -math.inf and str(oid) in self._earlier
         )

@@ -223,9 +223,10 @@ class PullSet:
         """Pulls the tree blob into the root, then makes a job for each of its files."""
         store = self._node.store
         path = store.root.blob_path(wanted.oid)
-        if store.at(path) is None and store.holds(wanted.oid):  # as in the root that a temporary one replaces
+        is_missing = store.at(path) is None
+        if is_missing and store.holds(wanted.oid):  # a temporary root finds the trees of the real one
             await asyncio.to_thread(self._keep_tree, wanted.oid)
-        if store.at(path) is None:
+        elif is_missing:
             pull = Pull(self._node, self._request(wanted, path, is_pointer=True))
             self._helpers.append(pull)
             await pull.run()
