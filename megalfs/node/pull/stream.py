@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 
 from msgspec import Struct, field
 
@@ -178,7 +178,7 @@ class PlainPull(Struct):
                     self._origin.cut()
                 await asyncio.gather(work, return_exceptions=True)
 
-    def _blocks(self, source: PlainSource, offset: int) -> Iterator[tuple[int, bytes]]:
+    def _blocks(self, source: PlainSource, offset: int) -> Generator[tuple[int, bytes], None, None]:
         """Streams a source from an offset, or from 0 if it ignores Range. Obeys the rate limit."""
         origin = self._origin = Origin(
             source.url,
@@ -242,6 +242,7 @@ class PlainPull(Struct):
                         f"the bytes from {source.name} do not match a manifest of {self.oid}"
                     )
         finally:
+            reader.close()
             buffer.close()
 
     # --- without one -------------------------------------------------------------------------------------
@@ -298,10 +299,10 @@ class PlainPull(Struct):
 class _Reader:
     """Reads a source at increasing offsets. It reads across a short gap, and sends a new request for a long one."""
 
-    def __init__(self, ask: Callable[[int], Iterator[tuple[int, bytes]]]) -> None:
+    def __init__(self, ask: Callable[[int], Generator[tuple[int, bytes], None, None]]) -> None:
         """`ask` yields (offset, block) pairs from a given offset on. They may start before that offset."""
         self._ask = ask
-        self._blocks: Iterator[tuple[int, bytes]] | None = None
+        self._blocks: Generator[tuple[int, bytes], None, None] | None = None
         self._block = memoryview(b"")  # the last one, which begins at `_at`
         self._at = 0
         self._ignores_range = False
@@ -323,6 +324,11 @@ class _Reader:
                 view, offset = view[len(found) :], offset + len(found)
 
         return fill
+
+    def close(self) -> None:
+        """Gives up the source's connection."""
+        if self._blocks is not None:
+            self._blocks.close()
 
     def _next(self, offset: int) -> None:
         assert self._blocks is not None
