@@ -93,6 +93,7 @@ bench: $(READY) $(RIVALS)  ## kernels, publish and pull beside their rivals: the
 	$(BIN)/python bench/bench_publish.py
 	$(BIN)/python bench/bench_pull.py
 	$(BIN)/python bench/bench_many.py
+	$(BIN)/python bench/bench_hub_files.py
 	$(BIN)/python bench/bench_dedup.py
 	$(BIN)/python bench/bench_tls.py
 	$(BIN)/python bench/bench_scheduler.py

@@ -10,10 +10,11 @@ import hashlib
 import json
 import re
 import socket
+import ssl
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -96,6 +97,22 @@ class Repository:
         text = json.dumps([(path, file.git_id) for path, file in sorted(self.files.items())])
         return hashlib.sha1(text.encode()).hexdigest()
 
+    def large_file(self, oid: str) -> StoredFile | None:
+        return next((file for file in self.files.values() if file.oid == oid), None)
+
+
+class DataSet(Repository):
+    """A repository that never changes, so that a request costs the same however many files it has."""
+
+    commit = cached_property(Repository.commit.fget)
+
+    @cached_property
+    def _by_oid(self) -> dict[str, StoredFile]:
+        return {file.oid: file for file in self.files.values()}
+
+    def large_file(self, oid: str) -> StoredFile | None:
+        return self._by_oid.get(oid)
+
 
 @dataclass
 class StandInHub:
@@ -121,11 +138,18 @@ class StandInHub:
     before_block: Callable[[int], None] = lambda _: None
     flips: int | None = None  # the byte at this offset of large files is corrupted once
     is_down: bool = False
+    tls: ssl.SSLContext | None = None
+    round_trip_s: float = 0.0  # each request waits this long, and so does each handshake of TCP or TLS
+    connections: list[socket.socket] = field(default_factory=list)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
     def url(self) -> str:
-        return f"http://{self.host}:{self.port}{self.prefix}"
+        return f"{self.scheme}://{self.host}:{self.port}{self.prefix}"
+
+    @property
+    def scheme(self) -> str:
+        return "https" if self.tls else "http"
 
     def add(
         self, name: str, files: Mapping[str, bytes], *, is_private: bool = False, is_gated: bool = False
@@ -134,6 +158,14 @@ class StandInHub:
         stored = {path: StoredFile(content, path.endswith(LARGE)) for path, content in files.items()}
         name = name if name.count("/") > 1 else f"models/{name}"
         self.repositories[name] = Repository(stored, is_private, is_gated)
+        return self.repositories[name]
+
+    def add_data_set(self, name: str, count: int, size: int, suffix: str = ".bin") -> Repository:
+        """Makes a repository of many random files in one directory."""
+        random = Random(count)
+        paths = (f"data/{number}{suffix}" for number in range(count))
+        files = {path: StoredFile(random.randbytes(size), path.endswith(LARGE)) for path in paths}
+        self.repositories[name] = DataSet(files)
         return self.repositories[name]
 
     def file_requests(self) -> list[str]:
@@ -148,8 +180,7 @@ class StandInHub:
         class Handler(_Handler):
             owner = hub
 
-        with ThreadingHTTPServer((self.host, self.port), Handler) as server:
-            server.daemon_threads = True
+        with _Server((self.host, self.port), Handler) as server:
             self.port = server.server_address[1]
             thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
             thread.start()
@@ -160,13 +191,38 @@ class StandInHub:
                 unmark()
                 server.shutdown()
                 thread.join()
+                for connection in self.connections:  # a server that has stopped answers on none of them
+                    with suppress(OSError):
+                        connection.shutdown(socket.SHUT_RD)
+
+
+class _Server(ThreadingHTTPServer):
+    request_queue_size = 128
+
+    def handle_error(self, request, client_address) -> None:
+        if not isinstance(sys.exception(), OSError):  # a client may leave at any time
+            super().handle_error(request, client_address)
 
 
 class _Handler(BaseHTTPRequestHandler):
     """One connection."""
 
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
     owner: StandInHub
+
+    def setup(self) -> None:
+        hub = self.owner
+        threading.Event().wait(hub.round_trip_s * (2 if hub.tls else 1))
+        if hub.tls:
+            self.request = hub.tls.wrap_socket(self.request, server_side=True)
+        hub.connections.append(self.request)
+        super().setup()
+
+    def finish(self) -> None:
+        super().finish()
+        if self.owner.tls:
+            self.request.close()
 
     def log_message(self, *_: object) -> None:
         pass
@@ -188,6 +244,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.path = self.path.removeprefix(self.owner.prefix)
         hub, parts = self.owner, urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        threading.Event().wait(hub.round_trip_s)
         with hub.lock:
             hub.requests.append((self.command, self.path, self._token))
             is_refused = hub.refuses > 0 and parts.path.startswith(hub.refuses_below)
@@ -302,7 +359,7 @@ class _Handler(BaseHTTPRequestHandler):
             return
         headers = {**commit, "X-Linked-Size": str(len(file.content)), "X-Linked-ETag": f'"{file.etag}"'}
         if file.is_large:
-            cdn = f"http://{self.owner.cdn}:{self.owner.port}/cdn/{file.oid}?sig=ok"
+            cdn = f"{self.owner.scheme}://{self.owner.cdn}:{self.owner.port}/cdn/{file.oid}?sig=ok"
             headers["Location"] = self.owner.storage or cdn
         else:
             place = f"{kind}/{name}/{repository.commit}/{quote(path)}"
@@ -313,11 +370,10 @@ class _Handler(BaseHTTPRequestHandler):
         """The signature authorizes the read. A client that also sends a token has leaked it."""
         wanted = path.rpartition("/")[2]
         commits = [each for newest in self.owner.repositories.values() for each in newest.history]
-        files = [file for each in commits for file in each.files.values()]
         if query != "sig=ok" or self._token:
             self._fail(403, "", "this signature, and nothing else")
         else:
-            self._send_file(next(file for file in files if file.oid == wanted))
+            self._send_file(next(filter(None, (each.large_file(wanted) for each in commits))))
 
     def _send_file(self, file: StoredFile, more: Mapping[str, str] | None = None) -> None:
         size = len(file.content)

@@ -1,0 +1,140 @@
+"""A data set of many files from a distant Hub, with and without megalfs.
+
+    .venv/bin/python bench/bench_hub_files.py [--files 500] [--kib 200] [--round-trip-ms 30] [--suffix .bin]
+
+The Hub is tests/stand_in_hub.py on loopback, by https. It delays each request and each handshake by one round trip.
+Programs trust the system's authorities and the Hub's certificate. `--suffix .txt` makes files that git itself holds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import resource
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+
+from bench_hub import MEGALFS, cpu_s
+from certificates import write_certificate
+from common import free_port, machine, table
+from hf_clients import HfClient, hf_client
+from stand_in_hub import StandInHub
+
+DATA_SET = "acme/images"
+DOWNLOAD = ["download", DATA_SET, "--repo-type", "dataset", "--quiet"]
+
+
+class Routes:
+    """Cold machines that fetch the data set, each in its own home."""
+
+    def __init__(self, directory: Path, hub: StandInHub, authorities: Path) -> None:
+        self._directory, self._hub = directory, hub
+        self._settings = {
+            "SSL_CERT_FILE": str(authorities),
+            "HF_HUB_DISABLE_XET": "1",  # the stand-in has no Xet store
+            "MEGALFS_HUB_UPSTREAM": hub.url,
+            "MEGALFS_DISCOVER": "false",
+            "MEGALFS_LISTEN": "127.0.0.1:0",
+        }
+        self.rows: dict[str, tuple[float, float, int]] = {}
+
+    def _machine(self, route: str, endpoint: str, **settings: str) -> HfClient:
+        home = self._directory / route.replace(" ", "-")
+        return hf_client(home, endpoint, environ=self._settings | settings)
+
+    def _run(self, route: str, client: HfClient, argv: list[str], node_pid: int | None = None) -> None:
+        """Notes the seconds, the CPU seconds of the node or else of the command, and the Hub's new connections."""
+
+        def spent_s() -> float:
+            return cpu_s(node_pid) if node_pid else sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+
+        before = time.perf_counter(), spent_s(), len(self._hub.connections)
+        subprocess.run(argv, env=dict(client.environ), cwd=client.home, capture_output=True, check=True)
+        seconds, connections = time.perf_counter() - before[0], len(self._hub.connections) - before[2]
+        self.rows[route] = seconds, spent_s() - before[1], connections
+
+    def plain(self) -> None:
+        """`hf download` without megalfs."""
+        client = self._machine("plain", self._hub.url)
+        self._run("hf download", client, [str(client.bin / "hf"), *DOWNLOAD])
+
+    def pull(self) -> None:
+        """`megalfs pull` without a node."""
+        argv = [*MEGALFS, "pull", f"hf://datasets/{DATA_SET}"]
+        self._run("megalfs pull", self._machine("pull", self._hub.url), argv)
+
+    @contextmanager
+    def through_node(self, route: str, **settings: str) -> Iterator[int]:
+        """`hf download` through a new node. Yields the node's port while it still runs."""
+        port = free_port()
+        client = self._machine(route, f"http://127.0.0.1:{port}", **settings)
+        argv = [*MEGALFS, "node", "start", "--listen", f"127.0.0.1:{port}", "--addr", "127.0.0.1:0", "--json"]
+        with subprocess.Popen(
+            argv, env=dict(client.environ), cwd=client.home, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        ) as node:
+            try:
+                assert node.stdout is not None
+                assert json.loads(node.stdout.readline())["event"] == "ready"
+                self._run(route, client, [str(client.bin / "hf"), *DOWNLOAD], node.pid)
+                yield port
+            finally:
+                node.terminate()
+
+
+def https_hub(directory: Path, round_trip_s: float) -> tuple[StandInHub, Path]:
+    """A Hub with a certificate, and a file of authorities that includes it."""
+    certificate, key = write_certificate(directory, "localhost")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(certificate, key)
+    authorities, system = directory / "authorities.pem", ssl.get_default_verify_paths().cafile
+    authorities.write_bytes((Path(system).read_bytes() if system else b"") + certificate.read_bytes())
+    return StandInHub(tls=context, round_trip_s=round_trip_s), authorities
+
+
+def main() -> None:
+    """Prints the table."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--files", type=int, default=500)
+    parser.add_argument("--kib", type=int, default=200)
+    parser.add_argument("--round-trip-ms", type=float, default=30)
+    parser.add_argument("--suffix", default=".bin")
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-hub-files-")))
+        hub, authorities = https_hub(directory, options.round_trip_ms / 1000)
+        hub.add_data_set(f"datasets/{DATA_SET}", options.files, options.kib << 10, options.suffix)
+        routes = Routes(directory, stack.enter_context(hub.running()), authorities)
+        routes.plain()
+        routes.pull()
+        port = stack.enter_context(routes.through_node("a lone node"))
+        stack.enter_context(routes.through_node("from a neighbour", MEGALFS_PEERS=f"127.0.0.1:{port}"))
+    print(
+        f"{options.files} files of {options.kib} KiB, round trips of {options.round_trip_ms:g} ms; {machine()}"
+    )
+    plain_s = routes.rows["hf download"][0]
+    rows = [
+        [
+            route,
+            f"{seconds:.1f}",
+            f"{seconds / plain_s:.2f}",
+            f"{1000 * cpu / options.files:.1f}",
+            str(connections),
+        ]
+        for route, (seconds, cpu, connections) in routes.rows.items()
+    ]
+    print(table(["route", "seconds", "x plain", "CPU ms per file", "connections to the Hub"], rows))
+
+
+if __name__ == "__main__":
+    main()
