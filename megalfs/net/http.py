@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import re
 import socket
 import ssl
 import threading
@@ -35,11 +36,12 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.formats.hostport import HostPort
-from megalfs.net import reach
+from megalfs.net import reach, socks
+from megalfs.net.idle import idle
 from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of, key_of
 from megalfs.net.proxy import Proxy
 from megalfs.net.sockets import wait_for_bytes
-from megalfs.net.tls_socket import RECEIVE_BYTES, TlsSocket
+from megalfs.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -53,7 +55,9 @@ READ_BYTES = 256 << 10
 GATHER_BYTES_MIN, GATHER_S = 64 << 10, 0.05
 USER_AGENT = "megalfs/0.1"
 JSON_BYTES_MAX = 4 << 20
+SKIP_S = 0.02  # the wait for the body of a redirect, which usually arrives with its headers
 RETRY_AFTER_S_MAX = 30.0  # after this long without data, a pull seeks other sources (manifest_switch_s)
+_SPACE_OR_CONTROL = re.compile(r"[\x00-\x20\x7f]")
 _SECRET_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization"})
 
 Shape = TypeVar("Shape")
@@ -89,7 +93,7 @@ def parse_url(url: str) -> SplitResult:
     Raises:
         UsageError: another scheme, no host, user info, or control characters (header injection).
     """
-    if any(ord(char) <= 0x20 or ord(char) == 0x7F for char in url):
+    if _SPACE_OR_CONTROL.search(url):
         raise UsageError(f"a URL with white space or control characters: {url[:80]!r}")
     try:
         parts = urlsplit(url)
@@ -181,7 +185,7 @@ class _PlainConnection(http.client.HTTPConnection):
 
 def _dial(address: tuple[str, int], timeout: float, proxy: Proxy | None) -> socket.socket | TlsSocket:
     sock = reach.open_socket(*address, timeout)
-    return TlsSocket(sock, ssl.create_default_context(), proxy.host) if proxy and proxy.is_tls else sock
+    return TlsSocket(sock, system_context(), proxy.host) if proxy and proxy.is_tls else sock
 
 
 class _TlsConnection(_PlainConnection):
@@ -227,7 +231,10 @@ class _NodeConnection(_PlainConnection):
 
 
 class HttpConnection:
-    """One kept-alive connection to one host, through a proxy if `proxies` names one."""
+    """One kept-alive connection to one host, through a proxy if `proxies` names one.
+
+    GET and HEAD requests use an idle connection of this process if there is one. Connections to nodes are not shared.
+    """
 
     def __init__(
         self,
@@ -251,16 +258,21 @@ class HttpConnection:
             reach.check_unresolved(parts.geturl())
         self._is_absolute = through is not None and parts.scheme == "http"
         self._is_cut = self._is_connecting = False
+        self._cutting = threading.Lock()  # a late `cut` must not hit the socket's next user
+        self._response: http.client.HTTPResponse | None = None  # the last one, if its socket may be shared
         host, port = parts.hostname, parts.port
         if private is not None:
             self.http: http.client.HTTPConnection = _NodeConnection(
                 host, port, timeout=timeout_s, private=private
             )
         elif parts.scheme == "https":
-            context = context or ssl.create_default_context()
+            context = context or system_context()
             self.http = _TlsConnection(host, port, timeout=timeout_s, context=context, proxy=through)
         else:
             self.http = _PlainConnection(host, port, timeout=timeout_s, proxy=through)
+        self._way = (
+            None if private else (parts.scheme, host, parts.port, repr(through), socks.server(), context)
+        )
 
     def request(
         self,
@@ -278,6 +290,12 @@ class HttpConnection:
         sent = {"User-Agent": USER_AGENT, "Accept-Encoding": "identity", **headers}
         if self._proxy is not None and self._is_absolute:
             sent |= self._proxy.headers
+        self._response, is_shared = None, self._way is not None and method in {"GET", "HEAD"}
+        if is_shared and self.http.sock is None and (sock := idle.take(self._way)) is not None:
+            sock.settimeout(self.http.timeout)
+            self.http.sock = sock
+        if self._is_cut:
+            self.cut()  # it has spared an idle socket
         is_kept = self.http.sock is not None
         try:
             try:
@@ -291,7 +309,15 @@ class HttpConnection:
             raise self._silence(error) from error
         if response.status == 407 and self._proxy is not None:
             raise self._wants_login(self._proxy)
+        self._response = response if is_shared else None
         return response
+
+    def skip_body(self) -> None:
+        """Reads the body of a redirect if it has arrived, so that the connection stays usable after `close`."""
+        if self._response is not None and self._response.length and self.http.sock is not None:
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                self.http.sock.settimeout(SKIP_S)
+                self._response.read1(READ_BYTES)
 
     def _wants_login(self, proxy: Proxy) -> NotAuthorisedError:
         self.close()
@@ -330,15 +356,24 @@ class HttpConnection:
 
     def cut(self) -> None:
         """Aborts the connection, which wakes any thread that is blocked on it."""
-        self._is_cut = True
-        sock = self.http.sock
-        if sock is not None:
-            with contextlib.suppress(OSError):
+        with self._cutting, contextlib.suppress(OSError):
+            self._is_cut = True
+            if (sock := self.http.sock) is not None and not self._is_idle:
                 sock.shutdown(socket.SHUT_RDWR)
 
+    @property
+    def _is_idle(self) -> bool:
+        return (response := self._response) is not None and response.length == 0
+
     def close(self) -> None:
-        """Closes the socket; the next request opens a new one."""
+        """Gives up the socket. It stays open for other requests if the last response was read to its end."""
+        with self._cutting:
+            sock, self._response = self.http.sock if self._is_idle else None, None
+            if sock is not None:
+                self.http.sock = None
         self.http.close()
+        if sock is not None:
+            idle.put(self._way, sock)
 
 
 class HttpClient(Struct, frozen=True):
@@ -401,6 +436,7 @@ class HttpClient(Struct, frozen=True):
                 deadline.cancel()
                 is_redirect = response.status in {301, 302, 303, 307, 308}
                 if is_redirect and method == "GET" and self.private is None:
+                    connection.skip_body()
                     url, sent = follow(url, response.headers.get("Location", ""), sent)
                     continue
                 content = _read(response, bytes_max, url, timeout_s=self.timeout_s)

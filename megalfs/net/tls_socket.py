@@ -8,14 +8,33 @@ into a memory BIO, and one call of the file that `http.client` reads takes all r
 from __future__ import annotations
 
 import io
+import os
 import socket
 import ssl
+import threading
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
 RECEIVE_BYTES = 256 << 10  # sixteen records a system call
+_loading = threading.Lock()
+
+
+def system_context() -> ssl.SSLContext:
+    """The shared client context that trusts the system's authorities. It is renewed when they change.
+
+    OpenSSL 3.0 needs about 70 ms of CPU time to load them.
+    """
+    paths = ssl.get_default_verify_paths()  # obeys SSL_CERT_FILE and SSL_CERT_DIR
+    with _loading:
+        return _context_of(*((path, os.stat(path).st_ctime_ns) for path in paths[:2] if path))  # noqa: PTH116
+
+
+@lru_cache(maxsize=1)
+def _context_of(*_authorities: tuple[str, int]) -> ssl.SSLContext:
+    return ssl.create_default_context()
 
 
 class TlsSocket:
@@ -106,6 +125,10 @@ class TlsSocket:
     def setsockopt(self, level: int, name: int, value: int) -> None:
         """Sets an option of the connection below."""
         self._sock.setsockopt(level, name, value)
+
+    def settimeout(self, timeout_s: float | None) -> None:
+        """Sets the time-out of the connection below."""
+        self._sock.settimeout(timeout_s)
 
     def makefile(
         self, mode: str = "rb", buffering: int = io.DEFAULT_BUFFER_SIZE

@@ -348,7 +348,7 @@ class Origin:
             connection.cut()
 
     def close(self) -> None:
-        """Drops the connection."""
+        """Gives up the connection."""
         self._read_bytes = READ_BYTES_FIRST
         if self._connection is not None:
             self._connection.close()
@@ -409,6 +409,7 @@ class Origin:
                 self._goal = None if url == self._at else (url, own)
                 return response
             url, own = follow(url, response.headers.get("Location", ""), own)
+            self._connection.skip_body()
             self.close()
         raise RemoteProtocolError(f"{self.name} redirects more than {REDIRECTS_MAX} times")
 

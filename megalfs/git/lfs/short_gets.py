@@ -23,6 +23,7 @@ from megalfs.git.lfs.git_user import git_user
 from megalfs.git.lfs.requests import ANSWER_S_MAX, BUSY, directory_of, merged, proxy_for
 from megalfs.net import reach, socks
 from megalfs.net.http import USER_AGENT, retry_after_s
+from megalfs.net.tls_socket import system_context
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -149,12 +150,7 @@ async def _connect(way: _Way) -> _Connection:
         return await asyncio.open_connection(sock=sock)
     return await asyncio.open_connection(
         sock=sock,
-        ssl=way.context or _system_context(),
+        ssl=way.context or system_context(),
         server_hostname=host,
         ssl_handshake_timeout=way.timeout_s,
     )
-
-
-@functools.cache
-def _system_context() -> ssl.SSLContext:
-    return ssl.create_default_context()
