@@ -14,7 +14,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from urllib.parse import quote, urlsplit, urlunsplit
 
 from msgspec import Struct, field
@@ -105,7 +105,7 @@ class _Entry(Struct):
     xetHash: str = ""  # noqa: N815 - the Hub's word
 
 
-class RepoInfo(Struct):
+class RepoInfo(Struct, frozen=True):
     """The Hub's answer about a revision."""
 
     sha: str
@@ -153,7 +153,7 @@ class Hub(Struct, frozen=True):
     def _commit(self, repo: HfRepo, revision: str) -> Commit:
         path = f"/api/{repo.kind}/{repo.name}/revision/{quote(revision, safe='')}"
         reply = self.ask(path)
-        info = reply.read(RepoInfo)
+        info = _info_in(reply.body, reply.url)
         if not is_commit(info.sha):
             raise RemoteProtocolError(f"{self.url} resolves {revision!r} to {info.sha[:80]!r}")
         return Commit(info.sha, info.is_restricted, is_current=reply.url != FROM_CACHE)
@@ -278,6 +278,12 @@ def list_path(repo: HfRepo, commit: str) -> str:
 def files_in(page: Reply) -> list[HfFile]:
     """The files on one page of a list. Raises MegalfsError for any other answer."""
     return [_file_of(entry) for entry in page.read(list[_Entry]) if entry.type == "file"]
+
+
+@lru_cache(maxsize=8)
+def _info_in(body: bytes, url: str) -> RepoInfo:
+    """The answer names all files of a repository, and a node looks at it for each of them."""
+    return Reply(200, {}, body, url).read(RepoInfo)
 
 
 def _leaves_host(redirect: Reply) -> bool:

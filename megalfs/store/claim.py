@@ -35,6 +35,8 @@ OWN_FILES = ".*.megalfs-*"  # matches all three suffixes
 NAME_BYTES_MAX = 160  # taken from the target's name; ids need the rest of the 255 bytes
 HEARTBEAT_S_MAX = 30.0  # a puller flushes five times a second; a machine under load may stall for seconds
 GIVE_BACK_S_MAX = 0.05  # how long another process may keep a sidecar that it renamed by mistake
+LISTING_ENTRIES_MIN = 500  # a smaller directory is listed for each file
+LISTING_S = 1e-4  # for each entry, how long a listing is reused
 
 
 class Claim(Struct, frozen=True):
@@ -43,6 +45,16 @@ class Claim(Struct, frozen=True):
     fd: int
     state_fd: int
     state: PartialState
+
+
+class _Listing(Struct, frozen=True):
+    """A large directory. Only `stems` may have a sidecar that was abandoned before the listing, or by this process."""
+
+    until: float  # a `time.monotonic` value
+    stems: set[str]
+
+
+_listings: dict[tuple[int, int], _Listing] = {}  # by device and inode
 
 
 def is_own_file(name: str) -> bool:
@@ -85,19 +97,37 @@ def _stem(target: Path, oid: Oid) -> str:
     return f".{name}.{str(oid)[:8]}."
 
 
-def _names(directory: Path, stem: str, suffix: str) -> list[str]:
-    """The matching names, sorted. Builds no paths, since this may run for each of 100,000 files there."""
+def _stem_of(state_name: str) -> str:
+    return f"{state_name.removesuffix(STATE_SUFFIX).rpartition('.')[0]}."
+
+
+def _sidecars(directory: Path) -> tuple[list[str], int]:
+    """The sorted names of a directory's sidecars, and the number of all its entries."""
     try:
-        with os.scandir(directory) as entries:
-            names = [entry.name for entry in entries]
+        names = os.listdir(directory)  # noqa: PTH208 - it may have 100,000 files
     except (FileNotFoundError, NotADirectoryError):
+        return [], 0
+    return sorted(name for name in names if name.endswith(STATE_SUFFIX)), len(names)
+
+
+def _sidecars_of(stem: str, directory: Path, directory_fd: int) -> list[str]:
+    """The sidecars of one target. In a large directory, it misses those that other processes have just made."""
+    found, now = os.fstat(directory_fd), time.monotonic()
+    listing = _listings.get(key := (found.st_dev, found.st_ino))
+    if listing is not None and now < listing.until and stem not in listing.stems:
+        listing.stems.add(stem)
         return []
-    return sorted(name for name in names if name.startswith(stem) and name.endswith(suffix))
+    names, count = _sidecars(directory)
+    if count >= LISTING_ENTRIES_MIN:
+        for old in [old for old, each in _listings.copy().items() if each.until < now]:
+            _listings.pop(old, None)
+        _listings[key] = _Listing(now + count * LISTING_S, {stem, *map(_stem_of, names)})
+    return [name for name in names if name.startswith(stem)]
 
 
 def claim_abandoned(target: Path, directory_fd: int, wanted: PartialState) -> Claim | None:
     """Takes over the fullest abandoned partial of this target and blob."""
-    for path, found in _abandoned(target, wanted):
+    for path, found in _abandoned(target, directory_fd, wanted):
         part, state_name = part_names(target, wanted.oid)
         claimed, records = _claims(found, wanted)
         state = replace(wanted, part=part, claimed=claimed, records=records)
@@ -113,10 +143,12 @@ def claim_abandoned(target: Path, directory_fd: int, wanted: PartialState) -> Cl
     return None
 
 
-def _abandoned(target: Path, wanted: PartialState) -> list[tuple[Path, PartialState | None]]:
+def _abandoned(
+    target: Path, directory_fd: int, wanted: PartialState
+) -> list[tuple[Path, PartialState | None]]:
     """The abandoned sidecars of this target and blob, the most complete first."""
     stem, found = _stem(target, wanted.oid), []
-    for name in _names(target.parent, stem, STATE_SUFFIX):
+    for name in _sidecars_of(stem, target.parent, directory_fd):
         entry = target.parent / name
         state = read_state(entry)
         if wanted.manifest is None and (state is None or state.manifest is not None):
@@ -136,9 +168,9 @@ def remove_overtaken(targets: Iterable[tuple[Path, Oid]], here: Owner) -> None:
         stems.setdefault(target.parent, set()).add(_stem(target, oid))
     for directory, finished in stems.items():
         with suppress(OSError):
-            for name in _names(directory, ".", STATE_SUFFIX):
+            for name in _sidecars(directory)[0]:
                 own = name.removesuffix(STATE_SUFFIX)
-                state = read_state(directory / name) if f"{own.rpartition('.')[0]}." in finished else None
+                state = read_state(directory / name) if _stem_of(name) in finished else None
                 if state is not None and state.owner.is_alive(here) is False:
                     with suppress(OSError):  # another process has claimed or removed it
                         (directory / name).unlink()

@@ -81,13 +81,15 @@ class HfCache(Struct, frozen=True):
 
     def find(self, repo: HfRepo, commit: str, file: HfFile) -> Path | None:
         """The regular file that seems to hold a file's bytes. Symlinks are followed, and only the size is checked."""
-        blob = self.blob(repo, file)
-        places = [blob] if file.fault() else [blob, self.snapshot(repo, commit) / file.path]
+        folder = f"{self.directory}/{repo.folder}"  # pathlib is slow, and this runs often for each file
+        blob = f"{folder}/blobs/{file.etag}"
+        places = [blob] if file.fault() else [blob, f"{folder}/snapshots/{commit}/{file.path}"]
         with suppress(OSError):  # the model was moved to another disk without the shared blobs
-            places.append(Path(os.path.normpath(blob.parent / blob.readlink())))
+            goal = os.readlink(blob)  # noqa: PTH115
+            places.append(os.path.normpath(Path(folder, "blobs", goal)))
         for place in places:
             with suppress(OSError, ValueError):
-                found = place.stat()
+                found = os.stat(place)  # noqa: PTH116
                 if stat.S_ISREG(found.st_mode) and found.st_size == file.size:
                     return Path(os.path.realpath(place))
         return None

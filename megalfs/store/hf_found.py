@@ -17,7 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from megalfs.core.hf import CachedCommit, HfFile, HfRepo, is_commit, merged
-from megalfs.errors import MegalfsError, PolicyError, UsageError
+from megalfs.errors import PolicyError, UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import exists, write_atomic
+from megalfs.store.files import exists
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
@@ -293,9 +293,10 @@ class FoundModels:
             self._public.update(oids := list(oids))
             fresh = [oid for oid in oids if oid in self._files and oid not in self._shared]
             if fresh:
-                self._shared |= {*fresh, *self._read_shared()}  # commands write the list too
-                with suppress(MegalfsError, OSError):
-                    write_atomic(self._list, "".join(sorted(f"{oid}\n" for oid in self._shared)).encode())
+                self._shared.update(fresh)
+                # Commands append too. A crash may have cut the last line short.
+                with suppress(OSError), open(self._list, "ab", opener=partial(os.open, mode=0o600)) as file:
+                    file.write("".join(f"\n{oid}" for oid in fresh).encode())
         return fresh
 
     def shared_models(self) -> list[tuple[Model, bool]]:
@@ -308,8 +309,8 @@ class FoundModels:
         return self._store.root.host / "shared-models"
 
     def _read_shared(self) -> set[Oid]:
-        with suppress(OSError, UsageError, UnicodeDecodeError):
-            return {Oid.parse(line) for line in self._list.read_text("ascii").split()}
+        with suppress(OSError):
+            return set(map(Oid.parse, filter(_SHA256.match, self._list.read_text("latin-1").split())))
         return set()
 
 

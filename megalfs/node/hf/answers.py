@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
@@ -305,7 +305,13 @@ def commit_of_branch(path: str, reply: Reply) -> str | None:
 
 def _is_masked(reply: Reply) -> bool:
     """Whether the Hub hides hashes, as it does in the list of a gated repository."""
-    return f'"{MASK}"'.encode() in reply.body
+    return _has_mask(reply.body)
+
+
+@lru_cache(maxsize=8)
+def _has_mask(body: bytes) -> bool:
+    """A request with a token for any file looks at the answer that names all files."""
+    return f'"{MASK}"'.encode() in body
 
 
 def _info_of(reply: Reply) -> RepoInfo | None:

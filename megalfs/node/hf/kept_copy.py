@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 SETTLE_S = 20.0  # a client renames its copy into the cache within this time
 FREE_S = 2.0  # the longest time without a file at the blob's name
 LOOK_S = 0.01
+LOOK_S_MAX = 4.0  # a client with another cache brings no copy, and may fetch thousands of files
 LAG_BYTES = 32 << 20  # a client's copy is at most this far behind the bytes that were sent
 
 
@@ -57,9 +58,10 @@ class KeptCopy:
             os.link(self._blob, self._kept, follow_symlinks=False)
         except OSError:
             return False
-        with suppress(OSError):
-            copies = self._blob.parent.glob(f"{self._blob.name}*.incomplete")
-            self._has_client = any(each.stat().st_size >= found.st_size - LAG_BYTES > 0 for each in copies)
+        if (size_min := found.st_size - LAG_BYTES) > 0:
+            with suppress(OSError):
+                copies = self._blob.parent.glob(f"{self._blob.name}*.incomplete")
+                self._has_client = any(each.stat().st_size >= size_min for each in copies)
         self._is_linked = self._has_client and _is_linked(self._blob)
         return True
 
@@ -85,14 +87,15 @@ class KeptCopy:
                 self._kept.unlink(missing_ok=True)
 
     async def _put_back_within(self, timeout_s: float) -> bool:
-        until = asyncio.get_running_loop().time() + timeout_s
+        until, pause_s = asyncio.get_running_loop().time() + timeout_s, LOOK_S
         with suppress(OSError):
             while asyncio.get_running_loop().time() < until:
                 if await asyncio.to_thread(self._put_back):
                     return True
                 if self._is_free and self._shown.is_symlink():  # its reader saw the blob just before `free`
                     break
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(pause_s)
+                pause_s = LOOK_S if self._is_free else min(2 * pause_s, LOOK_S_MAX)
         return False
 
     def _put_back(self) -> bool:
