@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 
 # Enough to hide the round trips of small files. One large file saturates the machine by itself.
 PULLS_AT_ONCE = 4
+# A short file from a distant server mostly waits for round trips. The Hub's clients also fetch eight at once.
+SHORT_PULLS_AT_ONCE, SHORT_BYTES_MAX = 8, 8 << 20
 NAMES_RETRY_S = 1.0
 
 
@@ -55,6 +57,8 @@ class PullSet:
         self._uses_lan = uses_lan
         self._jobs = Jobs()
         self._turns: dict[Oid, asyncio.Lock] = {}
+        self._slots = asyncio.Semaphore(PULLS_AT_ONCE)
+        self._short_slots = asyncio.Semaphore(SHORT_PULLS_AT_ONCE)
         self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
         self._trees: list[TreeDirectory] = []
         self._hub_pulls: list[HfPull] = []
@@ -142,12 +146,11 @@ class PullSet:
             await asyncio.sleep(NAMES_RETRY_S)
 
     async def _run_all(self) -> None:
-        slots = asyncio.Semaphore(PULLS_AT_ONCE)
         jobs = [job for job in self._jobs if not job.is_settled]
         small = [job for job in jobs if job.pull is None and is_small(job)]
         together = set(small) if len(small) > 1 else set()
-        work = [self._run_small(small, slots)] if together else []
-        work += [self._run(job, slots) for job in jobs if job not in together]
+        work = [self._run_small(small)] if together else []
+        work += [self._run(job) for job in jobs if job not in together]
         results = await asyncio.gather(*work, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, MegalfsError):
@@ -330,22 +333,23 @@ class PullSet:
             coming = [each for each in oids if not self._node.store.holds(each)]
             self._node.repos.access.restrict(oid, coming)
 
-    async def _run_small(self, jobs: Sequence[Job], slots: asyncio.Semaphore) -> None:
+    async def _run_small(self, jobs: Sequence[Job]) -> None:
         """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
         self._small = SmallJobs(self._node, self._disk, self._request_of, self._may_replace)
         try:
             left = await self._small.run(jobs)
             firsts: dict[Oid, Job] = {}
             twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
-            await asyncio.gather(*(self._run(job, slots) for job in firsts.values()))
+            await asyncio.gather(*(self._run(job) for job in firsts.values()))
             left = await self._small.copy(twins)
         except MegalfsError as error:  # a local failure of the index or the disk
             for job in jobs:
                 job.error = job.error if job.is_settled else error
             return
-        await asyncio.gather(*(self._run(job, slots) for job in left))
+        await asyncio.gather(*(self._run(job) for job in left))
 
-    async def _run(self, job: Job, slots: asyncio.Semaphore) -> None:
+    async def _run(self, job: Job) -> None:
+        slots = self._short_slots if _is_short_download(job.wanted) else self._slots
         # Jobs for the same blob run in turn, so the second finds it on this disk.
         async with self._turns.setdefault(job.wanted.oid, asyncio.Lock()), slots:
             try:
@@ -458,6 +462,12 @@ def _is_tree(job: Job) -> bool:
     with suppress(MegalfsError, OSError):
         return bool(Tree.decode(job.target.read_bytes()).entries)
     return False
+
+
+def _is_short_download(wanted: Wanted) -> bool:
+    """Whether a file is short, and has a URL of its own at a server such as the Hub."""
+    has_url = wanted.located is not None and bool(wanted.located.origins)
+    return has_url and wanted.size is not None and wanted.size <= SHORT_BYTES_MAX
 
 
 def _is_template(origin: str) -> bool:
