@@ -330,6 +330,7 @@ class BulkPull:
 RUNS_MIN = 64
 # Trackers are asked about this many blobs. A peer with a directory's tree or some of its files likely has them all.
 ORACLES = 4
+BESIDE_ORIGIN_S = 0.5  # how long a lost peer is retried if an origin has the files too
 
 
 class SmallJobs:
@@ -394,7 +395,11 @@ class SmallJobs:
         runs = [oids[start : start + step] for start in range(0, len(oids), step)]
         self._node.swarms.make_rng().shuffle(runs)
         sizes = {oid: sizes[oid] for run in runs for oid in run}
-        pull = BulkPull(self._node, peers, sizes, wanted, request.wait_peers_s)
+        has_origins = bool(request.sources.origins) or all(
+            self._request_of(job).located.origins for job in jobs
+        )
+        wait_s = min(request.wait_peers_s, BESIDE_ORIGIN_S) if has_origins else request.wait_peers_s
+        pull = BulkPull(self._node, peers, sizes, wanted, wait_s)
         self._pulls.append(pull)
         await pull.run()
         if pull.desertion is not None and not request.sources.origins and not request.located.origins:

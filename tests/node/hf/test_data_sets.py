@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node, oid_of
+from processes import free_port
 from stand_in_hub import OWNER, StandInHub
 
 from megalfs.net.hf import RepoInfo
@@ -51,6 +52,18 @@ def test_a_node_repeats_no_work_for_each_file(tmp_path, monkeypatch, listed):
     assert len(hub.connections) < COUNT / 2
     assert decoded.count(RepoInfo) < COUNT / 2
     assert listed.count(str(tmp_path / "hub/datasets--acme--images/blobs")) < COUNT / 2
+
+
+def test_a_peer_that_is_down_does_not_delay_the_files_of_the_hub(new_node):
+    puller = new_node("puller")
+    with StandInHub().running() as hub:
+        repository = hub.add_data_set(NAME, 3, 5000)
+        puller.environ["HF_ENDPOINT"] = hub.url
+        puller.ok(
+            "pull", f"hf://{NAME}", "-o", "set", "--peer", f"127.0.0.1:{free_port()}", "--wait-peers", 3600
+        )
+    for path, file in repository.files.items():
+        assert (puller.directory / "set" / path).read_bytes() == file.content
 
 
 def test_partials_in_a_large_directory_are_resumed(tmp_path, listed):
