@@ -309,7 +309,8 @@ class HttpConnection:
             raise self._silence(error) from error
         if response.status == 407 and self._proxy is not None:
             raise self._wants_login(self._proxy)
-        self._response = response if is_shared else None
+        is_final = response.status >= 200  # `http.client` skips no interim response but 100
+        self._response = response if is_shared and is_final else None
         return response
 
     def skip_body(self) -> None:

@@ -26,6 +26,7 @@ ANSWERS = {
     "/half": OK[:-1],
     "/redirect": REDIRECT + b"moved",
     "/redirect-without-body": REDIRECT,
+    "/hint": b"HTTP/1.1 103 Early Hints\r\n\r\n",  # the final response has yet to come
     "/closing": OK.replace(b"OK\r\n", b"OK\r\nConnection: close\r\n"),
     "/last": OK,  # the next request on its connection gets no answer
 }
@@ -93,6 +94,12 @@ def test_a_connection_with_an_unread_body_is_closed(server):
     wait_until(
         lambda: server.connections[0].fileno() < 0, "the end of the connection", timeout_s=idle.IDLE_S / 2
     )
+
+
+def test_a_connection_that_awaits_a_final_response_is_not_shared(server):
+    server.get("/hint")
+    assert server.get() == b"ok"
+    assert len(server.connections) == 2
 
 
 def test_what_a_server_sends_to_an_idle_connection_is_no_response(server):
