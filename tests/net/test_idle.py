@@ -10,7 +10,6 @@ from contextlib import closing, suppress
 
 import pytest
 from certificates import write_certificate
-from processes import wait_until
 from stand_in_hub import StandInHub
 
 from megalfs.errors import TemporaryError
@@ -91,9 +90,8 @@ def test_files_of_an_origin_share_a_connection(server):
 def test_a_connection_with_an_unread_body_is_closed(server):
     with server.connect() as connection:
         assert connection.request("GET", f"{server.url}/half", headers={}).read(1) == b"o"
-    wait_until(
-        lambda: server.connections[0].fileno() < 0, "the end of the connection", timeout_s=idle.IDLE_S / 2
-    )
+        sock = connection.http.sock
+    assert sock.fileno() < 0
 
 
 def test_a_connection_that_awaits_a_final_response_is_not_shared(server):
