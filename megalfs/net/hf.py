@@ -282,7 +282,7 @@ def files_in(page: Reply) -> list[HfFile]:
 
 @lru_cache(maxsize=8)
 def _info_in(body: bytes, url: str) -> RepoInfo:
-    """The answer names all files of a repository, and a node looks at it for each of them."""
+    """Cached, since this answer lists all files of a repository, and each request for a file needs it."""
     return Reply(200, {}, body, url).read(RepoInfo)
 
 

@@ -295,7 +295,7 @@ class HttpConnection:
             sock.settimeout(self.http.timeout)
             self.http.sock = sock
         if self._is_cut:
-            self.cut()  # it has spared an idle socket
+            self.cut()  # the earlier call left the socket open if it was idle
         is_kept = self.http.sock is not None
         try:
             try:
@@ -356,7 +356,7 @@ class HttpConnection:
         return kind(f"{self.parts.netloc} did not answer{through}: {why}")
 
     def cut(self) -> None:
-        """Aborts the connection, which wakes any thread that is blocked on it."""
+        """Aborts the connection, which wakes any thread that is blocked on it. An idle socket stays open."""
         with self._cutting, contextlib.suppress(OSError):
             self._is_cut = True
             if (sock := self.http.sock) is not None and not self._is_idle:
@@ -367,7 +367,7 @@ class HttpConnection:
         return (response := self._response) is not None and response.length == 0
 
     def close(self) -> None:
-        """Gives up the socket. It stays open for other requests if the last response was read to its end."""
+        """Passes the socket to `idle` if the last response was read to its end. Otherwise closes it."""
         with self._cutting:
             sock, self._response = self.http.sock if self._is_idle else None, None
             if sock is not None:

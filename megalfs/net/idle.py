@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from megalfs.net.tls_socket import TlsSocket
 
-IDLE_S = 5.0  # a request hangs on a connection that a NAT or a new network has dropped meanwhile
+IDLE_S = 5.0  # short, since a NAT may drop an idle connection, and the next request would then hang
 IDLE_MAX = 32
 
 

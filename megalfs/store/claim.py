@@ -36,7 +36,7 @@ NAME_BYTES_MAX = 160  # taken from the target's name; ids need the rest of the 2
 HEARTBEAT_S_MAX = 30.0  # a puller flushes five times a second; a machine under load may stall for seconds
 GIVE_BACK_S_MAX = 0.05  # how long another process may keep a sidecar that it renamed by mistake
 LISTING_ENTRIES_MIN = 500  # a smaller directory is listed for each file
-LISTING_S = 1e-4  # for each entry, how long a listing is reused
+LISTING_S = 1e-4  # a listing is reused this long for each entry that it has
 
 
 class Claim(Struct, frozen=True):
@@ -48,10 +48,10 @@ class Claim(Struct, frozen=True):
 
 
 class _Listing(Struct, frozen=True):
-    """A large directory. Only `stems` may have a sidecar that was abandoned before the listing, or by this process."""
+    """A recent listing of a large directory. It saves listing the directory again for each file."""
 
     until: float  # a `time.monotonic` value
-    stems: set[str]
+    stems: set[str]  # targets that had a sidecar then, or that this process has begun since
 
 
 _listings: dict[tuple[int, int], _Listing] = {}  # by device and inode
@@ -111,7 +111,7 @@ def _sidecars(directory: Path) -> tuple[list[str], int]:
 
 
 def _sidecars_of(stem: str, directory: Path, directory_fd: int) -> list[str]:
-    """The sidecars of one target. In a large directory, it misses those that other processes have just made."""
+    """The sidecars of one target. In a large directory, the newest ones of other processes may be missing."""
     found, now = os.fstat(directory_fd), time.monotonic()
     listing = _listings.get(key := (found.st_dev, found.st_ino))
     if listing is not None and now < listing.until and stem not in listing.stems:

@@ -310,7 +310,7 @@ def _is_masked(reply: Reply) -> bool:
 
 @lru_cache(maxsize=8)
 def _has_mask(body: bytes) -> bool:
-    """A request with a token for any file looks at the answer that names all files."""
+    """Cached, since an answer may list all files of a repository, and each request with a token checks it."""
     return f'"{MASK}"'.encode() in body
 
 
