@@ -62,7 +62,7 @@ AGAIN_S = 1.0
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
 TAIL_BYTES = 1024  # while the file is hashed or late, one is sent every SILENCE_S; they last for an hour
-FIRST_S = 0.3
+BRIEF_S = 0.3  # the wait for a download that has stalled, or for a range that LIFE_BYTES would complete
 SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
 AHEAD_S = 60.0
@@ -285,16 +285,19 @@ class HubFiles:
         unstored: list[tuple[int, int, bytes]] = []
         began_at, stored_to, is_away = self._node.now(), 0, False
         tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
+        is_short = stop - start <= LIFE_BYTES and stop < size
+        patience_s = AHEAD_S if is_ahead else BRIEF_S if is_short else SILENCE_S
         async with self._reading(wanted) as reading:
             if oid in self._stalled and not is_ahead:
                 await self._look_ahead(reading, wanted, (start, stop))
             while offset < stop:
-                patience_s = AHEAD_S if is_ahead else FIRST_S if offset == start else SILENCE_S
-                until = tail
+                until, may_refuse = tail, offset == start and not is_ahead
                 if offset >= tail:
                     until = stop if await _ends_soon(reading) else offset + 1
                 try:
-                    block = await self._next(reading, wanted, (offset, until), patience_s)
+                    block = await self._next(
+                        reading, wanted, (offset, until), patience_s, may_refuse=may_refuse
+                    )
                     is_away = is_away or wanted.is_hub_away
                     if is_away and not is_ahead and isinstance(block, FileBlock):
                         block = await _without_reserve(reading, block, until)
@@ -323,14 +326,25 @@ class HubFiles:
         """
         start, stop = span
         if start < (ahead := min(start + RESENT_BYTES_MAX, stop - 1, wanted.file.size - 2)):
-            await self._next(reading, wanted, (ahead, ahead + 1), FIRST_S)
+            await self._next(reading, wanted, (ahead, ahead + 1), BRIEF_S, may_refuse=True)
 
     async def _next(
-        self, reading: Coming, wanted: WantedFile, span: tuple[int, int], patience_s: float
+        self,
+        reading: Coming,
+        wanted: WantedFile,
+        span: tuple[int, int],
+        patience_s: float,
+        *,
+        may_refuse: bool,
     ) -> bytes | FileBlock:
-        """The next readable bytes."""
+        """The next readable bytes.
+
+        Args:
+            may_refuse: the response has not begun. If no peer appears, the client gets the Hub's error.
+        """
+        refuses_at = self._node.now() + PEERS_S if may_refuse else math.inf
         try:
-            block = await self._stored_or_fetched(reading, wanted, span, patience_s)
+            block = await self._stored_or_fetched(reading, wanted, span, patience_s, refuses_at)
         except (TemporaryError, OriginRefusedError):
             self._stalled.add(wanted.oid)
             raise
@@ -338,11 +352,10 @@ class HubFiles:
         return block
 
     async def _stored_or_fetched(
-        self, reading: Coming, wanted: WantedFile, span: tuple[int, int], patience_s: float
+        self, reading: Coming, wanted: WantedFile, span: tuple[int, int], patience_s: float, refuses_at: float
     ) -> bytes | FileBlock:
         """Bytes of the download. If they are late, a few bytes from the Hub keep the client from giving up."""
         (offset, stop), last = span, wanted.file.size - 1  # the last byte waits for the proof
-        until_s = PEERS_S if patience_s < SILENCE_S else SILENCE_S
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if offset == last else patience_s):
@@ -358,10 +371,10 @@ class HubFiles:
                 if not fetch.cancelled():
                     return fetch.result()
             except MegalfsError as error:  # the download may succeed without the Hub
-                if patience_s == PEERS_S and reading.is_alone:
+                if reading.is_alone and self._node.now() >= refuses_at:
                     raise
                 log.info("%s", error)
-                patience_s = max(patience_s, until_s)
+                patience_s = max(patience_s, SILENCE_S)
 
     async def _from_hub(self, wanted: WantedFile, offset: int, size: int) -> bytes:
         """A few bytes that bypass the download."""

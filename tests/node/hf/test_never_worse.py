@@ -343,3 +343,47 @@ def test_bytes_keep_coming_while_a_piece_is_late_and_the_hub_is_away(
         assert (await get(node, FILE)).body == WEIGHTS
 
     play(tmp_path, upstream, scene)
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+def test_a_slow_start_costs_the_hub_no_second_request(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, *, has_peer: bool
+) -> None:
+    """The Hub limits the rate of requests. The node sends another one only for a client that would soon give up."""
+    monkeypatch.setattr("megalfs.node.hf.files.SILENCE_S", 600.0)
+    upstream.before_block = lambda offset: offset or Event().wait(0.6)
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "bob") as bob:
+            peers = (HostPort("127.0.0.1", bob.port),) if has_peer else ()
+            async with hub_node(tmp_path / "ann", upstream.url, peers=peers) as node:
+                assert (await get(node, FILE)).body == WEIGHTS
+
+    asyncio.run(run())
+    assert (len(upstream.file_requests()), upstream.bytes_sent) == (1, len(WEIGHTS))
+
+
+def test_a_short_read_does_not_wait_for_a_running_download(
+    tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The download stands still until the read has ended."""
+    monkeypatch.setattr("megalfs.node.hf.files.SILENCE_S", 600.0)
+    start, has_begun, has_read = 2 << 20, Event(), Event()
+
+    def before_block(offset: int) -> None:
+        if offset < start:
+            has_begun.set()
+            has_read.wait(600)
+
+    upstream.before_block = before_block
+
+    async def scene(node: PeerNode) -> None:
+        whole = asyncio.create_task(get(node, FILE))
+        try:
+            assert await asyncio.to_thread(has_begun.wait, 60)
+            assert (await get(node, FILE, Range=f"bytes={start}-{start + 99}")).body == WEIGHTS[start:][:100]
+        finally:
+            has_read.set()
+        assert (await whole).body == WEIGHTS
+
+    play(tmp_path, upstream, scene)

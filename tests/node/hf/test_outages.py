@@ -45,7 +45,7 @@ def upstream(monkeypatch: pytest.MonkeyPatch) -> Iterator[StandInHub]:
         "net.webseed.BUSY_MAX": 0,
         "node.hf.upstream.RETRY_S": 0.0,
         "node.hf.gateway.RETRY_S": 0.01,
-        "node.hf.files.FIRST_S": 0.02,
+        "node.hf.files.BRIEF_S": 0.02,
         "node.hf.files.SILENCE_S": 0.05,
         "node.hf.files.PEERS_S": 0.1,
     }.items():
@@ -67,6 +67,12 @@ def play(tmp_path: Path, upstream: StandInHub) -> Play:
                 await scene(node)
 
     return lambda scene, *, has_peer=False: asyncio.run(run(scene, has_peer=has_peer))
+
+
+def use_only_the_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node fetches no bytes beside its download to keep a client waiting."""
+    monkeypatch.setattr(files, "BRIEF_S", 60.0)
+    monkeypatch.setattr(files, "SILENCE_S", 60.0)
 
 
 async def break_in_the_middle(node: PeerNode, upstream: StandInHub, refusal: int | None) -> None:
@@ -211,8 +217,7 @@ def test_a_rate_limit_in_the_middle_reaches_the_next_request(
 def test_two_nodes_take_one_copy_after_a_rate_limit(
     tmp_path: Path, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(files, "FIRST_S", 60.0)  # the clients get no bytes from beside the swarm
-    monkeypatch.setattr(files, "SILENCE_S", 60.0)
+    use_only_the_swarm(monkeypatch)
     upstream.refuses, upstream.refuses_below = ALWAYS, "/cdn/"
     (secret := tmp_path / "secret").write_text("5" * 64)
     secret.chmod(0o600)
@@ -305,7 +310,7 @@ def test_no_request_waits_for_the_end_of_a_rate_limit(
 ) -> None:
     """The swarm would repeat it meanwhile, on each node. After the pause, all copies would be sent."""
     monkeypatch.setattr(webseed, "RETRY_AFTER_S_MAX", 30.0)
-    monkeypatch.setattr(files, "FIRST_S", 60.0)  # the client gets no bytes from beside the swarm
+    use_only_the_swarm(monkeypatch)
     limiting.refuses = 1
     follow, refused, repeated = Origin._follow, [], []
 
@@ -428,7 +433,7 @@ def test_a_swarm_that_a_long_pause_has_ended_is_not_followed_by_a_stream(
     play: Play, upstream: StandInHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The Hub counts its pause down. If streams sat out the rest, each node would fetch its own copy."""
-    monkeypatch.setattr(files, "FIRST_S", 60.0)  # the client gets no bytes from beside the swarm
+    use_only_the_swarm(monkeypatch)
     monkeypatch.setattr("megalfs.net.webseed.BUSY_MAX", 1)
     upstream.refuses, upstream.refuses_below = ALWAYS, "/cdn/"
     upstream.limit_headers = {"Retry-After": "31"}
