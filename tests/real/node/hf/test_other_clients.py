@@ -98,9 +98,14 @@ def llama(request: pytest.FixtureRequest, tmp_path: Path) -> Llama:
 
 
 def delay_first_block(hub: StandInHub) -> None:
-    """The node then sends one whole interim response, and begins a second one."""
-    delays = [2.2 * LIFE_S]
-    hub.before_block = lambda _: delays and Event().wait(delays.pop())
+    """The node then sends one whole interim response, and begins a second one. Its other requests wait as long."""
+    delays, is_over = [2.2 * LIFE_S], Event()
+
+    def wait(_: int) -> None:
+        is_over.wait(delays.pop() if delays else None)
+        is_over.set()
+
+    hub.before_block = wait
 
 
 def test_llama_cpp_loads_from_a_neighbour_while_the_hub_is_away(
