@@ -668,6 +668,16 @@ class Store:
             self.index.put_manifest(KnownManifest(manifest.id, manifest.oid, manifest.chunk_count))
         return True
 
+    def note_manifest(self, manifest: Manifest) -> None:
+        """Keeps the manifest of an unfinished pull. For a small blob, this adds no file to the root."""
+        if manifest.size > LOGGED_BYTES_MAX:
+            self.add_manifest(manifest)
+            return
+        with self._changing(manifest.oid):
+            self.index.put_noted(
+                KnownManifest(manifest.id, manifest.oid, manifest.chunk_count), manifest.encode()
+            )
+
     def is_refuted(self, manifest_id: ManifestId) -> bool:
         """Whether this manifest was proven wrong."""
         known = self.index.manifest(manifest_id)
@@ -679,6 +689,7 @@ class Store:
         with self._lock:
             self._manifests.pop(manifest_id, None)
         with self._changing(oid):
+            self.index.drop_noted(manifest_id)
             self.index.put_manifest(KnownManifest(manifest_id, oid, 0, is_refuted=True))
 
     # Names.

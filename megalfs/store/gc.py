@@ -165,6 +165,10 @@ def _begun_trees(root: Root) -> set[str]:
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:
     """Removes manifests and small blobs that no host's place record and no resumable pull refers to."""
+    for manifest_id, oid in [] if report.is_dry else store.index.noted():
+        if oid not in begun:
+            with store.index.change():
+                store.index.drop_noted(manifest_id)
     for oid in store.index.unknown(store.orphans()) - begun:
         with _deciding(store, report):
             if store.find(oid) is not None or _is_new_tree(store.root, oid):

@@ -354,6 +354,11 @@ class Index:
         rows = self._ask(query, (manifest_id.raw, manifest_id.raw))
         return rows[0] if rows else None
 
+    def noted(self) -> list[tuple[ManifestId, Oid]]:
+        """The manifests of `put_noted` whose blobs have not arrived."""
+        rows = self._ask("SELECT id, oid FROM small_manifests WHERE oid NOT IN (SELECT oid FROM blobs)", ())
+        return [(ManifestId(row[0]), Oid(row[1])) for row in rows]
+
     def small_below(self, directory: Path, *, is_signed: bool) -> dict[bytes, tuple[Stamp, Oid | None]]:
         """The stamps of the good files below a directory, by path.
 
@@ -515,6 +520,16 @@ class Index:
         """Records files of small blobs by path, with manifests for the record log."""
         changed, self._new = self._guarded(lambda connection: put_files(connection, files))
         self._changed |= changed
+
+    def put_noted(self, known: KnownManifest, encoded: bytes) -> None:
+        """Keeps the manifest of a small blob that is being pulled. The record log gets it with the blob."""
+        query = "INSERT OR IGNORE INTO small_manifests VALUES (?, ?, ?, 0, 0, '', ?)"
+        self._execute(query, (known.oid.raw, known.id.raw, known.chunks, encoded))
+
+    def drop_noted(self, manifest_id: ManifestId) -> None:
+        """Forgets a manifest of `put_noted`, unless its blob has arrived."""
+        query = "DELETE FROM small_manifests WHERE id = ? AND oid NOT IN (SELECT oid FROM blobs)"
+        self._execute(query, (manifest_id.raw,))
 
     def sign_small(self, manifest_id: ManifestId) -> None:
         """Notes that this host signs a manifest of the record log."""

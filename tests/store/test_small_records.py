@@ -25,6 +25,7 @@ from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.gc import collect
 from megalfs.store.holdings import count_holdings, holdings, remove
 from megalfs.store.ingest import hash_file, publish
+from megalfs.store.partial import Partial
 from megalfs.store.publishing import publish_path
 from megalfs.store.record_log import BlobRecord, RecordLog
 from megalfs.store.root import Root
@@ -89,6 +90,40 @@ def test_large_files_have_sidecars(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     with make_store(tmp_path) as store:
         publish_path(store, tmp_path / "data")
         assert [store.sidecars.has_blob(oid) for oid in (logged, large)] == [False, True]
+
+
+def test_the_manifest_of_an_unfinished_pull_adds_no_file(tmp_path: Path) -> None:
+    with make_store(tmp_path, "theirs") as theirs:
+        done, begun, dropped, false = (
+            published(theirs, tmp_path / f"{seed}.bin", random_bytes(100_000, seed)) for seed in range(4)
+        )
+    with make_store(tmp_path) as store:
+        for manifest in (done, begun, dropped, false):
+            store.note_manifest(manifest)
+        assert list(store.root.manifests.iterdir()) == store.blobs() == []
+        store.refute(false.id, false.oid)
+        store.adopt(tmp_path / "0.bin", done, signatures=[sign_manifest(SigningKey(bytes(32)), done.id)])
+        store.note_manifest(done)  # a thread of the pull may come this late
+        assert {oid for _, oid in store.index.noted()} == {begun.oid, dropped.oid}
+        Partial.create_or_resume(tmp_path / "begun.bin", begun, root=store.root).close()
+        collect(store, is_dry=True)
+        assert store.manifests(dropped.oid) == [dropped.id]
+        collect(store)
+    with make_store(tmp_path) as store:
+        assert store.manifests(dropped.oid) == store.manifests(false.oid) == []
+        assert store.load_manifest(begun.id, begun.oid).encode() == begun.encode()
+        assert_rebuilt_alike(store)
+        assert store.load_manifest(done.id, done.oid).encode() == done.encode()
+        assert len(store.signatures(done.id, done.oid)) == 1
+
+
+def test_the_manifest_of_a_large_pull_is_shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("megalfs.store.blobs.LOGGED_BYTES_MAX", 1000)
+    with make_store(tmp_path, "theirs") as theirs:
+        manifest = published(theirs, tmp_path / "a.bin", random_bytes(1001, 1))
+    with make_store(tmp_path) as store:
+        store.note_manifest(manifest)
+        assert store.sidecars.read_manifest(manifest.id, manifest.oid) == manifest.encode()
 
 
 def test_the_log_is_never_in_memory_as_a_whole(tmp_path: Path) -> None:

@@ -335,7 +335,7 @@ class Attempt:
             if lasts_s > NOTE_MANIFEST_S and not is_noted and not isinstance(self.manifest, Growing):
                 is_noted = True
                 with contextlib.suppress(MegalfsError):
-                    await asyncio.to_thread(self._node.store.add_manifest, self.manifest)
+                    await asyncio.to_thread(self._node.store.note_manifest, self.manifest)
             pause_s = FLUSH_SHARE * lasts_s
             await asyncio.sleep(min(max(pause_s, FLUSH_INTERVAL_S_MIN), FLUSH_INTERVAL_S_MAX))
             self._node.hub.catch_up()

@@ -136,6 +136,17 @@ def test_files_of_some_megabytes_share_the_record_log(stage: Stage, tmp_path: Pa
     assert 0 < done.records[-1]["bytes_fetched"] < 1_100_000  # type: ignore[operator]
 
 
+def test_files_that_arrive_slowly_share_the_record_log_too(stage: Stage, tmp_path: Path) -> None:
+    data, rng = tmp_path / "data", random.Random(2)
+    data.mkdir()
+    for number in range(3):
+        (data / f"{number}.parquet").write_bytes(rng.randbytes(1_500_000))
+    seeder, node = stage.node("seeder").serve("seed", data, "--limit-up", "3M"), stage.node("puller")
+    assert pull_tree(node, seeder.link).code == 0
+    assert found_in(node.directory / "data") == found_in(data)
+    assert len(list(node.root.glob("manifests/*"))) == len(list(node.root.glob("places/*.json"))) == 1
+
+
 def test_small_files_are_pulled_in_few_requests_and_served_again(stage: Stage, tree: Path) -> None:
     contents = found_in(tree)
     seeder = stage.node("seeder").seed(tree)
