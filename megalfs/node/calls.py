@@ -49,6 +49,10 @@ class OwnNodeError(RemoteProtocolError):
     """The dialled address belongs to this process."""
 
 
+class DisconnectedError(TemporaryError):
+    """The session ended before the response. The node itself may still be reachable."""
+
+
 class Asker(Struct, frozen=True):
     """The caller: its key, its process and its source address."""
 
@@ -199,7 +203,9 @@ class Calls:
         """Fails the pending calls of a session that has ended."""
         for answer in self._waiting.pop(session, {}).values():
             if not answer.done():
-                answer.set_exception(TemporaryError(f"{session.name} disconnected: {session.closing_reason}"))
+                answer.set_exception(
+                    DisconnectedError(f"{session.name} disconnected: {session.closing_reason}")
+                )
 
     async def close(self) -> None:
         """Cancels the running handlers."""

@@ -15,8 +15,11 @@ from sim.loop import run
 from megalfs.core.messages import Answer, Call, Refuse
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.formats.hostport import HostPort
+from megalfs.formats.ids import Oid
 from megalfs.net.session import Session
 from megalfs.node.calls import ANSWER_S_MAX, Asker, Calls
+from megalfs.node.pull.offers import ask_offers
+from megalfs.node.questions import Held, HeldManifest
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "40"))  # `make sim` sets it
 PLACE = HostPort("127.0.0.1", 1)
@@ -81,6 +84,33 @@ def test_a_call_made_right_after_an_answer_gets_its_response() -> None:
         return asyncio.get_running_loop().time()
 
     assert run(scene()) < 1
+
+
+@pytest.mark.parametrize(("ended", "is_answered"), [(1, True), (2, False)])
+def test_offers_are_requested_once_more_if_the_session_ends(ended: int, is_answered: bool) -> None:
+    """A corrupt lane ends the whole session. The peer is still there, and may send the blob over HTTP."""
+    lines: list[Line] = []
+
+    async def connect(_host: str, _port: int) -> Session:
+        lines.append(Line())
+        return cast(Session, lines[-1])
+
+    async def scene() -> None:
+        calls, held = Calls(connect), Held([HeldManifest("ab" * 32, 5, False, True, [])])
+        asking = asyncio.create_task(ask_offers(calls, PLACE, Oid(bytes(32))))
+        for _ in range(ended):
+            await asyncio.sleep(0.1)
+            calls.left(cast(Session, lines[-1]))
+        await asyncio.sleep(0.1)
+        assert len(lines) == 2
+        calls.received(cast(Session, lines[1]), Answer(lines[1].sent[0].number, msgspec.msgpack.encode(held)))
+        if is_answered:
+            assert [offer.size for offer in await asking] == [5]
+        else:
+            with pytest.raises(TemporaryError, match="disconnected"):
+                await asking
+
+    run(scene())
 
 
 async def exchange_calls(seed: int) -> None:

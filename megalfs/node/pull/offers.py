@@ -11,6 +11,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -32,6 +33,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.formats.manifest_fields import MANIFEST_BYTES_MAX
 from megalfs.net.http import HttpClient, check_status
 from megalfs.net.tasks import Tasks
+from megalfs.node.calls import DisconnectedError
 from megalfs.node.questions import Held, ManifestPart, WantedBlob, WantedManifest
 
 if TYPE_CHECKING:
@@ -273,7 +275,11 @@ async def ask_offers(calls: Calls, peer: HostPort, oid: Oid) -> list[Offer]:
 
 
 async def _ask_held(calls: Calls, peer: HostPort, oid: Oid) -> tuple[NodeKey, Held]:
-    key, held = await calls.ask_with_key(peer, "offers", WantedBlob(oid.raw), Held)
+    ask = partial(calls.ask_with_key, peer, "offers", WantedBlob(oid.raw), Held)
+    try:
+        key, held = await ask()
+    except DisconnectedError:  # one corrupt lane ends a session, although its peer is still there
+        key, held = await ask()
     if held.ready_s:
         retry_s = min(max(held.ready_s, RETRY_S_MIN), NOT_YET_S_MAX)
         raise NotYetError(f"{peer} is still hashing its files", retry_s=retry_s)
