@@ -172,10 +172,12 @@ def test_another_key_at_the_bootstrap_address_is_not_joined(new: New) -> None:
     one.share(one.repository())
     two.start("--bootstrap-node", f"{three.key}@{one.addr}")
     four = new("four").start("--bootstrap-node", one.bootstrap)
+    running, warning = two.running, "the peer at this address is not"
+    assert running is not None
+    wait_until(lambda: warning in running.err, "the wrong key is noticed")
     four.until("tiny", here=True)  # time enough for the wrong one too
     assert "tiny" not in two.repos()
-    assert two.running is not None
-    assert two.running.err.count("the peer at this address is not") == 1
+    assert running.err.count(warning) == 1
 
 
 def test_restart_after_kill_keeps_what_was_seen(new: New) -> None:
