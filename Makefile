@@ -16,6 +16,8 @@ SEED ?=
 TEST ?=
 TEST_WORKERS ?= 5
 CHECKED := megalfs megalfs_ext tests bench scripts setup.py
+# A working environment keeps its Python: `venv` over it would mix one interpreter with another's library.
+MAKE_VENV := python=$$(scripts/bootstrap) && { $(BIN)/python -c 'import pip' 2>/dev/null || "$$python" -m venv $(VENV); }
 
 # Tests and benches start hundreds of processes, and without bytecode each would compile all of megalfs again.
 export PYTHONDONTWRITEBYTECODE :=
@@ -31,7 +33,7 @@ setup: $(READY)  ## .venv with megalfs, editable, and the tools that the other t
 # Enough to run megalfs: no test tools, and the scheduler stays Python. An isolated build would install mypy for nothing.
 $(BASE): pyproject.toml setup.py $(C_FILES)
 	@echo "megalfs: making $(VENV)"
-	@python=$$(scripts/bootstrap) && "$$python" -m venv $(VENV)
+	@$(MAKE_VENV)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile 'setuptools>=77'
 	@echo "megalfs: installing its libraries and compiling its kernels; this takes about a minute, once"
 	@MEGALFS_PURE=1 $(BIN)/python -m pip install --disable-pip-version-check --no-compile --no-build-isolation \
@@ -40,7 +42,7 @@ $(BASE): pyproject.toml setup.py $(C_FILES)
 
 $(DEPS): pyproject.toml setup.py
 	@echo "megalfs: making $(VENV)"
-	@python=$$(scripts/bootstrap) && "$$python" -m venv $(VENV)
+	@$(MAKE_VENV)
 	@MEGALFS_PURE=1 $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
 		--config-settings editable_mode=compat --editable '.[dev]'
 	@touch $@
