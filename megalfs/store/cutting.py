@@ -1,4 +1,4 @@
-"""Reads a file in windows, cuts each window into chunks and computes their BLAKE3.
+"""Reads a file in windows, and cuts each window into chunks.
 
 A window is read into a slot, after some headroom. The headroom takes the uncut rest of the previous window. So at most
 one chunk is copied per window, and every call sees one contiguous buffer.
@@ -23,8 +23,8 @@ from megalfs.store.stamp import ChangedError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-# At this size the ring's slots and their headroom fit in a 32 MiB L3 cache. 4 MiB was 15 % slower.
-SLOT_BYTES = 2 << 20
+# The uncut rest of each window is copied, which takes 3 % of the time at 2 MiB. Larger windows gain nothing.
+SLOT_BYTES = 4 << 20
 PREFIX_BYTES = 256 << 10  # the header of a 1 GB safetensors file has some 50 KB
 
 
@@ -33,13 +33,16 @@ class Window(Struct, frozen=True):
 
     view: memoryview
     ends: array[int]  # bytes from the start of the view
-    blake3: bytes
     base: int  # where the view starts in the file
     slot: memoryview
 
     def lengths(self) -> list[int]:
         """The chunks' lengths in bytes."""
         return [end - start for start, end in pairwise((0, *self.ends))]
+
+    def blake3(self) -> bytes:
+        """Computes the chunk ids."""
+        return megalfs_ext.blake3_many(self.view, self.ends)
 
 
 def slot_bytes(profile: Profile = DEFAULT_PROFILE, window: int = SLOT_BYTES) -> int:
@@ -108,5 +111,4 @@ def cut_windows(
         ends = array("Q", [end - base for end in chunker.push(window, base, is_final=offset == size)])
         decided = chunker.position - base
         rest = window[decided:]
-        chunks = window[:decided]
-        yield Window(chunks, ends, megalfs_ext.blake3_many(chunks, ends), base, slot)
+        yield Window(window[:decided], ends, base, slot)

@@ -1,12 +1,10 @@
 """Publishing: one read of a file gives its chunks, both digests of each, its SHA-256 and the states.
 
-Two threads share a ring of slots. The reader thread reads, cuts chunks and runs BLAKE3. It uses pread, because a
-truncated mmap raises SIGBUS and mapped pages count as memory. The chain thread computes the file's SHA-256, which is
-serial and so the bottleneck.
+Two threads share a ring of slots. The reader thread reads and cuts chunks. It uses pread, because a truncated mmap
+raises SIGBUS and mapped pages count as memory. The chain thread computes the file's SHA-256, which is serial.
 
-The thread with spare time computes the SHA-256 of the chunks. The chain thread does it in its own loop, where the CPU
-computes two hashes at the cost of one. On other CPUs the split is decided per window: the chain thread takes
-`ChainHasher.chunk_share` of the chunks, or none while it is behind. Memory use is the ring plus 72 bytes per chunk.
+The thread with spare time hashes the chunks; `ChainThread.put` decides that for each window. Memory use is the ring
+plus 72 bytes per chunk.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
     from megalfs.store.cutting import Window
 
-SLOTS = 4  # 3 MiB each: one being read, one being hashed, two in between
+SLOTS = 4  # 5 MiB each: one being read, one being hashed, two in between
 # Where chunks are hashed in many lanes, each window must fill them: 16 MiB are 50 chunks.
 LANES_BYTES, LANES_SLOTS = 16 << 20, 3
 # Starting and joining a thread takes as long as hashing this many bytes.
@@ -308,12 +306,11 @@ def hash_file(
 
     profile = profile or DEFAULT_PROFILE
     layout = read_file_layout(fd, size, profile, arrived)
-    lengths, blake3, sha256 = array("I"), bytearray(), []
+    lengths = array("I")
     with ChainThread(size, profile) as chain:
         for window in cut_windows(fd, size, layout, profile, chain.take_slot, arrived):
-            sha256.append(sha256_from(window, chain.put(window)))
+            chain.put(window)
             lengths.extend(window.lengths())
-            blake3 += window.blake3
             if progress is not None:
                 progress(len(window.view))
         chain.finish()
@@ -323,8 +320,8 @@ def hash_file(
         profile=profile,
         layout=layout,
         lengths=lengths,
-        blake3=blake3,
-        sha256=b"".join(part for window in zip(chain.sha256, sha256, strict=True) for part in window),
+        blake3=b"".join(each.blake3 for each in chain.digests),
+        sha256=b"".join(each.sha256_front + each.sha256_rest for each in chain.digests),
         states=chain.hasher.states(),
     )
 
@@ -339,20 +336,27 @@ def sha256_from(window: Window, first: int) -> bytes:
     )
 
 
+class _Digests(Struct):
+    """The digests of one window's chunks. Each field is written by one thread."""
+
+    blake3: bytes = b""
+    sha256_front: bytes = b""
+    sha256_rest: bytes = b""
+
+
 class ChainThread:
     """The thread of the SHA-256 chain, and the ring of slots that it empties.
 
-    Unless it is behind, the thread also hashes the first chunks of each window, up to `chunk_share` of the bytes. A
-    small file is one window, which the reader thread hashes itself.
+    A small file is one window, which the reader thread hashes itself. `digests` is complete after `finish`.
     """
 
     def __init__(self, size: int, profile: Profile) -> None:
         from megalfs.store.cutting import SLOT_BYTES, slot_bytes
 
         self.hasher = megalfs_ext.ChainHasher()
-        self.sha256: list[bytes] = []
+        self.digests: list[_Digests] = []
         self._free: queue.SimpleQueue[memoryview | BaseException] = queue.SimpleQueue()
-        self._full: queue.SimpleQueue[tuple[Window, int] | None] = queue.SimpleQueue()  # at most one per slot
+        self._full: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # at most one per slot
         window, slots = (LANES_BYTES, LANES_SLOTS) if self.hasher.lanes > 2 else (SLOT_BYTES, SLOTS)
         is_one_window = size <= SLOT_BYTES
         for _ in range(1 if is_one_window else slots):
@@ -381,18 +385,30 @@ class ChainThread:
             raise slot
         return slot
 
-    def put(self, window: Window) -> int:
-        """Queues a window. Returns the number of leading chunks whose SHA-256 this thread computes.
+    def put(self, window: Window) -> None:
+        """Queues a window, and computes the digests that the chain thread has no time for.
 
-        That is 0 while all other slots are queued: the chain is behind, so the caller has spare time.
+        The chain thread takes the SHA-256 of the first chunks, up to `chunk_share` of the bytes. A share of 1 costs it
+        nothing. It takes no smaller share while it is behind. It also takes BLAKE3 if it would soon be idle otherwise.
         """
         is_behind = self._free.empty() and self.hasher.chunk_share < 1
+        is_ahead = self._full.empty() and len(self.digests) >= SLOTS  # the ring needs time to fill
         count = 0 if is_behind else bisect_right(window.ends, self.hasher.chunk_share * len(window.view))
+        self.digests.append(digests := _Digests())
+
+        def job() -> None:
+            digests.sha256_front = self.hasher.update(window.view, window.ends[:count])
+            if is_ahead:
+                digests.blake3 = window.blake3()
+            self._free.put(window.slot)
+
         if self._thread is None:
-            self._hash(window, count)
+            job()
         else:
-            self._full.put((window, count))
-        return count
+            self._full.put(job)
+        digests.sha256_rest = sha256_from(window, count)
+        if not is_ahead:
+            digests.blake3 = window.blake3()
 
     def finish(self) -> None:
         """Waits until everything handed over is hashed."""
@@ -403,10 +419,6 @@ class ChainThread:
     def _run(self) -> None:
         try:
             while (job := self._full.get()) is not None:
-                self._hash(*job)
+                job()
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits for slots
             self._free.put(error)
-
-    def _hash(self, window: Window, count: int) -> None:
-        self.sha256.append(self.hasher.update(window.view, window.ends[:count]))
-        self._free.put(window.slot)

@@ -29,6 +29,7 @@ from helpers_store import (
     start,
 )
 from msgspec.structs import replace
+from processes import wait_until
 
 import megalfs_ext
 from megalfs.core.chunker import chunk_buffer
@@ -39,8 +40,8 @@ from megalfs.formats.ids import Oid
 from megalfs.formats.layout import Layout, Plain
 from megalfs.formats.manifest_fields import EncodedManifest
 from megalfs.formats.profile import DEFAULT_PROFILE
-from megalfs.store.cutting import SLOT_BYTES
-from megalfs.store.ingest import LANES_BYTES, hash_file, publish
+from megalfs.store.cutting import SLOT_BYTES, Window
+from megalfs.store.ingest import LANES_BYTES, SLOTS, hash_file, publish
 from megalfs.store.publish_tree import publish_tree
 from megalfs.store.publishing import publish_path
 from megalfs.store.stamp import ChangedError
@@ -83,6 +84,23 @@ def test_the_manifest_does_not_depend_on_which_thread_hashes_the_chunks(tmp_path
         expected = hash_file(file.fileno(), size).id
         monkeypatch.setattr(megalfs_ext, "ChainHasher", Hasher)
         assert hash_file(file.fileno(), size).id == expected
+
+
+def test_an_idle_chain_thread_takes_over_blake3(tmp_path: Path, monkeypatch) -> None:
+    size, threads, windows, compute = (SLOTS + 2) * SLOT_BYTES, [], [], Window.blake3
+
+    def slowly(count: int) -> None:
+        windows.append(count)
+        wait_until(lambda: len(hashed) == len(windows), "the chain thread")
+
+    hashed, update = [], megalfs_ext.ChainHasher.update
+    (tmp_path / "file").write_bytes(content := random_bytes(size))
+    monkeypatch.setattr(megalfs_ext.ChainHasher, "update", lambda *args: hashed.append(1) or update(*args))
+    monkeypatch.setattr(Window, "blake3", lambda each: threads.append(threading.get_ident()) or compute(each))
+    with (tmp_path / "file").open("rb") as file:
+        encoded = hash_file(file.fileno(), size, progress=slowly).encode()
+    assert megalfs_ext.blake3_many(content, chunk_buffer(content)[0]) in encoded
+    assert len(set(threads)) == 2
 
 
 def test_a_safetensors_file_is_cut_at_its_tensors(tmp_path: Path) -> None:
