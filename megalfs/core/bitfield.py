@@ -140,6 +140,11 @@ class Bitfield:
         """Whether any piece of the run is set."""
         return self._bytes.find(1, first, first + count) >= 0
 
+    def next_missing(self, first: int) -> int:
+        """The first piece from `first` on that is not set, or `size`."""
+        found = self._bytes.find(0, first)
+        return len(self._bytes) if found < 0 else found
+
     def add(self, first: int, count: int) -> int:
         """Adds a run; returns how many of its pieces are new."""
         new = count - self._count(first, count)

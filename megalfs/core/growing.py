@@ -2,7 +2,8 @@
 
 `Growing` takes the place of the manifest. Its pieces have a fixed length, so the oid and size are enough to join the
 swarm. The node that reads a piece from the origin signs its digest. This *claim* travels with the piece, so a peer that
-alters the bytes is detected at once.
+alters the bytes is detected at once. A signature costs more than hashing a small piece, so the node signs a claim only
+when it first sends the piece.
 
 Only the SHA-256 of the whole blob proves the pieces. If it fails, the claims identify the node that read wrong bytes.
 """
@@ -10,6 +11,7 @@ Only the SHA-256 of the whole blob proves the pieces. If it fails, the claims id
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from functools import cached_property
 from typing import Self
 
@@ -26,7 +28,8 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.formats.layout import Plain
 from megalfs.formats.profile import DEFAULT_PROFILE
 
-CLAIM_BYTES = DIGEST_BYTES + KEY_BYTES + SIGNATURE_BYTES
+UNSIGNED_BYTES = DIGEST_BYTES + KEY_BYTES
+CLAIM_BYTES = UNSIGNED_BYTES + SIGNATURE_BYTES
 SIZE_MIN = 4 << 20  # each node reads a smaller blob itself, which is faster than finding peers
 SIZE_MAX = 1 << 40  # no manifest can describe a larger blob, and a claimed size may be nonsense
 ROUNDS = 2
@@ -120,13 +123,36 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         """The units in which a swarm fetches this blob: its pieces, each with its claim."""
         return _Pieces(self.lengths, self.offsets)
 
+    @cached_property
+    def _digests(self) -> memoryview:
+        """The bytes of `blake3`. A memoryview is quicker to write to."""
+        return self.blake3.data.cast("B")
+
     def claim(self, piece: int) -> bytes | None:
-        """The claim that came with a piece; None until the piece has arrived."""
+        """The claim of a piece; None until the piece has arrived. Our own claim may be unsigned."""
         return self._claims.get(piece)
 
+    def own_claim(self, digest: bytes) -> bytes:
+        """An unsigned claim for a piece that we read from the origin or from a local file."""
+        return digest + self.key.public.raw
+
+    def signed_claim(self, piece: int) -> bytes:
+        """The claim of an accepted piece, as peers need it."""
+        claim = self._claims[piece]
+        if len(claim) == UNSIGNED_BYTES:
+            claim = self._claims[piece] = self.sign(piece, claim[:DIGEST_BYTES])
+        return claim
+
     def sign(self, piece: int, digest: bytes) -> bytes:
-        """Signs a claim for a piece that we read from the origin or from a local file."""
-        return digest + self.key.public.raw + self.key.sign("piece", self._subject(piece, digest))
+        """Our signed claim that a piece has this digest."""
+        return self.own_claim(digest) + self.key.sign("piece", self._subject(piece, digest))
+
+    def restore(self, piece: int, claim: bytes) -> None:
+        """Accepts a claim that an earlier pull saved. An unsigned one becomes ours, even if another host saved it."""
+        if len(claim) == UNSIGNED_BYTES:
+            self.accept(piece, self.own_claim(claim[:DIGEST_BYTES]))
+        elif len(claim) == CLAIM_BYTES:
+            self.accept(piece, claim)
 
     def check(self, piece: int, claim: bytes) -> bytes:
         """Verifies a peer's claim and returns the piece's digest.
@@ -134,18 +160,18 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         Raises:
             PolicyError: the signature is invalid, or the signer is in `liars`.
         """
-        digest, key = claim[:DIGEST_BYTES], NodeKey(claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES])
+        digest, key = claim[:DIGEST_BYTES], NodeKey(claim[DIGEST_BYTES:UNSIGNED_BYTES])
         if claim != self._claims.get(piece):
             if key in self.liars:
                 raise PolicyError(f"{key} has signed false claims about {self.oid}")
-            verify(key, "piece", self._subject(piece, digest), claim[DIGEST_BYTES + KEY_BYTES :])
+            verify(key, "piece", self._subject(piece, digest), claim[UNSIGNED_BYTES:])
         return digest
 
     def accept(self, piece: int, claim: bytes) -> bool:
         """Records a claim that matches a piece's bytes, before they are written; False if it conflicts."""
         known = self._claims.setdefault(piece, claim)  # atomic, so any thread may call
         if known is claim:
-            self.blake3[piece] = np.frombuffer(claim[:DIGEST_BYTES], np.uint8)
+            self._digests[DIGEST_BYTES * piece : DIGEST_BYTES * (piece + 1)] = claim[:DIGEST_BYTES]
         if known[:DIGEST_BYTES] == claim[:DIGEST_BYTES]:
             return True
         self.contradicted.add(piece)
@@ -154,11 +180,21 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
     def signer(self, piece: int) -> NodeKey | None:
         """The key that signed a piece's claim."""
         claim = self._claims.get(piece)
-        return None if claim is None else NodeKey(claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES])
+        return None if claim is None else NodeKey(claim[DIGEST_BYTES:UNSIGNED_BYTES])
+
+    def signed_until(self, first: int, end: int, is_trusted: Callable[[NodeKey], bool]) -> int:
+        """The first piece from `first` on that no trusted key has claimed, or `end`."""
+        trusted = None
+        for piece in range(first, end):
+            key = self._claims.get(piece, b"")[DIGEST_BYTES:UNSIGNED_BYTES]
+            if key != trusted and not (key and is_trusted(NodeKey(key))):
+                return piece
+            trusted = key
+        return end
 
     def signers(self) -> set[NodeKey]:
         """All keys that signed claims for this blob."""
-        keys = {claim[DIGEST_BYTES : DIGEST_BYTES + KEY_BYTES] for claim in list(self._claims.values())}
+        keys = {claim[DIGEST_BYTES:UNSIGNED_BYTES] for claim in list(self._claims.values())}
         return set(map(NodeKey, keys))
 
     def contradicted_by(self, proven: Growing) -> set[NodeKey]:

@@ -58,12 +58,11 @@ def proof_of_run(manifest: Manifest, proofs: ChunkProofs, first: int, count: int
 
 
 def _claim_of(growing: Growing, piece: int, fd: int) -> bytes:
-    claim = growing.claim(piece)
-    if claim is None:  # the file was here before the swarm began
+    if growing.claim(piece) is None:  # the file was here before the swarm began
         offset, length = growing.run_extent(piece, 1)
-        claim = growing.sign(piece, megalfs_ext.blake3_many(os.pread(fd, length, offset), _end(length)))
-        growing.accept(piece, claim)
-    return claim
+        digest = megalfs_ext.blake3_many(os.pread(fd, length, offset), _end(length))
+        growing.accept(piece, growing.own_claim(digest))
+    return growing.signed_claim(piece)
 
 
 def _end(length: int) -> bytes:

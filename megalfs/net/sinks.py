@@ -169,7 +169,7 @@ class Receiver:
     def _receive_pieces(
         self, fill: Fill, sink: Sink, growing: Growing, run: Run, *, has_claims: bool
     ) -> bool:
-        """Receives pieces of a growing blob. A peer's pieces must match their claims. We sign those from the origin."""
+        """Receives pieces of a growing blob. A peer's pieces must match their claims. We claim the origin's."""
         claims = bytearray(CLAIM_BYTES * run.count if has_claims else 0)
         if has_claims:
             fill(memoryview(claims), self._progressed)
@@ -185,7 +185,7 @@ class Receiver:
             )
             for index, each in enumerate(range(piece, stop)):
                 digest, at = digests[DIGEST_BYTES * index :][:DIGEST_BYTES], CLAIM_BYTES * (each - run.first)
-                claim = bytes(claims[at : at + CLAIM_BYTES]) if has_claims else growing.sign(each, digest)
+                claim = bytes(claims[at : at + CLAIM_BYTES]) if has_claims else growing.own_claim(digest)
                 if has_claims and not _fits(growing, each, claim, digest):
                     return self._corrupt([each])
                 if not growing.accept(each, claim):

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from megalfs.buffers import is_hole
 from megalfs.core.bitfield import Bitfield, Run, runs_of
 from megalfs.core.chunk_proofs import ChunkProofs
-from megalfs.core.growing import CLAIM_BYTES, Growing
+from megalfs.core.growing import Growing
 from megalfs.errors import BusyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import (
@@ -214,8 +214,8 @@ class Partial:
         parts = None if self.manifest is None else self.manifest.parts
         if isinstance(self.manifest, Growing):
             for run, claim in decode_records(records):
-                if run.end <= self.manifest.chunk_count and len(claim) == CLAIM_BYTES:
-                    self.manifest.accept(run.first, claim)  # the bytes are hashed before they count
+                if run.end <= self.manifest.chunk_count:
+                    self.manifest.restore(run.first, claim)  # the bytes are hashed before they count
                     self._records += encode_record(run, claim)
             self._records_saved = len(self._records)
             return

@@ -36,3 +36,10 @@ def test_a_peer_cannot_confirm_its_own_claim(
     first: list[SigningKey], second: list[SigningKey], is_confirmed: bool
 ) -> None:
     assert read_by(*first, round_=0).is_confirmed_by(read_by(*second, round_=1)) == is_confirmed
+
+
+def test_readable_pieces_end_at_the_first_claim_of_an_untrusted_key() -> None:
+    growing, trusted = read_by(US, US, OTHER, LIAR, round_=0), {US.public, OTHER.public}
+    ends = [growing.signed_until(first, 6, trusted.__contains__) for first in range(5)]
+    assert ends == [3, 3, 3, 3, 6]
+    assert Growing.of(growing.oid, SIZE_MIN, US).signed_until(0, 6, lambda _: True) == 0

@@ -13,6 +13,7 @@ import logging
 import os
 import threading
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from enum import Enum
 from pathlib import Path
@@ -61,7 +62,7 @@ FIND_BYTES_PER_S = 64 << 20
 FIND_READ_S = 0.25  # the limit while a client waits for the bytes
 SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
 EXCHANGED_MAX = 200
-READABLE_CHUNKS_MAX = 64  # chunks examined in one call of `readable`
+READABLE_CHUNKS_MAX = 64  # claims examined in one call of `readable`
 RECONNECT_S_MIN = 0.5
 RECONNECT_S_MAX = 8.0
 # A peer that offers the blob counts as unusable after this many joins in a row without progress. A dial that gets
@@ -287,23 +288,22 @@ class Attempt:
         Args:
             keys: the trusted keys, in addition to our own.
         """
-        manifest, have = self.manifest, self.driver.have_chunks()
+        manifest = self.manifest
         if offset >= manifest.size:
             return 0
-        first = chunk = manifest.chunks_covering(offset, 1)[0]
         is_growing = isinstance(manifest, Growing)
         is_proven = self.prover is not None and self.prover.proof.proven_from <= offset
         if not (
             is_growing or is_proven or self.candidate.is_vouched or self.candidate.trusted_by is not None
         ):
             return 0
-        while chunk < manifest.chunk_count and have.has(chunk) and chunk < first + READABLE_CHUNKS_MAX:
-            if isinstance(manifest, Growing) and not is_proven:
-                signer = manifest.signer(chunk)
-                if signer not in keys and not self._node.cluster.has(signer):
-                    break
-            chunk += 1
-        return max(0, int(manifest.offsets[chunk]) - offset)
+        offsets = manifest.offsets.data
+        first = bisect_right(offsets, offset) - 1
+        end = self.partial.have.next_missing(first)
+        if isinstance(manifest, Growing) and not is_proven:
+            end = min(end, first + READABLE_CHUNKS_MAX)
+            end = manifest.signed_until(first, end, lambda key: key in keys or self._node.cluster.has(key))
+        return max(0, offsets[end] - offset)
 
     def _stored_chunks(self, first: int, count: int) -> None:
         self.partial.mark(first, count)

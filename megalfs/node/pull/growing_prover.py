@@ -47,8 +47,7 @@ class GrowingProver:
     def on_disk(self, first: int, count: int, *, is_last: bool) -> None:  # noqa: ARG002 - as `Prover`
         """Reports written pieces. Called on the event loop."""
         self._have.add(first, count)
-        while self._next < self._growing.chunk_count and self._have.has(self._next):
-            self._next += 1
+        self._next = self._have.next_missing(self._next)
         self._file.advance(int(self._growing.offsets[self._next]))
 
     def close(self) -> None:

@@ -67,7 +67,10 @@ class Rounds:
         signers, origins = growing.signers(), self._sources.origins
         liars = frozenset(signers if len(signers) == 1 else ()) - {self._key.public}
         self._blame(liars)
-        if signers == {self._key.public}:
+        is_resumed = (
+            self._failed is None and tally.bytes_reused > 0
+        )  # the wrong bytes may be another origin's
+        if signers == {self._key.public} and not is_resumed:
             for url in list(origins):
                 if tally.by_peer.get(shown_url(url)):
                     tally.refused(shown_url(url))
