@@ -66,11 +66,14 @@ class News:
             rate: the download rate.
             fetch_s: the recent duration of a fetch.
         """
+        params = self._state.params
+        if not self._state.leechers and all(peer.shows is ALL for peer in self._state.nodes()):
+            self._statistics.add(runs, now + params.have_lazy_s)
+            return
         first: list[Run] = []
         further: list[Run] = []
         for run in runs:
             (first if self._is_first(run) else further).append(run)
-        params = self._state.params
         self._first.add(first, now + self._delay_s(rate.rate(now)))
         self._further.add(further, now + min(params.have_further_share * fetch_s, params.have_further_s_max))
 
