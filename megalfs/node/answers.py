@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Awaitable, Callable, Set
 
 from megalfs.core.manifest import Manifest
 from megalfs.core.names import SignedName
@@ -33,6 +33,8 @@ from megalfs.store.blobs import Store
 
 PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
 HASHING_S = 2.0  # enough to hash a gigabyte or two
+# An answer waits this long for a file that is being hashed. Askers allow a little more (`plan.GATHER_S`).
+BRIEF_HASHING_S = 0.4
 
 
 class Answers:
@@ -44,6 +46,7 @@ class Answers:
         swarms: Swarms,
         *,
         absence: Callable[[str, Oid | None], MegalfsError],
+        hashed: Callable[[Oid, float], Awaitable[bool]],
         names_of: Callable[[str, NodeKey, Set[NodeKey], bool], list[SignedName]],
         meaning_of: Callable[[str], Meant],
         may_read: Callable[[NodeKey, Oid], bool],
@@ -51,11 +54,12 @@ class Answers:
     ) -> None:
         """
         Args:
-            absence, names_of, meaning_of, may_read, readers_of: see these methods of `PeerNode`.
+            absence, hashed, names_of, meaning_of, may_read, readers_of: see these methods of `PeerNode`.
         """
         self._store = store
         self._swarms = swarms
         self._absence = absence
+        self._hashed = hashed
         self._names_of = names_of
         self._meaning_of = meaning_of
         self._may_read = may_read
@@ -74,10 +78,14 @@ class Answers:
             raise self._absence(f"manifest of {oid}", None)
 
     async def _offers(self, asker: Asker, wanted: WantedBlob) -> Held:
-        await for_asker(self._check, asker, Oid(wanted.oid))
-        return await for_asker(self._held, Oid(wanted.oid))
+        oid = Oid(wanted.oid)
+        held = await for_asker(self._held, asker, oid)
+        if held.ready_s and await self._hashed(oid, BRIEF_HASHING_S):
+            held = await for_asker(self._held, asker, oid)
+        return held
 
-    def _held(self, oid: Oid) -> Held:
+    def _held(self, asker: Asker, oid: Oid) -> Held:
+        self._check(asker, oid)
         held = self._swarms.offers(oid)
         if held or self._store.holds(oid):  # `/v1/file` serves the whole blob even without a manifest
             readers = self._readers_of(oid)

@@ -130,7 +130,7 @@ class PeerNode:
         self.found: FoundModels | None = None  # models found on disk
         self.seed_options: list[SeedOptions] = []  # from later `seed` commands; they outlast a reload
         self.unpublish_count = 0  # when this changes, running HTTP downloads recheck their blob
-        self._hashing: set[Oid] = set()
+        self._hashing: dict[Oid, asyncio.Task[None]] = {}
         self._loop = asyncio.get_running_loop()
         self.limits = TierLimits(settings)
         self.guard = self._make_guard()
@@ -182,6 +182,7 @@ class PeerNode:
             self.store,
             self.swarms,
             absence=self.absence,
+            hashed=self.hashed,
             names_of=lambda name, asker, keys, is_any: self.names_of(
                 name, asker=asker, keys=keys, is_any=is_any
             ),
@@ -319,10 +320,18 @@ class PeerNode:
         """Whether a blob belongs to a model found on disk. The first request starts hashing it."""
         if self.found is None or not self.found.has(oid):
             return False
-        if oid not in self._hashing:
-            self._hashing.add(oid)
-            self._loop.call_soon_threadsafe(self._tasks.start, self._take_up(oid))
+        self._loop.call_soon_threadsafe(self._start_hashing, oid)
         return True
+
+    def _start_hashing(self, oid: Oid) -> None:
+        if oid not in self._hashing:
+            self._hashing[oid] = self._tasks.start(self._take_up(oid))
+
+    async def hashed(self, oid: Oid, timeout_s: float) -> bool:
+        """Waits while a found file is being hashed. Returns False if that takes too long."""
+        if (task := self._hashing.get(oid)) is not None:
+            await asyncio.wait({task}, timeout=timeout_s)
+        return task is None or task.done()
 
     async def _take_up(self, oid: Oid) -> None:
         assert self.found is not None
@@ -332,7 +341,7 @@ class PeerNode:
         except MegalfsError as error:
             log.warning("cannot hash the model file %s: %s", oid, error)
         finally:
-            self._hashing.discard(oid)
+            del self._hashing[oid]
 
     def inherit_readers(self, readers: Iterable[NodeKey], oid: Oid) -> None:
         """Adopts the sender's access list for an incoming blob, unless it is public or was already here. Blocks."""

@@ -16,7 +16,7 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
@@ -53,6 +53,7 @@ _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 _SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
 OWN = Oid(hashlib.sha256(b"megalfs:found:v1").digest())
 """The entry for all found files in the table of readers. Its only reader is this machine's key."""
+_restricting = threading.Lock()  # SQLite has no queue: threads that write at once would sleep and try again
 
 
 class FoundFile(Struct, frozen=True):
@@ -334,13 +335,10 @@ def take_up_found(
         if not is_shared and store.find(oid) is None:
             from megalfs.store.repos import Repos  # most pulls need none of its many modules
 
-            repos = Repos(store.root)
-            try:
+            with _restricting, closing(Repos(store.root)) as repos:
                 if not repos.access.readers(OWN):
                     repos.access.set_readers(OWN, {store.root.load_or_create_key().public})
                 repos.access.restrict(OWN, oids)
-            finally:
-                repos.close()
 
     return take_up(store, path, oid, progress=progress, coming=coming)
 

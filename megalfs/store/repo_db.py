@@ -143,6 +143,8 @@ class RepoDb:
         return row[0]
 
     def _migrate(self, migrations: Sequence[str]) -> None:
+        if self.rows("PRAGMA user_version") == [(len(migrations),)]:
+            return  # a transaction would wait for other writers, and for the disk
         with self.writing() as db:
             (found,) = db.execute("PRAGMA user_version").fetchone()
             if found > len(migrations):
