@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from functools import lru_cache
 
 from msgspec import Struct
 
@@ -62,6 +63,7 @@ def _ipv6(host: str) -> str:
         return ""
 
 
+@lru_cache(maxsize=64)  # a node checks the Host of each request several times
 def _name_or_ipv4(host: str) -> str:
     """The host, or "" if it is invalid. Some resolvers read `127.1` or `0x7f000001` as addresses."""
     if len(host) > _NAME_CHARS_MAX or not _NAME.match(host):

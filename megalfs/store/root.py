@@ -165,7 +165,9 @@ class Root(Struct, frozen=True):
     @property
     def is_read_only(self) -> bool:
         """Whether the root is read-only for this host, such as a snapshot or a read-only mount."""
-        return not os.access(self.host if self.host.exists() else self.path, os.W_OK)
+        if os.access(self.host, os.W_OK):  # one call is usually enough, and each query of the index asks
+            return False
+        return self.host.exists() or not os.access(self.path, os.W_OK)
 
     def check_writable(self) -> None:
         """Raises NotAuthorisedError for a root that can only be read."""

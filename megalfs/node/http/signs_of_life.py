@@ -28,18 +28,19 @@ _unfinished: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 @asynccontextmanager
 async def signs_of_life(request: web.Request) -> AsyncIterator[None]:
     """Sends a sign every LIFE_S while the block runs. The response must begin only afterwards."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
-    async def send() -> None:
-        while True:
-            await asyncio.sleep(LIFE_S)
-            send_sign_of_life(request)
+    def send() -> None:
+        nonlocal timer
+        timer = loop.call_later(LIFE_S, send)
+        send_sign_of_life(request)
 
-    sending = asyncio.create_task(send())
+    timer = loop.call_later(LIFE_S, send)
     try:
         yield
     finally:
-        sending.cancel()
-        await asyncio.gather(sending, return_exceptions=True)
+        timer.cancel()
 
 
 def send_sign_of_life(request: web.Request) -> None:

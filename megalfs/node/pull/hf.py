@@ -112,9 +112,10 @@ class HfPull:
             assert self._directory is not None
             share = HfShare(self._node, self._options, self._target.repo, commit, self._directory)
             made, files = share.split(files, self._lookup)
-        self._jobs = list(
-            zip(files, each_in_daemon_thread(self._job_or_fault, files, at_once=READ_AT_ONCE), strict=True)
-        )
+        # Only small files need the network now. For the others, threads would just compete for the interpreter.
+        small = [file for file in files if file.oid is None]
+        read = iter(each_in_daemon_thread(self._job_or_fault, small, at_once=READ_AT_ONCE))
+        self._jobs = [(file, next(read) if file.oid is None else self._job_or_fault(file)) for file in files]
         # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
         if self._directory is None and [file.path for file in files] != [self._target.pattern]:
             with suppress(MegalfsError):  # a read-only cache works without it
