@@ -7,7 +7,7 @@ import http.client
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 from msgspec import Struct, field
 
@@ -59,6 +59,26 @@ class BulkConnection(Struct, eq=False):
         except BaseException:
             self.close()
             raise
+
+    def get(self, oid: Oid, size: int) -> bytes | None:
+        """As `ask`, for one blob of any size. None if the node does not send `size` bytes now."""
+        try:
+            response = self.open().request("GET", urljoin(self.url, f"/v1/file/{oid}"), headers={})
+            is_sent = response.status == 200 and response.length == size
+            if not is_sent and (response.length is None or response.length > BLOCK_BYTES):
+                self.close()
+                return None
+            self.readers = tuple(response.headers.get(READERS_HEADER, "").split())
+            content = _Body(blocks(response, self._host, BLOCK_BYTES), self._waited).read(
+                response.length or 0
+            )
+            response.close()
+            if is_sent and hashlib.sha256(content or b"").digest() != oid.raw:
+                raise IntegrityError(f"{self._host} sent bytes that do not match {oid}")
+        except BaseException:
+            self.close()
+            raise
+        return content if is_sent else None
 
     @property
     def _host(self) -> str:

@@ -283,7 +283,14 @@ class SmallObjects:
         wanted = {oid: [target(oid)] for oid in group}
         try:
             await BulkPull(
-                self._node, run.peers, group, wanted, wait_s=0.0, files_min=GROUP_FILES, names_first=True
+                self._node,
+                run.peers,
+                group,
+                wanted,
+                wait_s=0.0,
+                files_min=GROUP_FILES,
+                names_first=True,
+                has_origins=bool(remotes.servers),
             ).run()
         except MegalfsError as error:
             log.info("small objects: %s", error)

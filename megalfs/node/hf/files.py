@@ -39,7 +39,7 @@ from megalfs.node.hf.stream import HubStream
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.http.sending import open_whole
 from megalfs.node.pull.reading import Reading
-from megalfs.node.pull.request import Located, PullRequest
+from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import sync
 from megalfs.store.hf_found import is_foreign, is_in_cache
@@ -438,24 +438,13 @@ class HubFiles:
         return HubStream(self._node, upstream, request.oid, request.target)
 
     async def _request(self, wanted: WantedFile, oid: Oid) -> PullRequest:
-        node, settings, file = self._node, self._node.settings, wanted.file
+        node, file = self._node, wanted.file
         await asyncio.to_thread(node.restrict if wanted.commit.is_restricted else node.open_up, oid)
         target = await asyncio.to_thread(self._cache.begin_blob, wanted.repo, wanted.commit.id, file)
         if await asyncio.to_thread(is_foreign, node.store, target):
             raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable")
         await asyncio.to_thread(note_writing, node.store.root, target)
-        return PullRequest(
-            oid=oid,
-            target=target,
-            name=file.path,
-            size=file.size,
-            sources=settings.sources,
-            located=Located(origins={wanted.url: wanted.hub.headers}),
-            is_secret=wanted.commit.is_restricted,
-            uses_lan=settings.discover,
-            may_replace=lambda: True,  # megalfs wrote the file at the target, and it has failed its check
-            syncs=False,  # see `_finish`
-        )
+        return wanted.request(node.settings, target)
 
     @contextlib.asynccontextmanager
     async def one_copy(self, wanted: WantedFile, fd: int, *, is_last: bool) -> AsyncIterator[None]:

@@ -46,6 +46,7 @@ from megalfs.net.hf import (
 from megalfs.net.webseed import OriginLimitError
 from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
+from megalfs.node.hf.data_sets import DataSetFiles
 from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
@@ -58,6 +59,7 @@ from megalfs.node.http.callers import is_from_here, may_steer, uid_of
 from megalfs.node.http.requests import status_of
 from megalfs.node.http.sending import range_of, send_range
 from megalfs.node.http.signs_of_life import send_sign_of_life, signs_of_life
+from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import HfCache
@@ -98,6 +100,7 @@ class HubGateway:
         self._answers = HubAnswers(self._others)
         self._outage = self._answers.outage
         self._files = HubFiles(node, cache, found, self._others)
+        self._data_sets = DataSetFiles(node, cache, found)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
         self._xet = XetReads(self._files, self._check_access, node.now)
         anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)
@@ -138,6 +141,7 @@ class HubGateway:
     async def close(self) -> None:
         """Stops the downloads for clients."""
         await self._loaded.close()
+        await self._data_sets.close()
         await self._files.close()
 
     # --- clients ---------------------------------------------------------------------------------------------
@@ -511,9 +515,9 @@ class HubGateway:
         response.content_length = stop - start
         if not wanted.is_listed:
             return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
-        if file.oid is None:
-            async with signs_of_life(request):
-                content = await in_daemon_thread(self._read_small, wanted)
+        async with signs_of_life(request):
+            content = await self._in_memory(wanted)
+        if content is not None:
             return web.Response(status=status_code, headers=headers, body=content[start:stop])
         async with signs_of_life(request):
             if keeps_all_bytes(request):
@@ -527,6 +531,15 @@ class HubGateway:
                         self._node, request, held, start, stop, status_code=status_code, headers=headers
                     )
         return await self._stream(request, wanted, self._files.blocks(wanted, start, stop), response)
+
+    async def _in_memory(self, wanted: WantedFile) -> bytes | None:
+        """The bytes of a file that git holds, or of a small LFS file among many."""
+        if wanted.file.oid is None:
+            return await in_daemon_thread(self._read_small, wanted)
+        files = self._lists.get((wanted.repo, wanted.commit.id), ())
+        if wanted.file.size <= FILE_BYTES_MAX and len(files) >= FILES_MIN:
+            return await self._data_sets.read(wanted)
+        return None
 
     async def _stream(
         self,

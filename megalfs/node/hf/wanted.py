@@ -9,8 +9,12 @@ from msgspec import Struct
 
 from megalfs.errors import TemporaryError
 from megalfs.node.hf.upstream import Upstream
+from megalfs.node.pull.request import Located, PullRequest
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.config import Settings
     from megalfs.core.hf import Commit, HfFile, HfRepo
     from megalfs.formats.ids import Oid
     from megalfs.net.hf import Hub
@@ -55,6 +59,21 @@ class WantedFile(Struct, frozen=True):
             raise TemporaryError(
                 f"a cache has a changed {self.file.path!r}, and {self.hub.url} did not answer"
             )
+
+    def request(self, settings: Settings, target: Path) -> PullRequest:
+        """The pull of a large file into the cache. A file at `target` must be a damaged one that megalfs wrote."""
+        return PullRequest(
+            oid=self.oid,
+            target=target,
+            name=self.file.path,
+            size=self.file.size,
+            sources=settings.sources,
+            located=Located(origins={self.url: self.hub.headers}),
+            is_secret=self.commit.is_restricted,
+            uses_lan=settings.discover,
+            may_replace=lambda: True,
+            syncs=False,  # the node syncs the file once no client waits
+        )
 
     def upstream(self, limiter: Limiter, *, may_pause: bool = True) -> Upstream:
         """The Hub as a source of its bytes. With `may_pause`, a read sits out a short rate limit."""

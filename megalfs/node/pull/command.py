@@ -340,7 +340,9 @@ class PullSet:
             left = await self._small.run(jobs)
             firsts: dict[Oid, Job] = {}
             twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
-            await asyncio.gather(*(self._run(job) for job in firsts.values()))
+            downloads = [job for job in firsts.values() if self._is_short_download(job)]
+            await self._small.download(downloads, self._run, at_once=SHORT_PULLS_AT_ONCE)
+            await asyncio.gather(*(self._run(job) for job in firsts.values() if not job.is_settled))
             left = await self._small.copy(twins)
         except MegalfsError as error:  # a local failure of the index or the disk
             for job in jobs:
@@ -349,7 +351,7 @@ class PullSet:
         await asyncio.gather(*(self._run(job) for job in left))
 
     async def _run(self, job: Job) -> None:
-        slots = self._short_slots if _is_short_download(job.wanted) else self._slots
+        slots = self._short_slots if self._is_short_download(job) else self._slots
         # Jobs for the same blob run in turn, so the second finds it on this disk.
         async with self._turns.setdefault(job.wanted.oid, asyncio.Lock()), slots:
             try:
@@ -365,6 +367,13 @@ class PullSet:
             except MegalfsError as error:
                 job.error = error
                 self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)
+
+    def _is_short_download(self, job: Job) -> bool:
+        """Whether a file is short, and has its own URL at the Hub. For a kept model, the options have that URL."""
+        wanted = job.wanted
+        located = wanted.located if job.tree is None else self._options.located.get(wanted.oid)
+        has_url = located is not None and len(located.origins) == 1
+        return has_url and wanted.size is not None and wanted.size <= SHORT_BYTES_MAX
 
     def _may_replace(self, job: Job) -> bool:
         return job.is_pointer or self._options.force or self._node.store.may_replace(job.target)
@@ -462,12 +471,6 @@ def _is_tree(job: Job) -> bool:
     with suppress(MegalfsError, OSError):
         return bool(Tree.decode(job.target.read_bytes()).entries)
     return False
-
-
-def _is_short_download(wanted: Wanted) -> bool:
-    """Whether a file is short, and has a URL of its own at a server such as the Hub."""
-    has_url = wanted.located is not None and bool(wanted.located.origins)
-    return has_url and wanted.size is not None and wanted.size <= SHORT_BYTES_MAX
 
 
 def _is_template(origin: str) -> bool:

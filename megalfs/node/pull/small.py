@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -29,6 +30,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
+from megalfs.node.pull.in_memory import FILES_MIN, Fetched, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import node_url
 from megalfs.node.threads import in_daemon_thread
@@ -92,6 +94,7 @@ class BulkPull:
         *,
         files_min: int = GROUP_FILES_MIN,
         names_first: bool = False,
+        has_origins: bool = False,
     ) -> None:
         """
         Args:
@@ -99,7 +102,9 @@ class BulkPull:
             wait_s: how long to retry a peer that does not answer.
             files_min: the smallest group that is written while more files arrive.
             names_first: the caller waits for the files and keeps its own copies, so syncing and indexing come later.
+            has_origins: a server has the blobs too.
         """
+        self._has_origins = has_origins
         self._names_first = names_first
         self._files_min = files_min
         self.node = node
@@ -116,6 +121,7 @@ class BulkPull:
         self._stop = threading.Event()
         self._connections: list[BulkConnection] = []
         self._asking: Counter[HostPort] = Counter()  # connections to each peer
+        self._sent_at: dict[HostPort, float] = {}  # the time of each peer's last blob
         self._full: SpaceError | None = None
         self._lost: dict[HostPort, TemporaryError] = {}
 
@@ -189,14 +195,14 @@ class BulkPull:
             while self._is_wanted(peer):
                 try:
                     connection.open()  # connect first, so that an unreachable peer reserves no blobs
-                    count = self._ask(peer, connection, oids) if (oids := self._take(peer)) else 0
+                    has_progressed = bool(oids := self._take(peer)) and self._ask(peer, connection, oids)
                 except TemporaryError as error:
                     log.info("%s: %s", peer, error)
                     if time.monotonic() > patient_until_s:
                         self._give_up(peer, error)
                         return
-                    count = 0
-                if count:
+                    has_progressed = False
+                if has_progressed:
                     rest_s, patient_until_s = REST_S_MIN, time.monotonic() + self.wait_s
                 else:
                     self._rest(rest_s)
@@ -241,20 +247,29 @@ class BulkPull:
                     raise TemporaryError(f"no peer answered within {SILENCE_S_MAX:.0f} s")
         return []
 
-    def _ask(self, peer: HostPort, connection: BulkConnection, oids: list[Oid]) -> int:
-        """Sends one request, and returns how many blobs arrived."""
-        count = 0
+    def _ask(self, peer: HostPort, connection: BulkConnection, oids: list[Oid]) -> bool:
+        """Sends one request. Returns whether the next one may follow at once."""
+        answered = came = 0
         try:
             for oid, content in connection.ask(oids):
                 if connection.readers:
                     self.node.inherit_readers(map(NodeKey.parse, connection.readers), oid)
-                count += content is not None
+                answered += 1
+                came += content is not None
                 self._take_in(peer, oid, content)
         finally:
             with self._changed:
                 self._plan.unanswered(oids)
                 self._changed.notify_all()
-        return count
+        return bool(came or (answered and self._delays_origin(peer)))
+
+    def _delays_origin(self, peer: HostPort) -> bool:
+        """Whether a pause for this peer would only delay the origin. It pays while other peers send blobs."""
+        since = time.monotonic() - REST_S_MAX
+        with self._changed:
+            return self._has_origins and all(
+                at < since for other, at in self._sent_at.items() if other != peer
+            )
 
     def _take_in(self, peer: HostPort, oid: Oid, content: bytes | None) -> None:
         with self._changed:
@@ -265,6 +280,7 @@ class BulkPull:
             while self._ready_bytes >= READY_BYTES_MAX and not self._stop.is_set():
                 self._changed.wait()
             self._plan.came(oid)
+            self._sent_at[peer] = time.monotonic()
             was_worth_writing = self._is_worth_writing()
             self._ready.append((oid, content, peer))
             self._ready_bytes += len(content)
@@ -311,12 +327,8 @@ class BulkPull:
         return named
 
     def _record(self, named: list[HashedFile]) -> None:
-        """Adds written files to the index, and clears the list. The files stay even if that fails."""
-        try:
-            syncs = self.node.settings.durable and self._names_first
-            record_group(self.node.store, named, syncs=syncs)
-        except MegalfsError as error:
-            log.warning("%d small files were written, but are not served: %s", len(named), error)
+        """Adds written files to the index, and clears the list."""
+        _record(self.node, named, syncs=self.node.settings.durable and self._names_first)
         named.clear()
 
     def _fail_rest(self, error: SpaceError) -> None:
@@ -347,7 +359,7 @@ class SmallJobs:
         self._disk = disk
         self._request_of = request_of
         self._may_replace = may_replace
-        self._pulls: list[BulkPull] = []
+        self._pulls: list[BulkPull | MemoryPull] = []
 
     def tally(self) -> Tally:
         """Counts the blobs that arrived with wrong bytes. Each job counts its own correct bytes."""
@@ -374,6 +386,64 @@ class SmallJobs:
             left += await asyncio.to_thread(local.run, batch, self._disk.settle)
         return left
 
+    async def download(
+        self, jobs: Sequence[Job], run_alone: Callable[[Job], Awaitable[None]], *, at_once: int
+    ) -> None:
+        """Finishes most jobs of a data set. Each has its own URL, and its blob is not on this disk.
+
+        Args:
+            run_alone: the ordinary pull of one job.
+        """
+        if len(jobs) < FILES_MIN:
+            return
+        waiting, pull = deque(jobs), MemoryPull(self._node)
+        self._pulls.append(pull)
+
+        async def write(group: list[tuple[Job, Fetched]]) -> None:
+            await asyncio.to_thread(self._write, group)
+            if not all(job.is_settled for job, _ in group):
+                waiting.clear()  # the disk may be full
+
+        async def work() -> None:
+            while waiting and not queue.is_full:
+                job = waiting.popleft()
+                if os.path.lexists(job.target):  # an old version, or the file of another pull
+                    continue
+                if (fetched := await pull.fetch(self._request_of(job))) is None:
+                    await run_alone(job)
+                else:
+                    queue.put((job, fetched), len(fetched.content))
+
+        queue = WriteQueue(write)
+        while waiting:
+            try:
+                await asyncio.gather(*(work() for _ in range(at_once)))
+            finally:
+                pull.disconnect()
+                await queue.flush()
+
+    def _write(self, group: Sequence[tuple[Job, Fetched]]) -> None:
+        """Writes and records files. The job of a file that fails stays open. Blocks."""
+        files = [
+            NewFile(
+                job.target,
+                job.wanted.oid,
+                fetched.content,
+                job.is_executable is True,
+                lambda: False,
+                job.below,
+            )
+            for job, fetched in group
+        ]
+        named, errors = write_group(self._node.store, files, durable=self._node.settings.durable)
+        _record(self._node, named, syncs=False)
+        for job, fetched in group:
+            if job.target not in errors:
+                tally, size = Tally(), len(fetched.content)
+                tally.fetched(fetched.source, size, is_origin=fetched.is_origin)
+                job.done(size, tally)
+        self._node.announcer.wake()
+
     async def _pull(self, jobs: Sequence[Job]) -> None:
         request = self._request_of(jobs[0])
         asked = [job.tree or job.wanted.oid for job in jobs]
@@ -399,7 +469,7 @@ class SmallJobs:
             self._request_of(job).located.origins for job in jobs
         )
         wait_s = min(request.wait_peers_s, BESIDE_ORIGIN_S) if has_origins else request.wait_peers_s
-        pull = BulkPull(self._node, peers, sizes, wanted, wait_s)
+        pull = BulkPull(self._node, peers, sizes, wanted, wait_s, has_origins=has_origins)
         self._pulls.append(pull)
         await pull.run()
         if pull.desertion is not None and not request.sources.origins and not request.located.origins:
@@ -433,6 +503,14 @@ async def find_peers(
     ):
         peers |= dict.fromkeys(listed)
     return list(peers)
+
+
+def _record(node: PeerNode, named: Sequence[HashedFile], *, syncs: bool) -> None:
+    """As `record_group`, but a failure is only logged, since the files are there."""
+    try:
+        record_group(node.store, named, syncs=syncs)
+    except MegalfsError as error:
+        log.warning("%d small files were written, but are not served: %s", len(named), error)
 
 
 def _done(job: Job, result: str | MegalfsError) -> None:

@@ -90,12 +90,16 @@ class BlobSources:
         return bool(self._buckets)
 
     @property
-    def may_have_blob(self) -> bool:
-        """Whether there is an origin, an offer, or a source that has yet to give its first answer."""
-        is_asking = (
+    def is_asking(self) -> bool:
+        """Whether a source has yet to give its first answer."""
+        return bool(
             self._buckets or self.silent_trackers or PeerAnswer.ASKING in self.offers.answers().values()
         )
-        return bool(self.origins or self.offers.offers() or is_asking)
+
+    @property
+    def may_have_blob(self) -> bool:
+        """Whether there is an origin, an offer, or a source that has yet to answer."""
+        return bool(self.origins or self.offers.offers() or self.is_asking)
 
     def plain(self) -> list[PlainSource]:
         """The sources that may send the blob over HTTP, origins first."""

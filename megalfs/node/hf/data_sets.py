@@ -1,0 +1,146 @@
+"""Answers requests for the small LFS files of a data set from memory, and stores the files later in groups.
+
+By then, a client that shares the node's cache has written its own copy there. The node verifies and records that copy.
+It writes only the files that are still missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shutil
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from megalfs.errors import MegalfsError
+from megalfs.net.tasks import Tasks
+from megalfs.node.pull.in_memory import UNWRITTEN_BYTES_MAX, MemoryPull, WriteQueue
+from megalfs.store.blobs import HashedFile
+from megalfs.store.ingest import hash_path
+from megalfs.store.partial import RESERVE_BYTES
+from megalfs.store.path_marks import note_writing
+from megalfs.store.write_group import NewFile, record_group, write_group
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from megalfs.core.hf import HfRepo
+    from megalfs.formats.ids import Oid
+    from megalfs.node.hf.wanted import WantedFile
+    from megalfs.node.node import PeerNode
+    from megalfs.store.hf_cache import HfCache
+    from megalfs.store.hf_found import FoundModels
+
+log = logging.getLogger(__name__)
+
+FETCHING_MAX = 32  # each file takes up to 4 MiB of memory
+
+
+class DataSetFiles:
+    """One for each node. Owned by the event loop, except for methods that block."""
+
+    def __init__(self, node: PeerNode, cache: HfCache, found: FoundModels) -> None:
+        self._node = node
+        self._cache = cache
+        self._found = found
+        self._pull = MemoryPull(node)
+        self._queue = WriteQueue(self._store)
+        self._pending: dict[Oid, asyncio.Task[bytes | None]] = {}  # until the file is stored
+        self._directories: dict[tuple[HfRepo, str], Path] = {}  # by commit, while any file is pending
+        self._tasks = Tasks()
+
+    async def read(self, wanted: WantedFile) -> bytes | None:
+        """The proven bytes of a file that is not on this disk. None leaves the file to `HubFiles`."""
+        if wanted.oid not in self._pending:
+            if self._queue.is_full or len(self._tasks) >= FETCHING_MAX or wanted.is_hub_away:
+                return None
+            self._pending[wanted.oid] = self._tasks.start(self._fetch(wanted))
+        return await asyncio.shield(self._pending[wanted.oid])
+
+    async def close(self) -> None:
+        """Stops fetching, and stores the files that have arrived."""
+        await self._tasks.close()
+        await self._queue.flush()
+
+    async def _fetch(self, wanted: WantedFile) -> bytes | None:
+        fetched = None
+        try:
+            target = await asyncio.to_thread(self._prepare, wanted)
+            if target is not None:
+                fetched = await self._pull.fetch(wanted.request(self._node.settings, target))
+        finally:
+            if fetched is None:
+                self._forget(wanted.oid)
+        if target is None or fetched is None:
+            return None
+        file = NewFile(target, wanted.oid, fetched.content, is_executable=False, may_replace=lambda: False)
+        self._queue.put((wanted, file), len(file.content))
+        return file.content
+
+    def _forget(self, oid: Oid) -> None:
+        del self._pending[oid]
+        if not self._pending:
+            self._pull.disconnect()
+            self._directories = {}
+
+    def _prepare(self, wanted: WantedFile) -> Path | None:
+        """Sets a file's readers, and returns its target. None if it may be here already, or has no room. Blocks."""
+        node, oid = self._node, wanted.oid
+        with suppress(MegalfsError, OSError):
+            self._found.look_for(wanted.repo, wanted.commit.id, wanted.file)
+            if self._found.has(oid) or not node.store.index.unknown([oid]):
+                return None
+            target = self._blobs(wanted) / wanted.file.etag
+            has_room = shutil.disk_usage(target.parent).free > RESERVE_BYTES + 2 * UNWRITTEN_BYTES_MAX
+            if not has_room or os.path.lexists(target):
+                return None
+            if wanted.commit.is_restricted:
+                node.restrict(oid)
+            else:
+                node.give_out([oid])
+                node.open_up(oid)
+            note_writing(node.store.root, target)
+            return target
+        return None
+
+    def _blobs(self, wanted: WantedFile) -> Path:
+        """The real path of a repository's blobs, which is created if necessary. Blocks."""
+        key = wanted.repo, wanted.commit.id
+        if (found := self._directories.get(key)) is None:
+            found = self._directories[key] = self._cache.begin_blob(*key, wanted.file).parent
+        return found
+
+    async def _store(self, group: list[tuple[WantedFile, NewFile]]) -> None:
+        try:
+            await asyncio.to_thread(self._write, group)
+        except MegalfsError as error:
+            log.warning(
+                "cannot store files of %s, so only their clients have them: %s",
+                group[0][0].repo.path,
+                error.line,
+            )
+        finally:
+            for wanted, _ in group:
+                self._forget(wanted.oid)
+            self._node.announcer.wake()
+
+    def _write(self, group: list[tuple[WantedFile, NewFile]]) -> None:
+        """Records the clients' copies, and writes the other files. Raises the first error at the end. Blocks."""
+        store, copies, missing = self._node.store, [], []
+        for _, file in group:
+            if not os.path.lexists(file.target):
+                missing.append(file)
+                continue
+            with suppress(MegalfsError):  # a symlink is left to the scan of the cache
+                manifest, stamp = hash_path(file.target, None, None)
+                if manifest.oid == file.oid:
+                    copies.append(HashedFile(str(file.target), manifest, stamp))
+        written, errors = write_group(store, missing, durable=False)
+        record_group(store, copies + written, syncs=self._node.settings.durable)
+        for wanted, file in group:
+            with suppress(MegalfsError, OSError):
+                if file.target.exists():
+                    self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
+        if errors:
+            raise next(iter(errors.values()))

@@ -1,0 +1,264 @@
+"""The small LFS files of a data set pass through memory and are stored in groups."""
+
+import asyncio
+import os
+import shutil
+
+import pytest
+from hub_nodes import block_cache, fill_cache, get, has, hub_node, oid_of, state_of
+from nodes import until
+from stand_in_hub import OWNER, StandInHub
+
+from megalfs.config import Settings
+from megalfs.formats.hostport import HostPort
+from megalfs.net.hf import Hub
+from megalfs.node import answers
+from megalfs.node.api import run_pull
+from megalfs.node.hf import gateway
+from megalfs.node.http import routes
+from megalfs.node.pull import in_memory, small
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.request import PullOptions
+from megalfs.node.questions import Held, WantedBlob
+from megalfs.store.blobs import Store
+from megalfs.store.hf_cache import HfCache
+from megalfs.store.partial import Partial
+from megalfs.store.root import Root
+
+NAME, COUNT, SIZE = "datasets/acme/images", 4, 70_000
+FOLDER = "hub/datasets--acme--images"
+NEVER_S = 600.0
+
+
+@pytest.fixture
+def hub(monkeypatch):
+    monkeypatch.setattr(gateway, "FILES_MIN", COUNT)
+    monkeypatch.setattr(small, "FILES_MIN", COUNT)
+    monkeypatch.setattr(in_memory, "PEERS_S_MAX", NEVER_S)
+    monkeypatch.setattr(in_memory, "WRITE_DELAY_S", NEVER_S)  # so a node stores the files when it closes
+    monkeypatch.setattr(answers, "BRIEF_HASHING_S", NEVER_S)
+    with StandInHub().running() as running:
+        yield running
+
+
+@pytest.fixture
+def images(hub):
+    return hub.add_data_set(NAME, COUNT, SIZE)
+
+
+@pytest.fixture
+def partials(monkeypatch):
+    """The targets of ordinary pulls."""
+    targets, create = [], Partial.create_or_resume
+    monkeypatch.setattr(
+        Partial,
+        "create_or_resume",
+        lambda target, *args, **more: targets.append(target) or create(target, *args, **more),
+    )
+    return targets
+
+
+@pytest.fixture
+def secret(tmp_path):
+    (tmp_path / "secret").write_text(os.urandom(32).hex())
+    (tmp_path / "secret").chmod(0o600)
+    return str(tmp_path / "secret")
+
+
+def peers(node):
+    return (HostPort("127.0.0.1", node.port),)
+
+
+async def load(node, images):
+    for path, file in images.files.items():
+        assert (await get(node, f"/{NAME}/resolve/main/{path}", token=OWNER)).body == file.content
+
+
+async def through_node(directory, hub, images, *, then=lambda: None, **settings):
+    async with hub_node(directory, hub.url, **settings) as node:
+        await load(node, images)
+        then()
+
+
+async def by_pull(directory, hub, _images, **settings):
+    access = HfAccess(hub=Hub(hub.url, OWNER), cache=HfCache(directory / "hub"))
+    directory.mkdir(exist_ok=True)
+    with Store(Root.open(directory / "root", create=True)) as store:
+        chosen = Settings(discover=False, hub_upstream=hub.url, **settings)
+        options = PullOptions(hf=access, listen=HostPort("127.0.0.1", 0))
+        return await run_pull(
+            [f"hf://{NAME}"],
+            options,
+            store=store,
+            settings=chosen,
+            cwd=directory,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+
+
+both_routes = pytest.mark.parametrize("fetch", [through_node, by_pull])
+
+
+def held(directory, images):
+    with Store(Root.open(directory / "root", create=True)) as store:
+        return [store.holds(oid_of(file.content)) for file in images.files.values()]
+
+
+def check_stored(directory, images):
+    for path, file in images.files.items():
+        assert (directory / FOLDER / "snapshots" / images.commit / path).read_bytes() == file.content
+    assert len(list((directory / FOLDER / "blobs").iterdir())) == COUNT
+    assert all(held(directory, images))
+
+
+@both_routes
+def test_files_are_stored_without_partials(tmp_path, hub, images, partials, fetch):
+    asyncio.run(fetch(tmp_path, hub, images))
+    check_stored(tmp_path, images)
+    assert (hub.bytes_sent, partials) == (COUNT * SIZE, [])
+
+
+@both_routes
+def test_files_arrive_while_the_disk_lags(tmp_path, monkeypatch, hub, images, fetch):
+    monkeypatch.setattr(in_memory, "UNWRITTEN_BYTES_MAX", SIZE)
+    monkeypatch.setattr("megalfs.node.pull.command.SHORT_PULLS_AT_ONCE", 1)
+    asyncio.run(fetch(tmp_path, hub, images))
+    assert all(held(tmp_path, images))
+    assert hub.bytes_sent == COUNT * SIZE
+
+
+def test_a_running_node_stores_and_serves_the_files(tmp_path, monkeypatch, hub, images):
+    monkeypatch.setattr(in_memory, "WRITE_DELAY_S", 0.0)
+
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node, hub_node(tmp_path / "stranger") as stranger:
+            await load(node, images)
+            await until(lambda: node.store.count() == COUNT)
+            await load(node, images)
+            assert all([await has(stranger, node, file.content) for file in images.files.values()])
+
+    asyncio.run(scene())
+    assert hub.bytes_sent == COUNT * SIZE
+
+
+def test_clients_share_a_file_that_is_not_stored_yet(tmp_path, hub, images):
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node:
+            await asyncio.gather(load(node, images), load(node, images))
+            reply = await get(node, f"/{NAME}/resolve/main/data/0.bin", Range="bytes=5-9")
+            assert (reply.status, reply.body) == (206, images.files["data/0.bin"].content[5:10])
+
+    asyncio.run(scene())
+    assert hub.bytes_sent == COUNT * SIZE
+
+
+def test_the_clients_copies_stay_and_only_right_ones_are_served(tmp_path, hub, images):
+    before = {}
+
+    def write_as_client():
+        (fill_cache(tmp_path / "hub", NAME, images) / "data/0.bin").write_bytes(bytes(SIZE))
+        before.update(state_of(tmp_path / "hub"))
+
+    asyncio.run(through_node(tmp_path, hub, images, then=write_as_client))
+    assert state_of(tmp_path / "hub") == before
+    assert held(tmp_path, images) == [False, True, True, True]
+
+
+def test_a_removed_data_set_does_not_return(tmp_path, hub, images, caplog):
+    asyncio.run(through_node(tmp_path, hub, images, then=lambda: shutil.rmtree(tmp_path / FOLDER)))
+    assert not (tmp_path / FOLDER).exists()
+    assert "cannot store" in caplog.text
+
+
+def test_a_node_without_a_usable_cache_passes_the_files_on(tmp_path, hub, images, caplog):
+    block_cache(tmp_path / "node")
+    asyncio.run(through_node(tmp_path / "node", hub, images))
+    assert "cannot store" in caplog.text
+
+
+@both_routes
+def test_wrong_bytes_of_the_hub_are_fetched_again(tmp_path, hub, images, fetch, caplog):
+    hub.flips = 7
+    asyncio.run(fetch(tmp_path, hub, images))
+    assert all(held(tmp_path, images))
+    assert "do not match" in caplog.text
+
+
+def test_wrong_bytes_of_a_peer_reach_no_client(tmp_path, monkeypatch, hub, images, secret, caplog):
+    async def lie(*_):
+        return routes.web.Response(body=bytes(SIZE))
+
+    async def scene():
+        async with hub_node(tmp_path / "liar", cluster_secret=secret) as liar:
+            await until(lambda: liar.announcer.found)
+            await through_node(tmp_path, hub, images, peers=peers(liar), cluster_secret=secret)
+
+    monkeypatch.setattr(routes.Routes, "file", lie)
+    fill_cache(tmp_path / "liar/hub", NAME, images)
+    asyncio.run(scene())
+    assert caplog.text.count("sent bytes that do not match") == 1
+
+
+@both_routes
+def test_a_gated_data_set_stays_private(tmp_path, hub, images, fetch):
+    async def scene():
+        await fetch(tmp_path, hub, images)
+        async with hub_node(tmp_path, hub.url) as node, hub_node(tmp_path / "stranger") as stranger:
+            assert not any([await has(stranger, node, file.content) for file in images.files.values()])
+
+    images.is_gated = True
+    asyncio.run(scene())
+    check_stored(tmp_path, images)
+
+
+def test_a_file_in_memory_needs_the_clients_own_token(tmp_path, hub, images):
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node:
+            await load(node, images)
+            assert (await get(node, f"/{NAME}/resolve/main/data/0.bin")).status == 401
+
+    images.is_gated = True
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize(("fetch", "size"), [(through_node, 900), (through_node, 1_100_000), (by_pull, SIZE)])
+def test_the_hub_sends_only_what_a_neighbours_old_cache_lacks(tmp_path, hub, secret, partials, fetch, size):
+    async def scene():
+        async with hub_node(tmp_path / "old", cluster_secret=secret) as old:
+            await until(lambda: old.announcer.found)
+            await fetch(tmp_path, hub, images, peers=peers(old), cluster_secret=secret)
+
+    images = hub.add_data_set(NAME, COUNT, size)
+    (fill_cache(tmp_path / "old/hub", NAME, images) / "data/2.bin").resolve().unlink()
+    asyncio.run(scene())
+    check_stored(tmp_path, images)
+    assert (hub.bytes_sent, partials) == (size, [])
+
+
+def test_a_found_file_is_offered_in_the_first_answer(tmp_path, images, secret):
+    async def scene():
+        async with (
+            hub_node(tmp_path, cluster_secret=secret) as node,
+            hub_node(tmp_path / "asker", cluster_secret=secret) as asker,
+        ):
+            await until(lambda: node.announcer.found)
+            wanted = WantedBlob(oid_of(images.files["data/0.bin"].content).raw)
+            return await asker.calls.ask(*peers(node), "offers", wanted, Held)
+
+    fill_cache(tmp_path / "hub", NAME, images)
+    answer = asyncio.run(scene())
+    assert [each.size for each in answer.manifests] == [SIZE]
+    assert answer.readers is not None
+
+
+def test_a_peer_without_the_files_does_not_delay_the_hub(tmp_path, monkeypatch, hub, images):
+    async def scene():
+        async with hub_node(tmp_path / "empty") as empty:
+            return await by_pull(tmp_path, hub, images, peers=peers(empty))
+
+    was_done = []
+    monkeypatch.setattr("megalfs.core.bulk.OIDS_MAX", 1)
+    monkeypatch.setattr(small.BulkPull, "_rest", lambda pull, _: was_done.append(pull._plan.is_done))
+    assert asyncio.run(scene()).tally.bytes_origin == COUNT * SIZE
+    assert all(was_done)
