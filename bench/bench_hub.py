@@ -17,14 +17,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from common import machine, make_model, table, touch_free_memory
+from common import machine, make_model, resident_memory, table, touch_free_memory
 from hf_clients import TRANSFORMERS, hf_client
 from netns import Host, Network, why_not
 from stand_in_hub import StandInHub
@@ -171,7 +171,9 @@ def size_of(model: Path) -> int:
     return sum(path.stat().st_size for path in model.iterdir())
 
 
-def single_round(model: Path, client: str, mbit: float) -> dict[str, tuple[float, int, float]]:
+def single_round(
+    model: Path, client: str, mbit: float, *, is_resident: bool
+) -> dict[str, tuple[float, int, float]]:
     """Seconds, bytes from the Hub and the node's CPU seconds for each route, on one cold machine each."""
     found = {}
     with machines(model, 4, mbit) as made:
@@ -186,9 +188,10 @@ def single_round(model: Path, client: str, mbit: float) -> dict[str, tuple[float
             pid = None if settings is None else made.start_node(number, settings)
             os.sync()
             touch_free_memory(model, 2 * size_of(model))
-            before = cpu_s(pid) if pid else 0.0
-            seconds, sent = made.download(NODE if pid else made.hub, [number], client)
-            found[route] = seconds, sent, cpu_s(pid) - before if pid else 0.0
+            with resident_memory(3 * size_of(model)) if is_resident else nullcontext():
+                before = cpu_s(pid) if pid else 0.0
+                seconds, sent = made.download(NODE if pid else made.hub, [number], client)
+                found[route] = seconds, sent, cpu_s(pid) - before if pid else 0.0
     return found
 
 
@@ -202,7 +205,10 @@ def single(model: Path, options: argparse.Namespace) -> str:
         make_model(model / "model.safetensors", options.mib)
     size, rows = size_of(model), []
     for client in options.single:
-        rounds = [single_round(model, client, options.mbit) for _ in range(options.rounds)]
+        rounds = [
+            single_round(model, client, options.mbit, is_resident=options.resident)
+            for _ in range(options.rounds)
+        ]
         best = {route: min(each[route] for each in rounds) for route in rounds[0]}
         for route, (seconds, sent, cpu) in best.items():
             figures = seconds, seconds / best["plain"][0], sent / size, cpu * 2**30 / size
@@ -232,6 +238,11 @@ def main() -> None:
     parser.add_argument("--machines", type=int, nargs="+", default=[4, 8])
     parser.add_argument(
         "--single", nargs="+", choices=list(CLIENTS), help="measure these clients on one machine"
+    )
+    parser.add_argument(
+        "--resident",
+        action="store_true",
+        help="with --single: avoid the page faults of a virtual machine's host",
     )
     parser.add_argument("--mib", type=int, default=128)
     parser.add_argument("--mbit", type=float, default=100)

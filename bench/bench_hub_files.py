@@ -67,27 +67,43 @@ class Routes:
         client = self._machine("plain", self._hub.url)
         self._run("hf download", client, [str(client.bin / "hf"), *DOWNLOAD])
 
-    def pull(self) -> None:
+    def pull(self, route: str, **settings: str) -> None:
         """`megalfs pull` without a node."""
         argv = [*MEGALFS, "pull", f"hf://datasets/{DATA_SET}"]
-        self._run("megalfs pull", self._machine("pull", self._hub.url), argv)
+        self._run(route, self._machine(route, self._hub.url, **settings), argv)
 
     @contextmanager
-    def through_node(self, route: str, **settings: str) -> Iterator[int]:
-        """`hf download` through a new node. Yields the node's port while it still runs."""
-        port = free_port()
-        client = self._machine(route, f"http://127.0.0.1:{port}", **settings)
-        argv = [*MEGALFS, "node", "start", "--listen", f"127.0.0.1:{port}", "--addr", "127.0.0.1:0", "--json"]
+    def node(self, route: str, **settings: str) -> Iterator[tuple[HfClient, int, str]]:
+        """Runs a new node. Yields its machine, process id and address."""
+        address = f"127.0.0.1:{free_port()}"
+        client = self._machine(route, f"http://{address}", **settings)
+        argv = [*MEGALFS, "node", "start", "--listen", address, "--addr", "127.0.0.1:0", "--json"]
         with subprocess.Popen(
             argv, env=dict(client.environ), cwd=client.home, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
         ) as node:
             try:
                 assert node.stdout is not None
                 assert json.loads(node.stdout.readline())["event"] == "ready"
-                self._run(route, client, [str(client.bin / "hf"), *DOWNLOAD], node.pid)
-                yield port
+                yield client, node.pid, address
             finally:
                 node.terminate()
+
+    def through_node(self, route: str, **settings: str) -> None:
+        """`hf download` through a new node."""
+        with self.node(route, **settings) as (client, pid, _):
+            self._run(route, client, [str(client.bin / "hf"), *DOWNLOAD], pid)
+
+    @contextmanager
+    def neighbour(self, name: str, *, has_cache: bool = False) -> Iterator[dict[str, str]]:
+        """Runs a node, and yields the settings of its cluster. With `has_cache`, it finds the plain client's cache."""
+        own = {"HF_HUB_CACHE": str(self._machine("plain", self._hub.url).cache)} if has_cache else {}
+        secret = self._directory / "secret"
+        if not secret.exists():
+            argv = [*MEGALFS, "--root", str(self._directory / "root"), "auth", "new-cluster", str(secret)]
+            subprocess.run(argv, capture_output=True, check=True)
+        cluster = {"MEGALFS_CLUSTER_SECRET": str(secret)}
+        with self.node(name, **cluster, **own) as (_, _, address):
+            yield cluster | {"MEGALFS_PEERS": address}
 
 
 def https_hub(directory: Path, round_trip_s: float) -> tuple[StandInHub, Path]:
@@ -116,9 +132,14 @@ def main() -> None:
         hub.add_data_set(f"datasets/{DATA_SET}", options.files, options.kib << 10, options.suffix)
         routes = Routes(directory, stack.enter_context(hub.running()), authorities)
         routes.plain()
-        routes.pull()
-        port = stack.enter_context(routes.through_node("a lone node"))
-        stack.enter_context(routes.through_node("from a neighbour", MEGALFS_PEERS=f"127.0.0.1:{port}"))
+        for name, fetch in (("megalfs pull", routes.pull), ("through a node", routes.through_node)):
+            fetch(name)
+            with routes.neighbour("empty") as cluster:
+                fetch(f"{name}, first in a cluster", **cluster)
+            with routes.neighbour(name) as cluster:
+                fetch(f"{name}, from a neighbour", **cluster)
+            with routes.neighbour(f"old {name}", has_cache=True) as cluster:
+                fetch(f"{name}, from a neighbour's old cache", **cluster)
     print(
         f"{options.files} files of {options.kib} KiB, round trips of {options.round_trip_ms:g} ms; {machine()}"
     )

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import platform
 import socket
 import struct
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 
-__all__ = ["free_port", "machine", "make_model", "table", "touch_free_memory", "tuned"]
+__all__ = ["free_port", "machine", "make_model", "resident_memory", "table", "touch_free_memory", "tuned"]
 
 
 def make_model(
@@ -71,6 +75,36 @@ def touch_free_memory(directory: Path, size: int) -> None:
         for _ in range(0, size, len(block)):
             file.write(block)
     path.unlink()
+
+
+@contextmanager
+def resident_memory(size: int) -> Iterator[None]:
+    """As `touch_free_memory`, for a slow writer: holds `size` bytes, and frees them as the page cache grows.
+
+    Linux reports free pages to the host after two seconds, so memory that is freed in advance is gone too soon.
+    """
+    step, ahead, ended = 2 << 20, 128 << 20, threading.Event()
+
+    def cached() -> int:
+        return int(Path("/proc/meminfo").read_text().partition("\nCached:")[2].split()[0]) << 10
+
+    def release(held: mmap.mmap, cached_before: int) -> None:
+        for offset in range(0, size, step):
+            while offset > cached() - cached_before + ahead:
+                if ended.wait(0.05):
+                    return
+            held.madvise(mmap.MADV_DONTNEED, offset, step)
+
+    with mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE) as memory:
+        memory.madvise(mmap.MADV_HUGEPAGE)
+        np.frombuffer(memory, np.uint8)[:: mmap.PAGESIZE] = 1
+        thread = threading.Thread(target=release, args=(memory, cached()))
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
 
 
 def machine() -> str:
