@@ -50,10 +50,15 @@ class DataSetFiles:
         self._directories: dict[tuple[HfRepo, str], Path] = {}  # by commit, while any file is pending
         self._tasks = Tasks()
 
-    async def read(self, wanted: WantedFile) -> bytes | None:
-        """The proven bytes of a file that is not on this disk. None leaves the file to `HubFiles`."""
+    async def read(self, wanted: WantedFile, *, may_fetch: bool) -> bytes | None:
+        """The proven bytes of a file that is not on this disk. None leaves the file to `HubFiles`.
+
+        Args:
+            may_fetch: False for a client that reads only a range, such as a header.
+        """
         if wanted.oid not in self._pending:
-            if self._queue.is_full or len(self._tasks) >= FETCHING_MAX or wanted.is_hub_away:
+            is_busy = self._queue.is_full or len(self._tasks) >= FETCHING_MAX
+            if not may_fetch or is_busy or wanted.is_hub_away:
                 return None
             self._pending[wanted.oid] = self._tasks.start(self._fetch(wanted))
         return await asyncio.shield(self._pending[wanted.oid])

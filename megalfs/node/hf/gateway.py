@@ -516,7 +516,7 @@ class HubGateway:
         if not wanted.is_listed:
             return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
         async with signs_of_life(request):
-            content = await self._in_memory(wanted)
+            content = await self._in_memory(wanted, is_whole=span == (0, file.size))
         if content is not None:
             return web.Response(status=status_code, headers=headers, body=content[start:stop])
         async with signs_of_life(request):
@@ -532,13 +532,13 @@ class HubGateway:
                     )
         return await self._stream(request, wanted, self._files.blocks(wanted, start, stop), response)
 
-    async def _in_memory(self, wanted: WantedFile) -> bytes | None:
+    async def _in_memory(self, wanted: WantedFile, *, is_whole: bool) -> bytes | None:
         """The bytes of a file that git holds, or of a small LFS file among many."""
         if wanted.file.oid is None:
             return await in_daemon_thread(self._read_small, wanted)
         files = self._lists.get((wanted.repo, wanted.commit.id), ())
         if wanted.file.size <= FILE_BYTES_MAX and len(files) >= FILES_MIN:
-            return await self._data_sets.read(wanted)
+            return await self._data_sets.read(wanted, may_fetch=is_whole)
         return None
 
     async def _stream(

@@ -153,6 +153,15 @@ def test_clients_share_a_file_that_is_not_stored_yet(tmp_path, hub, images):
     assert hub.bytes_sent == COUNT * SIZE
 
 
+def test_a_header_is_read_without_its_file(tmp_path, hub, images):
+    async def scene():
+        async with hub_node(tmp_path, hub.url) as node:
+            return await get(node, f"/{NAME}/resolve/main/data/0.bin", Range="bytes=0-7")
+
+    assert asyncio.run(scene()).body == images.files["data/0.bin"].content[:8]
+    assert hub.bytes_sent <= 8
+
+
 def test_the_clients_copies_stay_and_only_right_ones_are_served(tmp_path, hub, images):
     before = {}
 
