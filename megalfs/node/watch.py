@@ -27,6 +27,7 @@ from megalfs.store.index import Blob
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp, stamp_of
 from megalfs.store.state import FileState, state_of
+from megalfs.store.write_group import remove_left_behind
 
 log = logging.getLogger(__name__)
 
@@ -203,5 +204,6 @@ class Watch:
 
 
 def _sweep(root: Root) -> None:
+    remove_left_behind(root)
     for path in temporaries(root):
         path.unlink(missing_ok=True)

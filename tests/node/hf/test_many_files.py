@@ -21,6 +21,8 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Held, WantedBlob
 from megalfs.store.blobs import Store
+from megalfs.store.claim import PART_SUFFIX
+from megalfs.store.files import nonce, write_json
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.partial import Partial
 from megalfs.store.root import Root
@@ -172,6 +174,22 @@ def test_the_clients_copies_stay_and_only_right_ones_are_served(tmp_path, hub, i
     asyncio.run(through_node(tmp_path, hub, images, then=write_as_client))
     assert state_of(tmp_path / "hub") == before
     assert held(tmp_path, images) == [False, True, True, True]
+
+
+def test_a_node_removes_the_temporary_files_of_a_killed_one(tmp_path):
+    async def scene():
+        async with hub_node(tmp_path) as node:
+            root, part = node.store.root, tmp_path / f".{nonce()}.0{PART_SUFFIX}"
+            part.touch()
+            root.groups.mkdir(exist_ok=True)
+            write_json(
+                root.groups / "1.json", {"owner": root.owner().to_json() | {"pid": 0}, "parts": [str(part)]}
+            )
+            assert part.exists()
+            node.look_after_files()
+            await until(lambda: not part.exists())
+
+    asyncio.run(scene())
 
 
 def test_a_removed_data_set_does_not_return(tmp_path, hub, images, caplog):
