@@ -1,8 +1,7 @@
 """Fetches the small blobs of a data set into memory, so that they can be written in groups.
 
-An ordinary pull gives each file a partial, threads and index transactions, which take longer than its download. This
-shortcut handles only quick and correct answers. It leaves all other blobs to the ordinary pull, which can wait, resume
-and explain a failure.
+An ordinary pull gives each file a partial, threads and index transactions, which double its CPU time. This shortcut
+has none of them. After an error or a slow peer, the ordinary pull takes over: it can wait, resume and explain failures.
 """
 
 from __future__ import annotations

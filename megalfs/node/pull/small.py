@@ -264,7 +264,7 @@ class BulkPull:
         return bool(came or (answered and self._delays_origin(peer)))
 
     def _delays_origin(self, peer: HostPort) -> bool:
-        """Whether a pause for this peer would only delay the origin. It pays while other peers send blobs."""
+        """Whether a pause would only delay the origin: no other peer sends blobs that this one could fetch."""
         since = time.monotonic() - REST_S_MAX
         with self._changed:
             return self._has_origins and all(
