@@ -79,19 +79,21 @@ def new_node(tmp_path: Path, upstream: StandInHub) -> Iterator[NewNode]:
 
 @pytest.fixture(params=parts.LLAMA_CPP)
 def llama(request: pytest.FixtureRequest, tmp_path: Path) -> Llama:
-    """Runs a model as a user. Returns the GGUF files in that user's caches, or None if llama.cpp has failed."""
+    """Runs a model as a user. Returns the GGUF files in that user's caches, or None if llama.cpp has failed.
+
+    Only the exit status tells whether the model ran. Build 9222 may exit before it has printed its result.
+    """
     program = parts.need(parts.LLAMA_CPP[request.param]) / "llama-embedding"
 
     def run(user: str, endpoint: str, tag: str = "Q8_0") -> list[bytes] | None:
         home = tmp_path / user
         own = {key: value for key, value in environment(home).items() if not key.startswith(("HF_", "XDG_"))}
-        argv = [program, "-hf", f"acme/tiny:{tag}", "-p", "hi", "--embd-output-format", "array"]
+        argv = [program, "-hf", f"acme/tiny:{tag}", "-p", "hi"]
         done = subprocess.run(
             argv, env=own | {"HF_ENDPOINT": endpoint}, capture_output=True, timeout=RUN_S_MAX, check=False
         )
         if done.returncode:
             return None
-        assert b"[[" in done.stdout  # the embedding
         return [path.read_bytes() for path in home.glob(f".cache/**/*{tag}.gguf")]
 
     return run
@@ -135,6 +137,14 @@ def test_llama_cpp_keeps_no_wrong_byte(
     upstream.flips, upstream.limiter = len(model) // 2, RateLimiter(4e6)
     assert llama("bob", new_node("ann")) == [model]
     assert upstream.flips is None
+
+
+def test_llama_cpp_exits_with_an_error_if_the_model_does_not_load(
+    upstream: StandInHub, new_node: NewNode, llama: Llama, model: bytes
+) -> None:
+    upstream.add("acme/tiny", {"tiny-Q8_0.gguf": model[:-100]})
+    assert llama("bob", new_node("ann")) is None
+    assert upstream.bytes_sent == len(model) - 100
 
 
 def test_llama_cpp_keeps_no_error_message(
