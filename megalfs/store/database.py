@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import sqlite3
+import threading
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 from urllib.parse import quote
 
 LOCK_AGE_S_MAX = 60.0  # transactions take milliseconds
+_probing = threading.Lock()
+_lockable: dict[tuple[int, int], bool] = {}  # whether a file can also be synced, by device and inode
 
 
 class Connection(sqlite3.Connection):
@@ -33,21 +36,10 @@ class Connection(sqlite3.Connection):
 def open_database(path: Path, *, busy_s: float) -> sqlite3.Connection:
     """Opens or makes a database; statements commit by themselves outside `BEGIN`. Raises sqlite3.Error."""
     try:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        with _probing:
+            has_locks, syncs = _probe(path)
     except OSError as error:
         raise sqlite3.OperationalError(f"unable to open database file: {error.strerror}") from error
-    has_locks, syncs = True, True
-    try:
-        try:
-            ask_for_locks(fd)
-        except OSError:
-            has_locks = False
-        try:
-            os.fdatasync(fd) if hasattr(os, "fdatasync") else os.fsync(fd)
-        except OSError as error:
-            syncs = error.errno not in NO_SYNC
-    finally:
-        os.close(fd)
     if not has_locks:
         _remove_stale(path.with_name(f"{path.name}.lock"))
     vfs = "" if has_locks else "?vfs=unix-dotfile"
@@ -62,6 +54,32 @@ def open_database(path: Path, *, busy_s: float) -> sqlite3.Connection:
     if not syncs:
         database.execute("PRAGMA synchronous = OFF")
     return database
+
+
+def _probe(path: Path) -> tuple[bool, bool]:
+    """Makes the file if it is missing. Returns whether it can be locked, and whether it can be synced.
+
+    A file with locks is opened only once, before its first connection. Closing any descriptor of a file releases all
+    POSIX locks that the process has on it, so other processes could write during a transaction.
+    """
+    with suppress(FileNotFoundError, KeyError):
+        found = path.stat()
+        return True, _lockable[found.st_dev, found.st_ino]
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        found, syncs = os.fstat(fd), True
+        try:
+            os.fdatasync(fd) if hasattr(os, "fdatasync") else os.fsync(fd)
+        except OSError as error:
+            syncs = error.errno not in NO_SYNC
+        try:
+            ask_for_locks(fd)
+        except OSError:
+            return False, syncs
+        _lockable[found.st_dev, found.st_ino] = syncs
+        return True, syncs
+    finally:
+        os.close(fd)
 
 
 def ask_for_locks(fd: int) -> None:
