@@ -16,7 +16,7 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
@@ -247,18 +247,21 @@ class FoundModels:
         self._scan_once()
         return [path for path, _ in self._candidates(oid) if is_foreign(self._store, path)]
 
-    def take_up(self, oid: Oid, progress: Callable[[int], None] | None = None) -> bool:
+    def take_up(
+        self, oid: Oid, progress: Callable[[int], None] | None = None, *, may_wait: bool = True
+    ) -> bool:
         """Hashes the file of a blob and starts serving it. False if no file holds the blob. Blocks.
 
         Args:
             progress: called with bytes hashed; it may raise to stop the hashing.
+            may_wait: for a thread that hashes the same blob. False in a transaction, since that thread needs the index.
         """
         self._scan_once()
         if oid not in self._files:
             return False
         with self._lock:
             turn = self._hashing.setdefault(oid, threading.Lock())
-        with turn:
+        with turn if may_wait else nullcontext():
             if self._store.holds(oid) and (blob := self._store.find(oid)) is not None and blob.manifests:
                 return True
             for path, stamp in self._candidates(oid):

@@ -159,7 +159,7 @@ class FromDisk:
         is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
         if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)):
             models = self._node.found
-            if models is None or not models.take_up(oid, self._stop.go_on):
+            if models is None or not models.take_up(oid, self._stop.go_on, may_wait=group is None):
                 if group is not None:
                     group.absent.add(oid)
                 return False
