@@ -23,6 +23,7 @@ from megalfs.store.path_marks import note_writing
 from megalfs.store.write_group import NewFile, record_group, write_group
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from megalfs.core.hf import HfRepo
@@ -47,6 +48,7 @@ class DataSetFiles:
         self._pull = MemoryPull(node)
         self._queue = WriteQueue(self._store)
         self._pending: dict[Oid, asyncio.Task[bytes | None]] = {}  # until the file is stored
+        self._names: dict[Oid, dict[str, WantedFile]] = {}  # of each pending blob, by URL
         self._directories: dict[tuple[HfRepo, str], Path] = {}  # by commit, while any file is pending
         self._tasks = Tasks()
 
@@ -61,6 +63,7 @@ class DataSetFiles:
             if not may_fetch or is_busy or wanted.is_hub_away:
                 return None
             self._pending[wanted.oid] = self._tasks.start(self._fetch(wanted))
+        self._names.setdefault(wanted.oid, {})[wanted.url] = wanted
         return await asyncio.shield(self._pending[wanted.oid])
 
     async def close(self) -> None:
@@ -83,11 +86,13 @@ class DataSetFiles:
         self._queue.put((wanted, file), len(file.content))
         return file.content
 
-    def _forget(self, oid: Oid) -> None:
+    def _forget(self, oid: Oid) -> Iterable[WantedFile]:
+        """Ends a pending blob. Returns the files that clients have requested with these bytes."""
         del self._pending[oid]
         if not self._pending:
             self._pull.disconnect()
             self._directories = {}
+        return self._names.pop(oid).values()
 
     def _prepare(self, wanted: WantedFile) -> Path | None:
         """Sets a file's readers, and returns its target. None if it may be here already, or has no room. Blocks."""
@@ -126,9 +131,9 @@ class DataSetFiles:
                 error.line,
             )
         finally:
-            for wanted, _ in group:
-                self._forget(wanted.oid)
+            requested = [each for wanted, _ in group for each in self._forget(wanted.oid)]
             self._node.announcer.wake()
+        await asyncio.to_thread(self._show, requested)
 
     def _write(self, group: list[tuple[WantedFile, NewFile]]) -> None:
         """Records the clients' copies, and writes the other files. Raises the first error at the end. Blocks."""
@@ -143,9 +148,12 @@ class DataSetFiles:
                     copies.append(HashedFile(str(file.target), manifest, stamp))
         written, errors = write_group(store, missing, durable=False)
         record_group(store, copies + written, syncs=self._node.settings.durable)
-        for wanted, file in group:
-            with suppress(MegalfsError, OSError):
-                if file.target.exists():
-                    self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
         if errors:
             raise next(iter(errors.values()))
+
+    def _show(self, requested: list[WantedFile]) -> None:
+        """Links stored files into their snapshots. Blocks."""
+        for wanted in requested:
+            with suppress(MegalfsError, OSError):
+                if self._cache.blob(wanted.repo, wanted.file).exists():
+                    self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
