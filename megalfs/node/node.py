@@ -300,20 +300,20 @@ class PeerNode:
         """All keys that may read any restricted blob among these; None if all are public. Thread-safe."""
         return self.repos.access.readers_of(oids) if self._has_repos else None
 
-    def restrict(self, oid: Oid) -> None:
-        """Lets only us and `allow_keys` read a password-protected blob. Call before its first byte. Blocks."""
-        self.repos.access.set_readers(oid, {self.key.public, *self.settings.allow_keys})
+    def restrict(self, *oids: Oid) -> None:
+        """Lets only us and `allow_keys` read password-protected blobs. Call before their first byte. Blocks."""
+        if oids:
+            self.repos.access.set_readers_of_all(oids, {self.key.public, *self.settings.allow_keys})
 
-    def open_up(self, oid: Oid) -> None:
-        """Makes a blob public, because the same bytes were available without a password. Blocks."""
-        if not self.may_read(None, oid):
-            self.repos.access.set_readers(oid, ())
+    def open_up(self, *oids: Oid) -> None:
+        """Makes blobs public, because the same bytes were available without a password. Blocks."""
+        if closed := [oid for oid in oids if not self.may_read(None, oid)]:
+            self.repos.access.set_readers_of_all(closed, ())
 
     def give_out(self, oids: Iterable[Oid]) -> None:
         """Lets all peers read the local files of a public Hub model, once the user loads it. Blocks."""
         if self.found is not None and (fresh := self.found.share(oids)):
-            for oid in fresh:
-                self.open_up(oid)
+            self.open_up(*fresh)
             self.announcer.wake()
 
     def _is_being_hashed(self, oid: Oid) -> bool:

@@ -13,7 +13,7 @@ may push to a repository. `invitations` holds the tokens that add a reader. `Acc
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from megalfs.core.node_key import NodeKey
@@ -22,6 +22,7 @@ from megalfs.errors import BusyError, NotFoundError, PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.store.repo_db import RepoDb, now_s
 
+ROWS_MAX = 20_000  # in one transaction; requests of peers wait meanwhile
 INVITATIONS_MAX = 256  # open at one time, for one repository
 # An expired invitation is kept this long, so that a late guest learns the reason.
 INVITATION_KEPT_S = 30 * 86400
@@ -90,16 +91,26 @@ class AccessRules:
 
         A blob that is opened this way leaves all its other subjects too.
         """
-        name = _name(subject)
+        self.set_readers_of_all([subject], keys)
+
+    def set_readers_of_all(self, subjects: Iterable[Subject], keys: Iterable[NodeKey]) -> None:
+        """As `set_readers` for each subject. Each transaction waits for the disk, so it takes many of them."""
+        ordered, listed = sorted(subjects, key=_name), [str(key) for key in keys]
+        step = max(1, ROWS_MAX // (1 + len(listed)))
+        for start in range(0, len(ordered), step):
+            self._replace_readers(ordered[start : start + step], listed)
+
+    def _replace_readers(self, subjects: Sequence[Subject], listed: Sequence[str]) -> None:
+        names = [(_name(each),) for each in subjects]
+        blobs = [(str(each),) for each in subjects if isinstance(each, Oid)]
         with self._db.writing() as db:
-            db.execute("DELETE FROM readers WHERE subject = ?", (name,))
-            listed = db.executemany(
-                "INSERT OR IGNORE INTO readers VALUES (?, ?)", [(name, str(key)) for key in keys]
-            )
-            if isinstance(subject, Oid) and listed.rowcount > 0:
-                db.execute("INSERT OR IGNORE INTO restricted VALUES (?1, ?1)", (name,))
-            elif isinstance(subject, Oid):
-                db.execute("DELETE FROM restricted WHERE oid = ?", (name,))
+            db.executemany("DELETE FROM readers WHERE subject = ?", names)
+            rows = ((name, key) for (name,) in names for key in listed)
+            db.executemany("INSERT OR IGNORE INTO readers VALUES (?, ?)", rows)
+            if listed:
+                db.executemany("INSERT OR IGNORE INTO restricted VALUES (?1, ?1)", blobs)
+            else:
+                db.executemany("DELETE FROM restricted WHERE oid = ?", blobs)
 
     def readers(self, subject: Subject) -> tuple[NodeKey, ...]:
         """The keys that may read a subject; empty where every node may."""

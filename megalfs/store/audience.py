@@ -70,9 +70,7 @@ class Audience(Struct):
 
             give_out(self.store, oids)
         if self.is_opened:
-            for oid in oids:
-                if not self.repos.access.may_read(None, oid):
-                    self.repos.access.set_readers(oid, ())
+            self.repos.access.set_readers_of_all([oid for oid in oids if self.is_closed(oid)], ())
         elif self.readers:
             closed = [oid for oid in dict.fromkeys(oids) if not self._is_open_elsewhere(oid)]
             self.repos.access.restrict(self.path, closed)

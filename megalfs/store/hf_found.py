@@ -271,6 +271,11 @@ class FoundModels:
                 self._wrong[path] = stamp
             return False
 
+    def restrict(self, oids: Iterable[Oid]) -> None:
+        """Restricts the found files of a gated model together. `take_up` would wait for the disk for each one."""
+        if private := list(filter(self.is_private, oids)):
+            _restrict(self._store, private)
+
     def is_private(self, oid: Oid) -> bool:
         """Whether an id from `scan` is for the cluster only. For a hashed file, the table of readers decides."""
         if oid in self._model_ids:
@@ -287,8 +292,11 @@ class FoundModels:
 
     def is_unshared(self, oid: Oid) -> bool:
         """Whether a file was here before megalfs, and `share` has not made it public."""
-        is_theirs = any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
-        return self.is_private(oid) or (is_theirs and oid not in self._shared)
+        if oid in self._shared:
+            return False
+        return self.is_private(oid) or any(
+            is_found(self._store.root, path) for path, _ in self._candidates(oid)
+        )
 
     def share(self, oids: Iterable[Oid]) -> list[Oid]:
         """Makes found files public. Returns those that were not public before."""
@@ -336,14 +344,20 @@ def take_up_found(
         if not _is_written_here(store, path, oid):
             note_found(store.root, path)
         if not is_shared and store.find(oid) is None:
-            from megalfs.store.repos import Repos  # most pulls need none of its many modules
-
-            with _restricting, closing(Repos(store.root)) as repos:
-                if not repos.access.readers(OWN):
-                    repos.access.set_readers(OWN, {store.root.load_or_create_key().public})
-                repos.access.restrict(OWN, oids)
+            _restrict(store, oids)
 
     return take_up(store, path, oid, progress=progress, coming=coming)
+
+
+def _restrict(store: Store, oids: Sequence[Oid]) -> None:
+    """Keeps found files for the cluster, before they are recorded."""
+    from megalfs.store.repos import Repos  # most pulls need none of its many modules
+
+    with _restricting, closing(Repos(store.root)) as repos:
+        if not repos.access.readers(OWN):
+            repos.access.set_readers(OWN, {store.root.load_or_create_key().public})
+        if not all(repos.access.is_restricted_to(OWN, oid) for oid in oids):
+            repos.access.restrict(OWN, oids)
 
 
 def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
@@ -360,13 +374,8 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
         return
     from megalfs.store.repos import Repos
 
-    repos = Repos(store.root)
-    try:
-        for oid in oids:
-            if repos.access.is_restricted_to(OWN, oid):
-                repos.access.set_readers(oid, ())
-    finally:
-        repos.close()
+    with closing(Repos(store.root)) as repos:
+        repos.access.set_readers_of_all([oid for oid in oids if repos.access.is_restricted_to(OWN, oid)], ())
 
 
 # --- scanning -------------------------------------------------------------------------------------------------------

@@ -146,21 +146,20 @@ class HubNames:
             lambda file: self._entry(target, commit, file), loaded_files(files), at_once=READ_AT_ONCE
         )
         entries = [entry for entry, _ in read]
-        if not commit.is_restricted:
-            self._node.give_out([file.oid for file in files if file.oid is not None])
-        set_readers = self._node.restrict if commit.is_restricted else self._node.open_up
-        for entry in entries:
-            set_readers(entry.oid)
         content = Tree.of(entries).encode()
-        oid = Oid(hashlib.sha256(content).digest())
-        set_readers(oid)
+        oid, sizes = Oid(hashlib.sha256(content).digest()), {entry.oid: entry.size for entry in entries}
+        if commit.is_restricted:
+            self._node.restrict(oid, *sizes)
+            self._found.restrict(sizes)
+        else:
+            self._node.give_out([file.oid for file in files if file.oid is not None])
+            self._node.open_up(oid, *sizes)
         now = int(time.time())  # noqa: TID251 - a date, as every publisher signs one
         record = NameRecord(
             name=name, oid=oid, size=len(content), manifest=None, kind="tree", seq=now, expires=now + VALID_S
         )
         signed = SignedName.sign(self._node.key, record)
         small = {entry.oid: each for entry, each in read if each is not None} | {oid: content}
-        sizes = {entry.oid: entry.size for entry in entries}
         unstored = {oid: each for oid, each in small.items() if not self._node.store.holds(oid)}
         with suppress(OSError, MegalfsError):
             (place := self._record_of(name, oid)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -88,8 +88,8 @@ class LoadedModels:
                 hub.check_here()
                 commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit_id)  # not a kept answer
                 if not commit.is_restricted:
-                    for oid in self._share(hub, repo, commit):
-                        self._node.open_up(oid)  # also a file that still arrives, or is in no cache
+                    # Some files may still arrive, or be in no cache.
+                    self._node.open_up(*self._share(hub, repo, commit))
                     self._others.mark(repo, is_restricted=False)
                     self._node.announcer.wake()
             except HubLimitError:

@@ -123,15 +123,13 @@ class Others:
             if not commit.is_restricted and self.is_closed(repo):
                 hub.check_here()
                 commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit.id)
-                for file in () if commit.is_restricted else hub.files(repo, commit.id):
-                    if file.oid is not None:
-                        self._node.open_up(file.oid)
+                files = () if commit.is_restricted else hub.files(repo, commit.id)
+                self._node.open_up(*(file.oid for file in files if file.oid is not None))
             self.mark(repo, is_restricted=commit.is_restricted)
 
     def close(self, repo: HfRepo, oids: Iterable[Oid]) -> None:
         """Stops sharing a repository that was public, and these large files of it, with other nodes than our own."""
-        for oid in oids:
-            self._node.restrict(oid)
+        self._node.restrict(*oids)
         self.mark(repo, is_restricted=True)
         self._node.announcer.wake()
 

@@ -123,9 +123,10 @@ class HfPull:
         if not commit.is_restricted and self._may_give_out:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
-        for job in jobs + made:
-            if job.error is None and job.pull is None:  # an excerpt sets its readers once it has an oid
-                self._set_readers(commit, job.wanted.oid)
+        # An excerpt sets its readers once it has an oid.
+        self._set_readers(
+            commit, {job.wanted.oid for job in jobs + made if job.error is None and job.pull is None}
+        )
         self._record([job for job in jobs + made if job.final is not None])
         return jobs + made
 
@@ -209,16 +210,18 @@ class HfPull:
             return commit.is_current
         return False
 
-    def _set_readers(self, commit: Commit, oid: Oid) -> None:
-        """Sets a file's readers as the Hub says. While the Hub is away, a public file stays public."""
-        if not commit.is_restricted and (oid in self._small_found or self._found.is_unshared(oid)):
-            # Another endpoint cannot make it public.
-            if self._node.store.find(oid) is None:
-                self._node.restrict(oid)
-        elif not commit.is_restricted:
-            self._node.open_up(oid)
-        elif commit.is_current or (self._node.store.find(oid) is None and not self._found.is_shared(oid)):
-            self._node.restrict(oid)
+    def _set_readers(self, commit: Commit, oids: set[Oid]) -> None:
+        """Sets the readers of files as the Hub says. While the Hub is away, a public file stays public."""
+        node, found = self._node, self._found
+        if commit.is_restricted and commit.is_current:
+            node.restrict(*oids)
+            return
+        if commit.is_restricted:
+            private = {oid for oid in oids if not found.is_shared(oid)}
+        else:  # another endpoint cannot make a found file public
+            private = {oid for oid in oids if oid in self._small_found or found.is_unshared(oid)}
+            node.open_up(*oids - private)
+        node.restrict(*(oid for oid in private if node.store.find(oid) is None))
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
         """Leaves out files that would configure git, if the directory is in a work tree."""

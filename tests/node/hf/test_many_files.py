@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import threading
 
 import pytest
 from hub_nodes import block_cache, fill_cache, get, has, hub_node, oid_of, state_of
@@ -13,18 +14,23 @@ from megalfs.config import Settings
 from megalfs.formats.hostport import HostPort
 from megalfs.net.hf import Hub
 from megalfs.node import answers
-from megalfs.node.api import run_pull
+from megalfs.node.api import http_server, run_pull
 from megalfs.node.hf import gateway
+from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.http import routes
+from megalfs.node.keeper import Keeper
+from megalfs.node.node import PeerNode
 from megalfs.node.pull import in_memory, small
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Held, WantedBlob
+from megalfs.store import hf_found
 from megalfs.store.blobs import Store
 from megalfs.store.claim import PART_SUFFIX
 from megalfs.store.files import nonce, write_json
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.partial import Partial
+from megalfs.store.repo_db import RepoDb
 from megalfs.store.root import Root
 
 NAME, COUNT, SIZE = "datasets/acme/images", 4, 70_000
@@ -99,6 +105,23 @@ async def by_pull(directory, hub, _images, **settings):
         )
 
 
+async def by_keep(directory, hub, images, **settings):
+    access = HfAccess(hub=Hub(hub.url, OWNER), cache=HfCache(directory / "hub"))
+    directory.mkdir(exist_ok=True)
+    chosen = Settings(discover=False, keep=(f"hf/{NAME}",), keep_dir=str(directory / "kept"), **settings)
+    with Store(Root.open(directory / "root", create=True)) as store:
+        services = [lambda node: Keeper(node, HubNames(node, access))]
+        node = PeerNode(store, chosen, store.root.load_or_create_key(), services=services)
+        await node.start(HostPort("127.0.0.1", 0), http=http_server)
+        node.is_ready = True
+        try:
+            await until((directory / "kept/hf" / NAME).exists)
+        finally:
+            await node.close()
+    for path, file in images.files.items():
+        assert (directory / "kept/hf" / NAME / path).read_bytes() == file.content
+
+
 both_routes = pytest.mark.parametrize("fetch", [through_node, by_pull])
 
 
@@ -153,6 +176,65 @@ def test_clients_share_a_file_that_is_not_stored_yet(tmp_path, hub, images):
 
     asyncio.run(scene())
     assert hub.bytes_sent == COUNT * SIZE
+
+
+def test_equal_files_get_all_their_names(tmp_path, hub):
+    images = hub.add(NAME, {f"{number}.bin": b"%d" % (number % COUNT) for number in range(2 * COUNT)})
+    asyncio.run(through_node(tmp_path, hub, images))
+    check_stored(tmp_path, images)
+
+
+def test_keep_does_not_wait_for_a_thread_that_waits_for_the_index(tmp_path, monkeypatch, hub, images):
+    """A peer requests each found file just before `keep` hashes it."""
+    take_up, holds, threads, stuck = hf_found.FoundModels.take_up, Store.holds, [], []
+    is_hashing, has_kept = threading.Semaphore(0), threading.Semaphore(0)
+
+    def wait_like_the_index(store, oid, **more):
+        if threading.current_thread() not in threads:
+            return holds(store, oid, **more)
+        is_hashing.release()
+        stuck.append(not has_kept.acquire(timeout=10))
+        raise InterruptedError
+
+    def for_peer(found, oid):
+        with pytest.raises(InterruptedError):
+            take_up(found, oid)
+
+    def after_peer(found, oid, *arguments, **more):
+        threads.append(threading.Thread(target=for_peer, args=(found, oid)))
+        threads[-1].start()
+        is_hashing.acquire()
+        is_held = take_up(found, oid, *arguments, **more)
+        has_kept.release()
+        threads[-1].join()
+        return is_held
+
+    monkeypatch.setattr(Store, "holds", wait_like_the_index)
+    monkeypatch.setattr(hf_found.FoundModels, "take_up", after_peer)
+    fill_cache(tmp_path / "hub", NAME, images)
+    asyncio.run(by_keep(tmp_path, hub, images))
+    assert stuck == [False] * COUNT
+
+
+@pytest.mark.parametrize("fetch", [by_pull, by_keep])
+def test_the_readers_of_all_files_change_together(tmp_path, monkeypatch, hub, fetch):
+    transactions, writing = [], RepoDb.writing
+    monkeypatch.setattr(RepoDb, "writing", lambda db: transactions.append(db) or writing(db))
+    images = hub.add_data_set(NAME, 20, 100)
+    fill_cache(tmp_path / "hub", NAME, images)
+
+    async def public():
+        async with hub_node(tmp_path) as node:
+            return {node.may_read(None, oid_of(file.content)) for file in images.files.values()}
+
+    images.is_gated = True
+    asyncio.run(fetch(tmp_path, hub, images))
+    assert asyncio.run(public()) == {False}
+    images.is_gated = False
+    shutil.rmtree(tmp_path / "root/hub")  # the Hub's last answer
+    asyncio.run(by_pull(tmp_path, hub, images))
+    assert asyncio.run(public()) == {True}
+    assert len(transactions) < 10
 
 
 def test_a_header_is_read_without_its_file(tmp_path, hub, images):
