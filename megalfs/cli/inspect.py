@@ -367,6 +367,7 @@ def _report(context: Context, oid: Oid, path: str, *, is_good: bool) -> None:
 
 def _repair(context: Context) -> int:
     from megalfs.cli.progress import HashProgress
+    from megalfs.store.path_marks import unpack_found_log
 
     with context.store(create=False) as store:
         count = store.repair()
@@ -376,6 +377,7 @@ def _repair(context: Context) -> int:
         restored = sum(store.holds(blob.oid) for blob in suspects)
         if context.args.downgrade:
             store.write_all_sidecars()
+            unpack_found_log(store.root)
     context.ui.answer(
         {"blobs": count, "changed": len(suspects), "restored": restored},
         f"{count_text(count, 'blob')} in the index; {restored} of {len(suspects)} changed blobs are intact",

@@ -30,6 +30,7 @@ from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found, note_found
+from megalfs.store.record_log import LOGGED_BYTES_MAX
 from megalfs.store.sidecars import Sidecars
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 from megalfs.store.state import FileState, best_states, place_state
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
     from megalfs.store.root import Root
 
 SMALL_FILE_BYTES_MAX = 1 << 20  # hashing such a file costs less than loading its manifest
-LOGGED_BYTES_MAX = 64 << 20  # such a manifest has about 20 kB, which each change logs again
 WRITTEN_AT_ONCE = 256  # blobs with sidecars in one transaction
 READ_AT_ONCE = 256  # manifests in one query
 UNRECORDED_BYTES_MAX = 32 << 20  # `verify` and `recheck` record their results after hashing this much

@@ -49,6 +49,7 @@ _FOLLOWS_ALWAYS = os.link not in os.supports_follow_symlinks  # macOS cannot lin
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 # Impossible requests: a file in a directory's place, a name that is too long, a symlink loop.
 _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELOOP})
+PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
 _NO_LINK = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV, errno.EINVAL})
 
@@ -107,6 +108,28 @@ def _lacks_inodes(error: OSError, what: str) -> bool:
             found = os.statvfs(path)
             return found.f_files > 0 and found.f_favail * found.f_blocks < found.f_bavail * found.f_files // 8
     return False
+
+
+def real_path(path: Path | str) -> Path:
+    """As `os.path.realpath`, at a fraction of its cost. That function makes Python calls for each component."""
+    text = os.fspath(path)
+    if (real := _resolved(text)) is not None:
+        return path if real == text and isinstance(path, Path) else Path(real)
+    directory, _, name = text.rpartition("/")
+    if name != ".." and not os.path.lexists(text) and (real := _resolved(directory)) is not None:
+        return Path(real, name)
+    return Path(os.path.realpath(text))
+
+
+def _resolved(path: str) -> str | None:
+    """The C library's `realpath`. None unless the whole path exists."""
+    import ctypes
+
+    if (function := getattr(_libc(), "realpath", None)) is None or "\0" in path:
+        return None
+    function.restype = ctypes.c_char_p
+    buffer = ctypes.create_string_buffer(PATH_BYTES_MAX)
+    return None if (real := function(os.fsencode(path), buffer)) is None else os.fsdecode(real)
 
 
 def one_spelling(path: Path) -> Path:

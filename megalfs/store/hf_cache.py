@@ -30,7 +30,7 @@ from megalfs.core.hf import MASK, CachedCommit, HfFile, is_commit, is_provisiona
 from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import map_os_errors, write_atomic
+from megalfs.store.files import map_os_errors, real_path, write_atomic
 from megalfs.store.stamp import Stamp
 from megalfs.store.target import make_parent
 
@@ -73,11 +73,11 @@ class HfCache(Struct, frozen=True):
 
     def blob(self, repo: HfRepo, file: HfFile) -> Path:
         """The path of a file's blob, which need not exist."""
-        return self.directory / repo.folder / "blobs" / file.etag
+        return self.directory.joinpath(repo.folder, "blobs", file.etag)
 
     def snapshot(self, repo: HfRepo, commit: str) -> Path:
         """The directory that shows a commit's files under their names."""
-        return self.directory / repo.folder / "snapshots" / commit
+        return self.directory.joinpath(repo.folder, "snapshots", commit)
 
     def find(self, repo: HfRepo, commit: str, file: HfFile) -> Path | None:
         """The regular file that seems to hold a file's bytes. Symlinks are followed, and only the size is checked."""
@@ -91,7 +91,7 @@ class HfCache(Struct, frozen=True):
             with suppress(OSError, ValueError):
                 found = os.stat(place)  # noqa: PTH116
                 if stat.S_ISREG(found.st_mode) and found.st_size == file.size:
-                    return Path(os.path.realpath(place))
+                    return real_path(place)
         return None
 
     def stray(self, repo: HfRepo, commit: str, file: HfFile) -> Path | None:
@@ -100,9 +100,9 @@ class HfCache(Struct, frozen=True):
         A cache without symlinks has such files. An editor also makes one when it replaces a symlink.
         """
         with suppress(OSError, ValueError):
-            place = Path(os.path.realpath(self.snapshot(repo, commit) / file.path))
+            place = real_path(self.snapshot(repo, commit) / file.path)
             # Another pull may have just made the symlink that `realpath` did not see.
-            if stat.S_ISREG(place.lstat().st_mode) and place != Path(os.path.realpath(self.blob(repo, file))):
+            if stat.S_ISREG(place.lstat().st_mode) and place != real_path(self.blob(repo, file)):
                 return place
         return None
 
@@ -115,7 +115,7 @@ class HfCache(Struct, frozen=True):
     def is_in_place(self, found: Path, repo: HfRepo, commit: str, file: HfFile) -> bool:
         """Whether the blob's path or the snapshot's path leads to `found`."""
         places = (self.blob(repo, file), self.snapshot(repo, commit) / file.path)
-        return found in {Path(os.path.realpath(place)) for place in places}
+        return found in map(real_path, places)
 
     def make_blob(self, repo: HfRepo, file: HfFile) -> Path:
         """As `blob`, but also creates the directory and removes a dangling symlink.
@@ -153,7 +153,7 @@ class HfCache(Struct, frozen=True):
             return shown
         link = make_parent(self._make(repo, "snapshots"), f"{commit}/{file.path}")
         goal = os.path.relpath(blob, shown.parent)
-        if Path(os.path.realpath(link.parent / goal)) != Path(os.path.realpath(blob)):
+        if real_path(link.parent / goal) != real_path(blob):
             goal = str(blob)  # the snapshots were moved without the blobs
         with map_os_errors(f"cannot make {str(link)!r}"):
             if link.is_symlink() and not link.exists():  # a client may be about to open a link that works
@@ -227,7 +227,7 @@ class HfCache(Struct, frozen=True):
         place = self.directory / repo.folder / name
         with map_os_errors(f"cannot make {str(place)!r}"):
             place.mkdir(parents=True, exist_ok=True)
-        return Path(os.path.realpath(place))
+        return real_path(place)
 
 
 class Unlinked(Struct, frozen=True):

@@ -27,7 +27,7 @@ from msgspec import Struct
 from megalfs.core.hf import CachedCommit, HfFile, HfRepo, is_commit, merged
 from megalfs.errors import PolicyError, UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import exists
+from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
@@ -219,7 +219,7 @@ class FoundModels:
     def _candidates(self, oid: Oid) -> Iterator[tuple[Path, Stamp]]:
         """The regular files that may hold a blob."""
         for found in self._files.get(oid, ()):
-            path = Path(os.path.realpath(found.path))
+            path = real_path(found.path)
             with suppress(OSError):
                 if path.is_file() and self._wrong.get(path) != (stamp := Stamp.of(path.stat())):
                     yield path, stamp

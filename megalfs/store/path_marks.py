@@ -1,6 +1,7 @@
 """Facts about paths that the index does not hold: the user unpublished a path, a pull created it, or it was found.
 
-Each mark is one small file in the root, so marks survive `repair` and need no lock.
+Marks are files in the root, so they survive `repair` and need no lock. A data set has too many found files for that, so
+found files of up to `LOGGED_BYTES_MAX` share one log.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import map_os_errors, one_spelling, read_json, write_atomic, write_json
+from megalfs.store.files import map_os_errors, one_spelling, read_json, real_path, write_atomic, write_json
+from megalfs.store.key_log import key_log
+from megalfs.store.record_log import LOGGED_BYTES_MAX
+from megalfs.store.stamp import stamp_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,11 +28,13 @@ if TYPE_CHECKING:
 _UNPUBLISHED = "unpublished"
 _PULLED = "pulled"
 _FOUND = "found"
+_FOUND_LOG = "found-1.log"
+_ANY_INODE = "any"
 
 
 def spellings(path: Path) -> set[Path]:
     """The absolute path and, for a symlink, its target too."""
-    return {one_spelling(path), Path(os.path.realpath(path))}
+    return {one_spelling(path), real_path(path)}
 
 
 def mark_unpublished(root: Root, path: Path) -> None:
@@ -85,9 +91,12 @@ def sweep_pulled(root: Root) -> None:
 
 def note_found(root: Root, path: Path) -> None:
     """Notes that a file was there before megalfs. The note also covers later files that its user puts at the path."""
+    real = real_path(path)
     with suppress(MegalfsError, OSError):
-        (root.host / _FOUND).mkdir(mode=0o700, exist_ok=True)
-        write_atomic(_mark(root, _FOUND, Path(os.path.realpath(path))), b"\n")
+        if (stamp := stamp_of(real)) is not None and stamp.size <= LOGGED_BYTES_MAX:
+            key_log(root.host, _FOUND_LOG).put(_mark_name(real), _ANY_INODE)
+        else:
+            _write_note(root, _mark_name(real), _ANY_INODE)
 
 
 def note_writing(root: Root, path: Path) -> None:
@@ -96,45 +105,78 @@ def note_writing(root: Root, path: Path) -> None:
     A found file stays found until it is replaced, so its note is narrowed to its inode. Any other note is removed,
     because the new file may get the inode number of a deleted one.
     """
-    for note in _notes_of(root, path):
+    for name, inodes in _notes_of(root, path).items():
         with suppress(MegalfsError, OSError):
-            if _covers(note, path):
-                found = path.stat()
-                write_atomic(note, f"{found.st_dev}:{found.st_ino}\n".encode())
-            else:
-                note.unlink(missing_ok=True)
+            _replace_note(root, name, _inode(path) if _covers(inodes, path) else "")
 
 
 def note_creating(root: Root, files: Iterable[tuple[str, str]]) -> None:
     """As `note_writing`, for many files that do not exist. Each is a directory and a name."""
-    try:
-        notes = {note.name: note for note in (root.host / _FOUND).iterdir()}
-    except OSError:
-        return
+    notes = set(key_log(root.host, _FOUND_LOG).read())
+    with suppress(OSError):
+        notes.update(note.name for note in (root.host / _FOUND).iterdir())
     spelled = cache(lambda directory: {str(Path(directory).absolute()), os.path.realpath(directory)})
-    for directory, name in files:
-        for each in spelled(directory):
-            if (note := notes.get(_mark_name(f"{each}/{name}"))) is not None:
-                with suppress(OSError):
-                    note.unlink()
+    for directory, name in files if notes else ():
+        for note in notes.intersection(_mark_name(f"{each}/{name}") for each in spelled(directory)):
+            with suppress(OSError):
+                _replace_note(root, note, "")
 
 
 def is_found(root: Root, path: Path) -> bool:
     """Whether a file was there before megalfs, and megalfs has not replaced it."""
-    return any(_covers(note, path) for note in _notes_of(root, path))
+    return any(_covers(inodes, path) for inodes in _notes_of(root, path).values())
 
 
-def _covers(note: Path, path: Path) -> bool:
+def unpack_found_log(root: Root) -> None:
+    """Gives each logged note a file, for a version that does not know the log."""
+    log = key_log(root.host, _FOUND_LOG)
+    with map_os_errors("cannot write the notes of found files"):
+        for name, inode in dict(log.read()).items():
+            if _read_note(root, name) != _ANY_INODE:
+                _write_note(root, name, inode)
+            log.put(name, "")
+
+
+def _inode(path: Path) -> str:
     with suppress(OSError):
-        return note.read_text("ascii").partition(":")[2].strip() in {"", str(path.stat().st_ino)}
-    return False
+        return str(path.stat().st_ino)
+    return ""
 
 
-def _notes_of(root: Root, path: Path) -> list[Path]:
-    """The possible notes of a path. Its directory may have been moved and linked back since it was noted."""
-    if not os.access(f"{root.host}/{_FOUND}", os.F_OK):  # this runs for each of many files
-        return []
-    return [_mark(root, _FOUND, each) for each in {path.absolute(), Path(os.path.realpath(path))}]
+def _covers(inodes: set[str], path: Path) -> bool:
+    return bool(inode := _inode(path)) and not inodes.isdisjoint({_ANY_INODE, inode})
+
+
+def _notes_of(root: Root, path: Path) -> dict[str, set[str]]:
+    """The inodes in the notes of a path, by name. Its directory may have been moved and linked back since."""
+    logged = key_log(root.host, _FOUND_LOG).read()
+    if not logged and not os.access(f"{root.host}/{_FOUND}", os.F_OK):  # this runs for each of many files
+        return {}
+    names = {_mark_name(path.absolute()), _mark_name(real_path(path))}
+    return {
+        name: inodes for name in names if (inodes := {logged.get(name, ""), _read_note(root, name)} - {""})
+    }
+
+
+def _read_note(root: Root, name: str) -> str:
+    with suppress(OSError), open(f"{root.host}/{_FOUND}/{name}", encoding="latin-1") as note:  # noqa: PTH123
+        return note.read().partition(":")[2].strip() or _ANY_INODE
+    return ""
+
+
+def _write_note(root: Root, name: str, inode: str) -> None:
+    (root.host / _FOUND).mkdir(mode=0o700, exist_ok=True)
+    write_atomic(root.host / _FOUND / name, b"\n" if inode == _ANY_INODE else f":{inode}\n".encode())
+
+
+def _replace_note(root: Root, name: str, inode: str) -> None:
+    """Changes a note wherever it is stored. An empty inode removes it."""
+    if not inode:
+        (root.host / _FOUND / name).unlink(missing_ok=True)
+    elif _read_note(root, name):
+        _write_note(root, name, inode)
+    if name in (log := key_log(root.host, _FOUND_LOG)).read():
+        log.put(name, inode)
 
 
 def _mark(root: Root, kind: str, path: Path) -> Path:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 LOG_NAME = "small-1.log"  # the number is the version of the format
+LOGGED_BYTES_MAX = 64 << 20  # such a manifest has about 20 kB, which each change logs again
 COMPACT_BYTES_MIN = 1 << 20
 _OID, _RECORD = slice(9, 73), slice(74, None)
 _FORGOTTEN = b"null\n"

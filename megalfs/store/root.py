@@ -14,6 +14,7 @@ machine that created the root, so that process records stay comparable.
     node-PID-ADDRESS.json         per host: a further node of the process in node.json
     places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
     places/small-1.log            per host: files and manifests of all small blobs
+    found/ found-1.log            per host: the files that were there before megalfs
     index.sqlite                  per host, local; may be deleted and rebuilt at any time
 """
 

@@ -16,7 +16,7 @@ from megalfs.formats.ids import Oid
 from megalfs.node.pull.job import Job, is_small
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.threads import StopSignal
-from megalfs.store.files import map_os_errors, mode_with_x
+from megalfs.store.files import map_os_errors, mode_with_x, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
 from megalfs.store.index import Place
@@ -80,7 +80,7 @@ class FromDisk:
         if (arrived := _arrived(job)) is not None and self._is_cached(job, arrived):
             return self._found_here(job, job.wanted.size or 0)
         if job.found is not None and self._is_cached(job, job.found):
-            if job.found in {Path(os.path.realpath(place)) for place in (target, job.path)}:
+            if job.found in {real_path(place) for place in (target, job.path)}:
                 return self._found_here(job, job.wanted.size or 0)
         elif job.refusal is not None:
             raise job.refusal
@@ -97,7 +97,7 @@ class FromDisk:
             goal = target.readlink()
         except OSError:
             return False
-        real, sizes = Path(os.path.realpath(target)), {job.wanted.oid: job.wanted.size}
+        real, sizes = real_path(target), {job.wanted.oid: job.wanted.size}
         is_own = is_own_link(store, target)
         needs_copy = is_own and (_is_in_own_tree(job, goal) or _needs_own_mode(job, real))
         if not needs_copy and store.oid_among(real, sizes, self._stop.go_on) is not None:
@@ -303,7 +303,7 @@ def _arrived(job: Job) -> Path | None:
     if job.shown is None or job.found is not None or job.refusal is not None or not is_in_cache(job.target):
         return None
     stamp = stamp_of(job.target)
-    return Path(os.path.realpath(job.target)) if stamp and stamp.size == job.wanted.size else None
+    return real_path(job.target) if stamp and stamp.size == job.wanted.size else None
 
 
 def _is_in_own_tree(job: Job, path: Path) -> bool:

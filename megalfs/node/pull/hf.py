@@ -32,7 +32,7 @@ from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.claim import remove_overtaken
-from megalfs.store.files import exists
+from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
@@ -112,10 +112,14 @@ class HfPull:
             assert self._directory is not None
             share = HfShare(self._node, self._options, self._target.repo, commit, self._directory)
             made, files = share.split(files, self._lookup)
-        # Only small files need the network now. For the others, threads would just compete for the interpreter.
-        small = [file for file in files if file.oid is None]
-        read = iter(each_in_daemon_thread(self._job_or_fault, small, at_once=READ_AT_ONCE))
-        self._jobs = [(file, next(read) if file.oid is None else self._job_or_fault(file)) for file in files]
+        # Only missing small files need the network now. For the others, threads would compete for the interpreter.
+        missing = [file for file in files if file.oid is None and not self._is_cached(file)]
+        read = dict(
+            zip(
+                missing, each_in_daemon_thread(self._job_or_fault, missing, at_once=READ_AT_ONCE), strict=True
+            )
+        )
+        self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
         # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
         if self._directory is None and [file.path for file in files] != [self._target.pattern]:
             with suppress(MegalfsError):  # a read-only cache works without it
@@ -270,9 +274,9 @@ class HfPull:
         assert self._listing is not None
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
         if (place := cache.stray(repo, commit, file)) is None:
-            place = Path(os.path.realpath(cache.blob(repo, file)))
+            place = real_path(cache.blob(repo, file))
             return place if cache.has_bytes(repo, file) and self._is_users_blob(file, place) else None
-        if place != Path(os.path.realpath(cache.snapshot(repo, commit))) / file.path:
+        if place != real_path(cache.snapshot(repo, commit)) / file.path:
             return place  # the user's symlink leads there
         return place if _size_of(place) != 0 else None
 
@@ -312,9 +316,12 @@ class HfPull:
         return self._outdated[file.path]
 
     def _is_here(self, file: HfFile) -> bool:
+        return (self._directory is not None and (self._directory / file.path).exists()) or self._is_cached(
+            file
+        )
+
+    def _is_cached(self, file: HfFile) -> bool:
         assert self._listing is not None
-        if self._directory is not None and (self._directory / file.path).exists():
-            return True
         return self._access.cache.find(self._target.repo, self._listing.commit.id, file) is not None
 
     def _job(self, file: HfFile) -> Job:
@@ -345,11 +352,7 @@ class HfPull:
             is_of_client = self._is_users(file, target) or is_local_download(self._directory, file.path)
             if (known := self._node.store.index.place_at(target.absolute())) is not None:
                 self._recorded[file.path] = known[0]
-            if (
-                self._options.force
-                and (goal := Path(os.path.realpath(target))) != found
-                and is_in_cache(goal)
-            ):
+            if self._options.force and (goal := real_path(target)) != found and is_in_cache(goal):
                 drop_link(target)  # huggingface_hub before 0.23 linked large files to the cache
         if is_of_client and target.is_file() and self._node.store.index.place_at(target.absolute()) is None:
             note_found(root, target)

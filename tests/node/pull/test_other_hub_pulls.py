@@ -121,11 +121,11 @@ def test_a_found_file_that_another_machine_wrote_again_is_updated(tmp_path, hub,
 def test_a_symlink_that_another_pull_has_just_made_is_not_a_stray_file(tmp_path, hub, monkeypatch):
     repository = hub.add(NAME, FILES)
     shown = fill_cache(tmp_path, NAME, repository) / "model.bin"
-    goal, realpath = shown.readlink(), os.path.realpath
+    goal = shown.readlink()
     shown.unlink()
 
     def resolve_then_link(path):
-        found = realpath(path)
+        found = path.resolve()
         if path == shown:
             shown.symlink_to(goal)
         return found
@@ -133,7 +133,7 @@ def test_a_symlink_that_another_pull_has_just_made_is_not_a_stray_file(tmp_path,
     stored = repository.files["model.bin"]
     file = HfFile("model.bin", stored.size, stored.git_id, oid_of(WEIGHTS))
     with monkeypatch.context() as patch:
-        patch.setattr(os.path, "realpath", resolve_then_link)
+        patch.setattr("megalfs.store.hf_cache.real_path", resolve_then_link)
         assert HfCache(tmp_path).stray(HfRepo.parse(NAME), repository.commit, file) is None
     assert shown.is_symlink()
 
