@@ -11,7 +11,7 @@ from urllib.parse import urljoin, urlsplit
 
 from msgspec import Struct, field
 
-from megalfs.core.bulk import SIZE_BYTES, encode_oids, read_size
+from megalfs.core.bulk import BULK_BYTES_MAX, SIZE_BYTES, encode_oids, read_size
 from megalfs.core.signing import SigningKey
 from megalfs.errors import IntegrityError, RemoteProtocolError, TemporaryError
 from megalfs.formats.ids import Oid
@@ -62,6 +62,9 @@ class BulkConnection(Struct, eq=False):
 
     def get(self, oid: Oid, size: int) -> bytes | None:
         """As `ask`, for one blob of any size. None if the node does not send `size` bytes now."""
+        if size <= BULK_BYTES_MAX:  # that route also has the files that a node has only found
+            content = dict(self.ask([oid])).get(oid)
+            return content if content is not None and len(content) == size else None
         try:
             response = self.open().request("GET", urljoin(self.url, f"/v1/file/{oid}"), headers={})
             is_sent = response.status == 200 and response.length == size

@@ -298,7 +298,11 @@ class PeerNode:
 
     def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
         """All keys that may read any restricted blob among these; None if all are public. Thread-safe."""
-        return self.repos.access.readers_of(oids) if self._has_repos else None
+        # A found file enters the table before it stops being private here, so the order matters.
+        found = self.found
+        has_found = found is not None and any(found.is_private(oid) and found.has(oid) for oid in oids)
+        listed = self.repos.access.readers_of(oids) if self._has_repos else None
+        return frozenset({self.key.public, *(listed or ())}) if has_found else listed
 
     def restrict(self, *oids: Oid) -> None:
         """Lets only us and `allow_keys` read password-protected blobs. Call before their first byte. Blocks."""

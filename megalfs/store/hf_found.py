@@ -33,7 +33,7 @@ from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
 from megalfs.store.path_marks import is_found, note_found, pulled_at
 from megalfs.store.root import REPOS_NAME
-from megalfs.store.stamp import Stamp, stamp_of
+from megalfs.store.stamp import ChangedError, Stamp, open_regular, stamp_of
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
@@ -267,9 +267,22 @@ class FoundModels:
             for path, stamp in self._candidates(oid):
                 if take_up_found(self._store, path, oid, progress=progress, is_shared=oid in self._shared):
                     return True
-                log.warning("%s is damaged or unreadable, and is not used", path)
-                self._wrong[path] = stamp
+                self._reject(path, stamp)
             return False
+
+    def read(self, oid: Oid, *, bytes_max: int) -> bytes | None:
+        """The proven bytes of a short blob. Hashing it for each reader costs less than a record."""
+        for path, stamp in self._candidates(oid):
+            if stamp.size <= bytes_max:
+                with suppress(OSError, ChangedError), os.fdopen(open_regular(path), "rb") as file:
+                    if hashlib.sha256(content := file.read(stamp.size)).digest() == oid.raw:
+                        return content
+                    self._reject(path, stamp)
+        return None
+
+    def _reject(self, path: Path, stamp: Stamp) -> None:
+        log.warning("%s is damaged or unreadable, and is not used", path)
+        self._wrong[path] = stamp
 
     def restrict(self, oids: Iterable[Oid]) -> None:
         """Restricts the found files of a gated model together. `take_up` would wait for the disk for each one."""

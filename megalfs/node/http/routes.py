@@ -2,7 +2,7 @@
 
 Ids are parsed here and nowhere later.
 
-`POST /v1/files` returns many small blobs in one response, if the store holds them whole. See core/bulk.py.
+`POST /v1/files` returns many small blobs in one response, if this disk has them whole. See core/bulk.py.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -49,16 +48,20 @@ if TYPE_CHECKING:
 SEND_BYTES = 256 << 10
 
 
-def read_blobs(store: Store, oids: Sequence[Oid], may_read: Callable[[Oid], bool]) -> Iterator[bytes]:
+def read_blobs(
+    store: Store,
+    oids: Sequence[Oid],
+    may_read: Callable[[Oid], bool],
+    read_found: Callable[[Oid], bytes | None] = lambda _: None,
+) -> Iterator[bytes]:
     """Yields the bulk response for these oids, up to `ANSWER_BYTES_MAX`, in blocks of about `SEND_BYTES`."""
     block, size = bytearray(), 0
     changed: list[tuple[Oid, Path]] = []
     for oid in oids:
         content = None
         with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
-            content = (
-                store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed) if may_read(oid) else None
-            )
+            if may_read(oid) and (content := read_found(oid)) is None:
+                content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed)
         block += encode_size(None if content is None else len(content))
         block += content or b""
         if size + len(block) >= ANSWER_BYTES_MAX:
@@ -100,15 +103,9 @@ def _may_read(node: PeerNode, request: web.Request, oid: Oid) -> bool:
     return node.may_read(_asker(node, request), oid)
 
 
-async def readers_header(node: PeerNode, request: web.Request, *oids: Oid) -> dict[str, str]:
-    """The headers for restricted blobs. They carry the access list, which the receiver must apply too."""
-
-    def find() -> frozenset[NodeKey] | None:
-        if node.readers_of(*oids) is None:
-            return None
-        return node.readers_of(*(oid for oid in oids if _may_read(node, request, oid)))
-
-    if (readers := await for_asker(find)) is None:
+def readers_header(node: PeerNode, *oids: Oid) -> dict[str, str]:
+    """The headers for restricted blobs. They carry the access list, which the receiver must apply too. Blocks."""
+    if (readers := node.readers_of(*oids)) is None:
         return {}
     return {READERS_HEADER: " ".join(map(str, list(readers)[:READERS_MAX])), "Cache-Control": "private"}
 
@@ -217,7 +214,7 @@ class Routes:
                 "Content-Type": "application/octet-stream",
                 "Cache-Control": "public, max-age=31536000, immutable",
             }
-            headers |= await readers_header(self._node, request, oid)
+            headers |= await for_asker(readers_header, self._node, oid)
             if wanted is not None:
                 headers["Content-Range"] = f"bytes {start}-{stop - 1}/{holding.size}"
             status_code = 200 if wanted is None else 206
@@ -234,14 +231,25 @@ class Routes:
             self._node.swarms.totals.bytes_served_http += count
             return self._node.limits.all_up.debt_s(count)
 
-        oids = decode_oids(await request.read())
-        blocks = read_blobs(self._node.store, oids, partial(_may_read, self._node, request))
-        headers = {"Content-Type": "application/octet-stream"} | await readers_header(
-            self._node, request, *oids
-        )
+        headers, blocks = await for_asker(self._bulk_answer, request, decode_oids(await request.read()))
         response = await send_blocks(request, blocks, headers, pause_s=pause_s)
         self._node.swarms.totals.bulk_answers += 1
         return response
+
+    def _bulk_answer(self, request: web.Request, oids: list[Oid]) -> tuple[dict[str, str], Iterator[bytes]]:
+        """The headers and the body. A blob that becomes readable later is left out: the headers lack its readers."""
+        node, models = self._node, self._node.found
+        allowed = {oid for oid in oids if _may_read(node, request, oid)}
+        found = set() if models is None else set(filter(models.has, node.store.index.unknown(allowed)))
+
+        def may_read(oid: Oid) -> bool:
+            return oid in allowed and _may_read(node, request, oid)
+
+        def read_found(oid: Oid) -> bytes | None:
+            return models.read(oid, bytes_max=BULK_BYTES_MAX) if models and oid in found else None
+
+        headers = {"Content-Type": "application/octet-stream"} | readers_header(node, *allowed)
+        return headers, read_blobs(node.store, oids, may_read, read_found)
 
     async def chunk(self, request: web.Request) -> web.StreamResponse:
         """One chunk by its SHA-256, or by its chunk id after `blake3:`."""

@@ -16,6 +16,8 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import CancelledError
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,7 +35,7 @@ from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
 from megalfs.node.pull.in_memory import FILES_MIN, Fetched, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import node_url
-from megalfs.node.threads import in_daemon_thread
+from megalfs.node.threads import in_daemon_thread, wait_for_loop
 from megalfs.store.batches import batches
 from megalfs.store.write_group import NewFile, record_group, remove_left_behind, write_group
 
@@ -107,6 +109,7 @@ class BulkPull:
         self._has_origins = has_origins
         self._names_first = names_first
         self._files_min = files_min
+        self._loop = asyncio.get_running_loop()
         self.node = node
         self.peers = peers
         self._names = {peer: str(peer) for peer in peers}
@@ -195,6 +198,7 @@ class BulkPull:
             while self._is_wanted(peer):
                 try:
                     connection.open()  # connect first, so that an unreachable peer reserves no blobs
+                    self._introduce(peer)
                     has_progressed = bool(oids := self._take(peer)) and self._ask(peer, connection, oids)
                 except TemporaryError as error:
                     log.info("%s: %s", peer, error)
@@ -220,6 +224,12 @@ class BulkPull:
                 self._asking[peer] -= 1
                 if not self._asking[peer]:
                     self._leave(peer)
+
+    def _introduce(self, peer: HostPort) -> None:
+        """Opens a session if there is none. Only that proves our cluster's secret to the peer."""
+        if not self.node.cluster.is_alone:
+            with suppress(MegalfsError, RuntimeError, CancelledError):  # the node may be closing
+                wait_for_loop(self._loop, self.node.hub.connect(peer.host, peer.port), is_in_no_pool=True)
 
     def _leave(self, peer: HostPort) -> None:
         """Stops sending requests to a peer, on all its connections."""
@@ -252,7 +262,7 @@ class BulkPull:
         answered = came = 0
         try:
             for oid, content in connection.ask(oids):
-                if connection.readers:
+                if content is not None and connection.readers:
                     self.node.inherit_readers(map(NodeKey.parse, connection.readers), oid)
                 answered += 1
                 came += content is not None

@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import threading
+from contextlib import closing
 
 import pytest
 from hub_nodes import block_cache, fill_cache, get, has, hub_node, oid_of, state_of
@@ -11,7 +12,9 @@ from nodes import until
 from stand_in_hub import OWNER, StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.bulk import encode_size
 from megalfs.formats.hostport import HostPort
+from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.hf import Hub
 from megalfs.node import answers
 from megalfs.node.api import http_server, run_pull
@@ -22,6 +25,7 @@ from megalfs.node.keeper import Keeper
 from megalfs.node.node import PeerNode
 from megalfs.node.pull import in_memory, small
 from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.offers import node_url
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Held, WantedBlob
 from megalfs.store import hf_found
@@ -294,16 +298,19 @@ def test_wrong_bytes_of_the_hub_are_fetched_again(tmp_path, hub, images, fetch, 
     assert "do not match" in caplog.text
 
 
-def test_wrong_bytes_of_a_peer_reach_no_client(tmp_path, monkeypatch, hub, images, secret, caplog):
+@pytest.mark.parametrize(("route", "size"), [("files", SIZE), ("file", 1_100_000)])
+def test_wrong_bytes_of_a_peer_reach_no_client(tmp_path, monkeypatch, hub, secret, caplog, route, size):
+    images = hub.add_data_set(NAME, COUNT, size)
+
     async def lie(*_):
-        return routes.web.Response(body=bytes(SIZE))
+        return routes.web.Response(body=(encode_size(size) if route == "files" else b"") + bytes(size))
 
     async def scene():
         async with hub_node(tmp_path / "liar", cluster_secret=secret) as liar:
             await until(lambda: liar.announcer.found)
             await through_node(tmp_path, hub, images, peers=peers(liar), cluster_secret=secret)
 
-    monkeypatch.setattr(routes.Routes, "file", lie)
+    monkeypatch.setattr(routes.Routes, route, lie)
     fill_cache(tmp_path / "liar/hub", NAME, images)
     asyncio.run(scene())
     assert caplog.text.count("sent bytes that do not match") == 1
@@ -343,6 +350,47 @@ def test_the_hub_sends_only_what_a_neighbours_old_cache_lacks(tmp_path, hub, sec
     asyncio.run(scene())
     check_stored(tmp_path, images)
     assert (hub.bytes_sent, partials) == (size, [])
+
+
+def test_a_bulk_answer_has_found_files_for_their_readers_only(tmp_path, images, secret):
+    contents = [file.content for file in images.files.values()]
+    oids, intact = list(map(oid_of, contents)), [None, *contents[1:]]
+
+    def ask(asker, node):
+        url = node_url(*peers(node), BULK_PATH)
+        with closing(BulkConnection(url, asker.key, asker.limits.all_down)) as connection:
+            return [content for _, content in connection.ask(oids)], connection.readers
+
+    async def scene():
+        async with (
+            hub_node(tmp_path, cluster_secret=secret) as node,
+            hub_node(tmp_path / "member", cluster_secret=secret) as member,
+            hub_node(tmp_path / "stranger") as stranger,
+        ):
+            await until(lambda: node.announcer.found)
+            await member.hub.connect("127.0.0.1", node.port)
+            assert await asyncio.to_thread(ask, member, node) == (intact, (str(node.key.public),))
+            assert await asyncio.to_thread(ask, stranger, node) == ([None] * COUNT, ())
+            node.give_out(oids)
+            assert await asyncio.to_thread(ask, stranger, node) == (intact, ())
+            assert node.store.count() == 0
+
+    (fill_cache(tmp_path / "hub", NAME, images) / "data/0.bin").write_bytes(bytes(SIZE))
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("is_gated", [False, True])
+def test_a_new_member_pulls_private_files_in_one_request(tmp_path, hub, images, secret, is_gated):
+    async def scene():
+        async with hub_node(tmp_path / "old", cluster_secret=secret) as old:
+            await until(lambda: old.announcer.found)
+            await by_pull(tmp_path, hub, images, peers=peers(old), cluster_secret=secret)
+        return old.swarms.totals.bulk_answers
+
+    images.is_gated = is_gated
+    fill_cache(tmp_path / "old/hub", NAME, images)
+    assert (asyncio.run(scene()), hub.bytes_sent) == (1, 0)
+    check_stored(tmp_path, images)
 
 
 def test_a_found_file_is_offered_in_the_first_answer(tmp_path, images, secret):
