@@ -102,3 +102,18 @@ class Snapshot(Struct, frozen=True, kw_only=True):
             bytes_origin=tally.bytes_origin,
             peer_count=peer_count,
         )
+
+
+class Fetched(Struct, frozen=True):
+    """The proven bytes of a small blob, and the name of their source. Bytes of this machine have none."""
+
+    content: bytes
+    source: str = ""
+    is_origin: bool = False
+
+    def tally(self) -> Tally:
+        """The count of these bytes."""
+        size = len(self.content)
+        if not self.source:
+            return Tally(bytes_reused=size)
+        return Tally(by_peer={self.source: size}, bytes_origin=size if self.is_origin else 0)

@@ -554,20 +554,22 @@ class Keeper:
 
     def _fetch(self, version: Version) -> None:
         directory, is_of_hub = Path(version.directory), version.name.startswith(HUB_NAMES)
+        contents: dict[Oid, bytes] = {}
         options = PullOptions(
             dest=Path(version.path),
             unedited=directory / ".versions",
             admit=partial(self._make_room, version),
             located=self._hub.located,
+            contents=contents,
             is_secret=is_of_hub and not self._node.may_read(None, Oid.parse(version.oid)),
         )
         pulls = PullSet(
             self._node, options, directory, uses_lan=self._settings.discover and not self._settings.sources
         )
-        fetch = _Fetch(version, pulls, self._tasks.start(self._pull(version, pulls)), since=self._node.now())
-        self._fetches[version.path] = fetch
+        task = self._tasks.start(self._pull(version, pulls, contents))
+        self._fetches[version.path] = _Fetch(version, pulls, task, since=self._node.now())
 
-    async def _pull(self, version: Version, pulls: PullSet) -> None:
+    async def _pull(self, version: Version, pulls: PullSet, contents: dict[Oid, bytes]) -> None:
         name, started = version.name.rpartition("/")[2], self._node.now()
         link = Link(oid=Oid.parse(version.oid), name=name, kind=version.kind, key=NodeKey.parse(version.key))
         is_new = False
@@ -577,7 +579,7 @@ class Keeper:
                 await asyncio.to_thread(Path(version.path).parent.mkdir, parents=True, exist_ok=True)
             if version.kind == "blob":
                 await self._make_room(version, {link.oid: version.size})
-            await self._hub.store(version.name, link.oid, partial(self._make_room, version))
+            contents |= await self._hub.store(version.name, link.oid, partial(self._make_room, version))
             names = Names(self._node.calls, self._node.record_questions, self._settings.sources)
             await pulls.run([str(link)], names)
             await asyncio.to_thread(make_read_only, version)

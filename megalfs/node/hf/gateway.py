@@ -584,7 +584,7 @@ class HubGateway:
 
         A file that is in the cache stays as it is: users edit files such as `config.json` there.
         """
-        content = self._others.read_small(wanted, prefers_nodes=True)
+        content = self._others.read_small(wanted, prefers_nodes=True).content
         wanted.check_size(len(content))
         cache, repo, commit, file = self._cache, wanted.repo, wanted.commit.id, wanted.file
         with suppress(MegalfsError, OSError):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.keep import HUB_NAMES
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.tree import Tree, TreeEntry
@@ -25,10 +27,11 @@ from megalfs.formats.ids import Oid
 from megalfs.net import reach
 from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import Others, found_models
-from megalfs.node.hf.wanted import WantedFile
+from megalfs.node.hf.wanted import WantedFile, are_many
 from megalfs.node.last_answers import LastAnswers
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
 from megalfs.node.pull.hf_weights import loaded_files
+from megalfs.node.pull.in_memory import FILES_MIN
 from megalfs.node.pull.request import Located
 from megalfs.node.threads import each_in_daemon_thread, in_daemon_thread
 from megalfs.store.files import write_atomic
@@ -37,7 +40,7 @@ from megalfs.store.ingest import publish_bytes
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from megalfs.core.hf import Commit, HfFile
+    from megalfs.core.hf import Commit
     from megalfs.node.node import PeerNode
 
 READ_AT_ONCE = 8
@@ -51,6 +54,7 @@ class _Resolved(NamedTuple):
     signed: SignedName
     sizes: dict[Oid, int]  # of its files
     # The tree and the small files. The store forgets them when a version with them is removed.
+    # Each poll checks them, so a data set has only its tree here.
     stored: list[Oid]
     unstored: dict[Oid, bytes]  # their contents; they are stored once there is room for the version
 
@@ -70,6 +74,7 @@ class HubNames:
         self.last_answers = LastAnswers([hub.url])
         """When the Hub last answered. An answer from a cache does not count."""
         self._newest: dict[str, _Resolved] = {}
+        self._turns: dict[str, threading.Lock] = {}  # or a command and a poll would both read the small files
         if hub.url:
             reach.guide(hub.url)
 
@@ -80,7 +85,8 @@ class HubNames:
             MegalfsError: the Hub refuses, has no such model, or is away and the model is unknown here.
         """
         try:
-            signed = self._resolve(name)
+            with self._turns.setdefault(name, threading.Lock()):
+                signed = self._resolve(name)
         except TemporaryError as error:
             self.last_answers.record(self._access.hub.url, error)
             raise
@@ -90,8 +96,12 @@ class HubNames:
 
     async def store(
         self, name: str, tree: Oid, admit: Callable[[Mapping[Oid, int]], Awaitable[None]]
-    ) -> None:
-        """Stores the tree and the small files of a resolved version, unless `admit` refuses its files."""
+    ) -> dict[Oid, bytes]:
+        """Stores the tree and the small files of a resolved version, unless `admit` refuses its files.
+
+        Returns:
+            The files of a data set that its pull writes in groups instead.
+        """
         # The tree is unknown after a restart, after its version was removed, and after the branch has moved.
         known = self._newest.get(name)
         is_unknown = name.startswith(HUB_NAMES) and (known is None or tree not in known.unstored)
@@ -103,11 +113,17 @@ class HubNames:
             ):  # only the URLs are missing; neighbours may have the files
                 async with asyncio.timeout(LOCATE_S_MAX):
                     known = await in_daemon_thread(self._version, name, tree)
-        if known is not None and known.unstored and known.signed.record.oid == tree:
-            await admit(known.sizes)
-            for content in list(known.unstored.values()):
-                await asyncio.to_thread(publish_bytes, self._node.store, content)
-            known.unstored.clear()
+        if known is None or not known.unstored or known.signed.record.oid != tree:
+            return {}
+        await admit(known.sizes)
+        short = {
+            oid: each for oid, each in known.unstored.items() if oid != tree and len(each) <= BULK_BYTES_MAX
+        }
+        left = short if len(short) >= FILES_MIN else {}
+        for content in [each for oid, each in known.unstored.items() if oid not in left]:
+            await asyncio.to_thread(publish_bytes, self._node.store, content)
+        known.unstored.clear()
+        return left
 
     def _version(self, name: str, tree: Oid) -> _Resolved:
         """The commit that has this tree. If none was recorded, the newest one."""
@@ -142,9 +158,11 @@ class HubNames:
             # An earlier run may have kept a newer commit than the cache has. For a public model, its answer is on disk.
             raise TemporaryError(f"{self._access.hub.url} did not answer")
         self._others.note(self._access.hub, target.repo, commit)
-        read = each_in_daemon_thread(
-            lambda file: self._entry(target, commit, file), loaded_files(files), at_once=READ_AT_ONCE
-        )
+        hub, is_of_many = self._access.hub, are_many(files)
+        wanted = [
+            WantedFile(hub, target.repo, commit, file, is_of_many=is_of_many) for file in loaded_files(files)
+        ]
+        read = each_in_daemon_thread(self._entry, wanted, at_once=READ_AT_ONCE)
         entries = [entry for entry, _ in read]
         content = Tree.of(entries).encode()
         oid, sizes = Oid(hashlib.sha256(content).digest()), {entry.oid: entry.size for entry in entries}
@@ -164,18 +182,16 @@ class HubNames:
         with suppress(OSError, MegalfsError):
             (place := self._record_of(name, oid)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(place, msgspec.json.encode(replace(target, revision=commit.id)))
-        return _Resolved(commit, signed, sizes, list(small), unstored)
+        return _Resolved(commit, signed, sizes, [oid] if is_of_many else list(small), unstored)
 
-    def _entry(self, target: HfTarget, commit: Commit, file: HfFile) -> tuple[TreeEntry, bytes | None]:
+    def _entry(self, wanted: WantedFile) -> tuple[TreeEntry, bytes | None]:
         """A file's entry in the tree, and its content if it is small."""
-        hub, oid, content = self._access.hub, file.oid, None
+        file, oid, content = wanted.file, wanted.file.oid, None
         if oid is None:
-            wanted = WantedFile(hub, target.repo, commit, file)
-            content = self._others.read_small(wanted)
+            content = self._others.read_small(wanted).content
             self._others.keep_small(wanted, content)
             oid = Oid(hashlib.sha256(content).digest())
         else:
-            self._found.look_for(target.repo, commit.id, file)
-        url = hub.url_of(target.repo, commit.id, file.path)
-        self.located[oid] = Located(origins={url: hub.headers})
+            self._found.look_for(wanted.repo, wanted.commit.id, file)
+        self.located[oid] = Located(origins={wanted.url: wanted.hub.headers})
         return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size), content

@@ -15,8 +15,11 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -26,6 +29,7 @@ from msgspec.structs import replace
 
 from megalfs.core.hf import CachedCommit, best_of, is_commit
 from megalfs.core.sources import place_of
+from megalfs.core.tally import Fetched
 from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
@@ -34,6 +38,8 @@ from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
 from megalfs.store.files import exists, write_atomic
 from megalfs.store.hf_found import FoundModels, cached_id, repo_of
+from megalfs.store.key_log import key_log
+from megalfs.store.stamp import Stamp, settle
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfRepo
@@ -55,6 +61,8 @@ SOON_S = 3.0  # for a file that the Hub could send instead
 PLACES_S = 10.0  # how long a list of nodes is reused
 LISTED_S = 10.0  # how long the list of a commit is reused; each request for a file needs it
 SILENT_S = 10.0  # how long a silent node is skipped
+MISSES_MAX = 32  # small files in a row that no node had; then only one of this many is tried before the Hub
+_OIDS_LOG = "oids-1.log"  # beside the kept answers: the oid for the git id of each pulled file of a data set
 # Empty files beside the kept answers. They record whether the Hub shows the repository without a token.
 _OPEN, _CLOSED = "open", "closed"
 _NO_NAME = "0" * 64
@@ -98,6 +106,8 @@ class Others:
         self._places: dict[Oid, tuple[float, list[HostPort]]] = {}
         self._listed: dict[tuple[HfRepo, str], tuple[float, CachedCommit]] = {}  # by revision
         self._silent_until: dict[HostPort, float] = {}
+        self._holders: dict[str, tuple[HostPort, NodeKey]] = {}  # by folder: it sent the last small file
+        self._misses: Counter[tuple[HfRepo, str]] = Counter()  # by commit
         self._last: tuple[_HubQuery, bytes] | None = None  # saves reading a file again for each part
 
     def serve(self) -> None:
@@ -163,11 +173,12 @@ class Others:
             return None
         is_found = (repo := repo_of(folder)) is not None and self._found.has_model(repo)
         is_only_found = is_found and not (self.directory / folder).exists()
-        return self._fetch(
+        fetched = self._fetch(
             _HubQuery(folder, name, 0),
             asks=lambda key: key in trusted or cluster.has(key),
             is_secret=is_only_found or exists(self.directory / folder / _CLOSED),
         )
+        return None if fetched is None else fetched.content
 
     def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
         """A revision, as the caches in the cluster list it. All nodes are asked: any may know that it is gated."""
@@ -192,7 +203,7 @@ class Others:
             self._listed[repo, revision] = self._node.now(), best
         return best
 
-    def read_small(self, wanted: WantedFile, *, prefers_nodes: bool = False) -> bytes:
+    def read_small(self, wanted: WantedFile, *, prefers_nodes: bool = False) -> Fetched:
         """A small file: from a cache, else from the Hub, else from another node.
 
         Args:
@@ -200,9 +211,9 @@ class Others:
         """
         repo, commit, file = wanted.repo, wanted.commit, wanted.file
         if file.has_content(b""):
-            return b""  # clients do not request an empty file, so nodes often lack it
+            return Fetched(b"")  # clients do not request an empty file, so nodes often lack it
 
-        def from_nodes(within_s: float | None) -> bytes | None:
+        def from_nodes(within_s: float | None) -> Fetched | None:
             return self._fetch(
                 _HubQuery(repo.folder, file.etag, 0),
                 asks=self._node.cluster.has if commit.is_restricted else lambda _: True,
@@ -211,26 +222,32 @@ class Others:
                 within_s=within_s,
             )
 
+        def from_hub() -> Fetched:
+            return Fetched(wanted.hub.read_small(repo, commit.id, file), wanted.hub.url, is_origin=True)
+
         content = self._found.read_small(repo, commit.id, file)
-        if content is None and is_commit(file.etag):
-            with suppress(OSError):
-                kept = (self.directory / repo.folder / file.etag).read_bytes()
-                content = kept if file.has_content(kept) else None
-        if content is None and prefers_nodes and not commit.is_restricted:
-            content = from_nodes(SOON_S)
+        if content is None and is_commit(file.etag) and (kept := self._kept(repo.folder, file.etag)):
+            content = kept if file.has_content(kept) else None
         if content is not None:
-            return content
+            return Fetched(content)
+        has_nodes = not commit.is_restricted and (self.are_there or self._more)
+        if has_nodes and (prefers_nodes or wanted.is_of_many):
+            misses = self._misses[repo, commit.id]
+            if (misses < MISSES_MAX or not misses % MISSES_MAX) and (fetched := from_nodes(SOON_S)):
+                self._misses.pop((repo, commit.id), None)
+                return fetched
+            self._misses[repo, commit.id] += 1
         is_asked = False
         try:
             wanted.hub.check_here()
             is_asked = True
-            return wanted.hub.read_small(repo, commit.id, file)
+            return from_hub()
         except (TemporaryError, HubLimitError):
-            if (content := from_nodes(None)) is not None:
-                return content
+            if (fetched := from_nodes(None)) is not None:
+                return fetched
             if is_asked or not wanted.hub.serves_files(repo.file_path(commit.id, file.path)):
                 raise
-        return wanted.hub.read_small(repo, commit.id, file)  # only the API is away
+        return from_hub()  # only the API is away
 
     def _fetch(
         self,
@@ -241,7 +258,7 @@ class Others:
         is_secret: bool = False,
         is_right: Callable[[bytes], bool] = lambda _: True,
         within_s: float | None = None,
-    ) -> bytes | None:
+    ) -> Fetched | None:
         """Dials all candidates at once, and asks those with a suitable key in the order in which they answer.
 
         Args:
@@ -249,27 +266,38 @@ class Others:
             is_secret: only the cluster's trackers are asked.
         """
 
-        async def ask_all() -> bytes | None:
+        async def ask(holder: tuple[HostPort, NodeKey]) -> Fetched | None:
+            with suppress(MegalfsError):
+                if is_right(content := await self._read(*holder, wanted)):
+                    self._holders[wanted.folder] = holder
+                    return Fetched(content, str(holder[0]))
+                if not wanted.revision:
+                    log.warning("%s sent a small file that does not match its git id", holder[0])
+            return None
+
+        async def ask_all() -> Fetched | None:
+            # A node that hangs would delay the others, so this shortcut needs the Hub to fall back on.
+            if within_s is not None and (last := self._holders.get(wanted.folder)) is not None:
+                if (fetched := await ask(last)) is not None:
+                    return fetched
+                self._holders.pop(wanted.folder, None)
             marker = (cached_id if is_private else _id_of)(wanted.folder)
             places = await self._candidates(marker, is_secret=is_private or is_secret)
             dials = [asyncio.create_task(self._reach(place, asks, wanted.folder)) for place in places]
             try:
                 for dial in asyncio.as_completed(dials):
-                    if (reached := await dial) is not None:
-                        with suppress(MegalfsError):
-                            if is_right(content := await self._read(*reached, wanted)):
-                                return content
-                            if not wanted.revision:
-                                log.warning("%s sent a small file that does not match its git id", reached[0])
+                    if (reached := await dial) and (fetched := await ask(reached)):
+                        return fetched
             finally:
                 for dial in dials:
                     dial.cancel()
             return None
 
-        async def in_time() -> bytes | None:
+        async def in_time() -> Fetched | None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(within_s):
                     return await ask_all()
+            self._holders.pop(wanted.folder, None)
             return None
 
         return self._node.calls.from_thread(in_time())
@@ -351,12 +379,19 @@ class Others:
 
     def _is_listed(self, wanted: _HubQuery) -> bool:
         """Whether a stored Hub response lists this small file. A cache may also hold files of another endpoint."""
-        quoted = f'"{wanted.name}"'.encode()
-        for path in (self.directory / wanted.folder).glob("?" * 64):
-            with suppress(OSError):
-                if quoted in path.read_bytes():
-                    return True
+        with suppress(OSError):
+            settle(found := (folder := self.directory / wanted.folder).stat())
+            return wanted.name.encode() in _listed_ids(folder, Stamp.of(found))
         return False
+
+    def _kept(self, folder: str, name: str) -> bytes | None:
+        """An answer of the Hub, or a file of `keep_small`."""
+        with suppress(OSError):
+            return (self.directory / folder / name).read_bytes()
+        with suppress(KeyError, MegalfsError):
+            oid = Oid.parse(key_log(self.directory / folder, _OIDS_LOG).read()[name])
+            return self._node.store.read_bytes(oid, bytes_max=FILE_BYTES_MAX)
+        return None
 
     def _content(self, repo: HfRepo, wanted: _HubQuery) -> bytes | None:
         if wanted.revision:
@@ -366,13 +401,10 @@ class Others:
                 self._found.look_for(repo, found.id, file)
             self._announce_files(found)
             return msgspec.msgpack.encode(replace(found, is_closed=self.is_closed(repo)))
-        with suppress(OSError):
-            return (self.directory / wanted.folder / wanted.name).read_bytes()
-        return (
-            self._found.read_blob(repo, wanted.name, bytes_max=FILE_BYTES_MAX)
-            if is_commit(wanted.name)
-            else None
-        )
+        kept = self._kept(wanted.folder, wanted.name)
+        if kept is None and is_commit(wanted.name):
+            return self._found.read_blob(repo, wanted.name, bytes_max=FILE_BYTES_MAX)
+        return kept
 
     def _announce_files(self, commit: CachedCommit) -> None:
         """Announces the files that no scan has found. The asking node is about to look for them."""
@@ -384,14 +416,31 @@ class Others:
             announcer.wake()
 
     def keep_small(self, wanted: WantedFile, content: bytes) -> None:
-        """Stores a small file next to the answers if no cache has it, so that other nodes can fetch it."""
+        """Stores a small file next to the answers if no cache has it, so that other nodes can fetch it.
+
+        For a file of a data set, only its oid is stored. The pulled file supplies the bytes.
+        """
         if (
             wanted.commit.is_restricted
             or self._found.read_blob(wanted.repo, wanted.file.etag, bytes_max=FILE_BYTES_MAX) is not None
         ):
             return
+        folder = self.directory / wanted.repo.folder
         with suppress(OSError, MegalfsError):
-            write_atomic(self.directory / wanted.repo.folder / wanted.file.etag, content)
+            if wanted.is_of_many and is_commit(wanted.file.etag):
+                key_log(folder, _OIDS_LOG).put(wanted.file.etag, hashlib.sha256(content).hexdigest())
+            else:
+                write_atomic(folder / wanted.file.etag, content)
+
+
+@lru_cache(maxsize=8)
+def _listed_ids(folder: Path, _stamp: Stamp) -> set[bytes]:
+    """The git ids in the kept answers. Storing an answer changes the stamp of the folder."""
+    ids: set[bytes] = set()
+    for path in folder.glob("?" * 64):
+        with suppress(FileNotFoundError):
+            ids.update(re.findall(rb'"([0-9a-f]{40})"', path.read_bytes()))
+    return ids
 
 
 def found_models(node: PeerNode, cache: HfCache) -> FoundModels:

@@ -9,9 +9,11 @@ from msgspec import Struct
 
 from megalfs.errors import TemporaryError
 from megalfs.node.hf.upstream import Upstream
+from megalfs.node.pull.in_memory import FILES_MIN
 from megalfs.node.pull.request import Located, PullRequest
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from megalfs.config import Settings
@@ -21,11 +23,17 @@ if TYPE_CHECKING:
     from megalfs.net.limiter import Limiter
 
 
+def are_many(files: Iterable[HfFile]) -> bool:
+    """Whether git itself holds the files of a data set here, and not just a model's settings."""
+    return sum(file.oid is None for file in files) >= FILES_MIN
+
+
 class WantedFile(Struct, frozen=True):
     """A file of a commit, and the Hub with the client's token.
 
     Attributes:
         is_listed: a list of files names it. Otherwise see `unlisted.py`.
+        is_of_many: see `are_many`. Other nodes are asked for it before the Hub, and the root gets no copy of it.
     """
 
     hub: Hub
@@ -33,6 +41,7 @@ class WantedFile(Struct, frozen=True):
     commit: Commit
     file: HfFile
     is_listed: bool = True
+    is_of_many: bool = False
 
     @property
     def oid(self) -> Oid:

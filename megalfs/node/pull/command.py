@@ -337,7 +337,7 @@ class PullSet:
         """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""
         self._small = SmallJobs(self._node, self._disk, self._request_of, self._may_replace)
         try:
-            left = await self._small.run(jobs)
+            left = await self._small.run(jobs, self._options.contents)
             firsts: dict[Oid, Job] = {}
             twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
             downloads = [job for job in firsts.values() if self._is_short_download(job)]

@@ -11,7 +11,7 @@ import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -24,7 +24,7 @@ from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.node.hf.others import ALONE, Others, found_models
-from megalfs.node.hf.wanted import WantedFile
+from megalfs.node.hf.wanted import WantedFile, are_many
 from megalfs.node.pull.hf_lookup import HfLookup
 from megalfs.node.pull.hf_share import HfShare
 from megalfs.node.pull.job import Job, small_job
@@ -43,6 +43,7 @@ from megalfs.store.target import TRIES_MAX, make_parent
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile
+    from megalfs.core.tally import Tally
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.hf_target import HfListing, HfTarget
     from megalfs.node.pull.request import PullOptions
@@ -74,6 +75,7 @@ class HfPull:
         self._target = target
         self._directory = directory
         self._listing: HfListing | None = None
+        self._has_many = False
         self._jobs: list[tuple[HfFile, Job]] = []
         self._may_give_out = self._is_upstream or self._is_own_node()
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
@@ -104,6 +106,7 @@ class HfPull:
         self._listing, self._target, commit = listing, listing.target, listing.commit
         files = list(self._allowed(listing.files))
         if self._is_upstream:
+            self._has_many = are_many(files)
             self._others.note(self._access.hub, self._target.repo, commit)
         for file in files:
             self._found.look_for(self._target.repo, commit.id, file)
@@ -379,16 +382,15 @@ class HfPull:
         assert self._listing is not None
         repo, commit = self._target.repo, self._listing.commit.id
         was_cached = not self._may_give_out and self._found.read_small(repo, commit, file) is not None
-        read = partial(self._read_small, file, target)
+        read = cache(partial(self._read_small, file, target))
         if self._directory is None and target.is_symlink():  # the blob was moved, and has other content now
-            read = partial(bytes, read())  # the link stays if the file cannot be read
+            read()  # the link stays if the file cannot be read
             drop_link(target)
         job = small_job(
             target,
             read,
             file.has_content,
             may_replace=lambda: is_replaceable or self._options.force or self._node.store.may_replace(target),
-            source=self._access.hub.url,
         )
         if was_cached:
             self._small_found.add(job.wanted.oid)
@@ -418,18 +420,20 @@ class HfPull:
         self._stray_links[file.path] = shown  # it stays until the blob has arrived
         return self._access.cache.make_blob(self._target.repo, file)
 
-    def _read_small(self, file: HfFile, target: Path) -> bytes:
+    def _read_small(self, file: HfFile, target: Path) -> tuple[bytes, Tally]:
         """Reads a small file that is about to be written to `target`."""
         assert self._listing is not None
-        wanted = WantedFile(self._access.hub, self._target.repo, self._listing.commit, file)
-        content = self._lookup.read_small(self._others, wanted)
+        wanted = WantedFile(
+            self._access.hub, self._target.repo, self._listing.commit, file, is_of_many=self._has_many
+        )
+        fetched = self._lookup.read_small(self._others, wanted)
         if self._directory is not None and self._is_upstream:
-            self._others.keep_small(wanted, content)
+            self._others.keep_small(wanted, fetched.content)
         note_writing(self._node.store.root, target)
         self._note_written(file)
         if self._directory is None:  # only now, since a client may take over after an interrupted pull
             mark_pulled(self._node.store.root, target, Oid(bytes(32)))
-        return content
+        return fetched.content, fetched.tally()
 
 
 def _size_of(path: Path) -> int | None:

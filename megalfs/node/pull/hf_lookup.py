@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from megalfs.core.hf import CachedCommit, HfRepo
+    from megalfs.core.tally import Fetched
     from megalfs.net.routes import LinkHeaders
     from megalfs.node.hf.wanted import WantedFile
     from megalfs.node.node import PeerNode
@@ -62,7 +63,7 @@ class HfLookup:
         """As `HfAccess.files`."""
         return self._answers.outage.outlasting(self.access.hub, partial(self._resolve, target))
 
-    def read_small(self, others: Others, wanted: WantedFile) -> bytes:
+    def read_small(self, others: Others, wanted: WantedFile) -> Fetched:
         """As `Others.read_small`."""
         return self._answers.outage.outlasting(wanted.hub, partial(others.read_small, wanted))
 

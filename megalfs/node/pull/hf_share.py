@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.core.excerpt import Excerpt
+from megalfs.core.tally import Tally
 from megalfs.errors import NotFoundError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import HEADER_BYTES_MAX, Tensor
@@ -117,8 +118,7 @@ class HfShare:
         target = make_parent(self._directory, index.path)
         return small_job(
             target,
-            lambda: content,
+            lambda: (content, Tally()),
             lambda found: found == content,
             may_replace=lambda: self._options.force or self._node.store.may_replace(target),
-            source="",
         )

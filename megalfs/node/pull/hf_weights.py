@@ -100,7 +100,7 @@ class HfWeights(Struct, frozen=True):
             (file for file in files if file.path.endswith(INDEX) and folder_of(file) == folder), None
         )
         if index is not None:  # files that the index does not list may duplicate the weights
-            content = lookup.read_small(Others(node, found), WantedFile(hub, repo, commit, index))
+            content = lookup.read_small(Others(node, found), WantedFile(hub, repo, commit, index)).content
             named = json.loads(content).get("weight_map", {}).values()
             here = [file for file in here if Path(file.path).name in named]
         return cls(index, each_in_daemon_thread(open_shard, here, at_once=HEADERS_AT_ONCE))

@@ -14,12 +14,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from msgspec import Struct
-
 from megalfs.core.growing import SIZE_MIN as GROWING_BYTES_MIN
 from megalfs.core.node_key import NodeKey
 from megalfs.core.pull.ranking import PeerAnswer
-from megalfs.core.tally import Tally
+from megalfs.core.tally import Fetched, Tally
 from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError, TemporaryError
 from megalfs.net.bulk import BULK_PATH, BulkConnection
@@ -43,14 +41,6 @@ PEERS_S_MAX = 5.0
 REST_S = 60.0  # how long the shortcut is off after a failure
 WRITE_DELAY_S = 0.2
 UNWRITTEN_BYTES_MAX = 32 << 20
-
-
-class Fetched(Struct, frozen=True):
-    """The proven bytes of a blob, and the name of their source."""
-
-    content: bytes
-    source: str
-    is_origin: bool
 
 
 class MemoryPull:

@@ -194,16 +194,15 @@ def _sum(snapshots: list[Snapshot]) -> Snapshot:
 
 def small_job(
     target: Path,
-    read: Callable[[], bytes],
+    read: Callable[[], tuple[bytes, Tally]],
     is_right: Callable[[bytes], bool],
     *,
     may_replace: Callable[[], bool],
-    source: str,
 ) -> Job:
     """Writes a small file immediately, unless the target already has the right content. Blocks.
 
     Args:
-        source: the server that `read` asks, or "" if `read` generates the content.
+        read: returns the content, and counts it by source.
 
     Raises:
         PolicyError: the target has other content, and may not be replaced.
@@ -211,7 +210,7 @@ def small_job(
     read_once = cache(read)
 
     def write() -> tuple[bytes, Tally]:
-        before, stands, tally = stamp_of(target), check_target(target), Tally()
+        before, stands = stamp_of(target), check_target(target)
         if stands and target.stat().st_size <= SMALL_BYTES_MAX:
             with map_os_errors(f"cannot read {str(target)!r}"):
                 found = target.read_bytes()
@@ -219,7 +218,7 @@ def small_job(
                 return found, Tally(bytes_reused=len(found))
         if stands and not may_replace():
             raise in_the_way(target)
-        content = read_once()
+        content, tally = read_once()
         if stamp_of(target) != before:  # another pull was faster, and has recorded its file
             raise in_the_way(target)
         with map_os_errors(f"cannot write {str(target)!r}"):
@@ -227,8 +226,6 @@ def small_job(
                 write_atomic(target, content, mode=0o644)
             elif not write_new(target, content, mode=0o644, durable=False):
                 raise in_the_way(target)
-        if source:
-            tally.fetched(source, len(content), is_origin=True)
         return content, tally
 
     content, tally = among_other_pulls(target, write)

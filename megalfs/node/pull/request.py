@@ -44,6 +44,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
         share: the parts to pull of the models that `hf://` names.
         admit: called with a tree's blobs and their sizes before any is fetched. May raise SpaceError.
         is_secret: all blobs belong to a gated or private model.
+        contents: the proven bytes of small blobs that the caller has read already.
     """
 
     dest: Path | None = None
@@ -61,6 +62,7 @@ class PullOptions(Struct, frozen=True, kw_only=True):
     hf: HfAccess | None = None
     share: Share = field(default_factory=Share)
     is_secret: bool = False
+    contents: Mapping[Oid, bytes] = field(default_factory=dict)
 
 
 class PulledFile(Struct, frozen=True):

@@ -26,13 +26,13 @@ from msgspec import Struct
 
 from megalfs.core.bulk import ANSWER_BYTES_MAX, BULK_BYTES_MAX, OIDS_MAX, BulkPlan
 from megalfs.core.node_key import NodeKey
-from megalfs.core.tally import Tally
+from megalfs.core.tally import Fetched, Tally
 from megalfs.errors import IntegrityError, MegalfsError, SpaceError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
-from megalfs.node.pull.in_memory import FILES_MIN, Fetched, MemoryPull, WriteQueue
+from megalfs.node.pull.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import node_url
 from megalfs.node.threads import in_daemon_thread, wait_for_loop
@@ -375,12 +375,15 @@ class SmallJobs:
         """Counts the blobs that arrived with wrong bytes. Each job counts its own correct bytes."""
         return Tally.sum(pull.tally for pull in self._pulls)
 
-    async def run(self, jobs: Sequence[Job]) -> list[Job]:
-        """Returns the jobs that are left because no peer had their blobs, or no peer is known."""
+    async def run(self, jobs: Sequence[Job], contents: Mapping[Oid, bytes]) -> list[Job]:
+        """Returns the jobs that are left because no peer had their blobs. `contents` are proven and need no peer."""
         await asyncio.to_thread(remove_left_behind, self._node.store.root)
         lacking = await asyncio.to_thread(self._disk.prepare_missing, jobs)
         lacking.update(await self.copy([job for job in jobs if job not in lacking]))
-        wanted = [job for job in jobs if job in lacking]
+        given = [job for job in jobs if job in lacking and job.wanted.oid in contents]
+        for batch in batches(given, lambda job: job.wanted.oid):
+            await asyncio.to_thread(self._write, [(job, Fetched(contents[job.wanted.oid])) for job in batch])
+        wanted = [job for job in jobs if job in lacking and not job.is_settled]
         groups: dict[tuple[Sources, bool], list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
             groups.setdefault((job.wanted.sources, job.wanted.is_secret), []).append(job)
@@ -449,9 +452,7 @@ class SmallJobs:
         _record(self._node, named, syncs=False)
         for job, fetched in group:
             if job.target not in errors:
-                tally, size = Tally(), len(fetched.content)
-                tally.fetched(fetched.source, size, is_origin=fetched.is_origin)
-                job.done(size, tally)
+                job.done(len(fetched.content), fetched.tally())
         self._node.announcer.wake()
 
     async def _pull(self, jobs: Sequence[Job]) -> None:

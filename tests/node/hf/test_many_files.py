@@ -1,4 +1,4 @@
-"""The small LFS files of a data set pass through memory and are stored in groups."""
+"""The small files of a data set are fetched, stored and shared in groups."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.hf import Hub
 from megalfs.node import answers
 from megalfs.node.api import http_server, run_pull
-from megalfs.node.hf import gateway
+from megalfs.node.hf import gateway, kept_models, others, wanted
 from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.http import routes
 from megalfs.node.keeper import Keeper
@@ -28,6 +28,7 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.offers import node_url
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Held, WantedBlob
+from megalfs.node.threads import in_daemon_thread
 from megalfs.store import hf_found
 from megalfs.store.blobs import Store
 from megalfs.store.claim import PART_SUFFIX
@@ -44,8 +45,8 @@ NEVER_S = 600.0
 
 @pytest.fixture
 def hub(monkeypatch):
-    monkeypatch.setattr(gateway, "FILES_MIN", COUNT)
-    monkeypatch.setattr(small, "FILES_MIN", COUNT)
+    for module in (gateway, kept_models, small, wanted):
+        monkeypatch.setattr(module, "FILES_MIN", COUNT)
     monkeypatch.setattr(in_memory, "PEERS_S_MAX", NEVER_S)
     monkeypatch.setattr(in_memory, "WRITE_DELAY_S", NEVER_S)  # so a node stores the files when it closes
     monkeypatch.setattr(answers, "BRIEF_HASHING_S", NEVER_S)
@@ -92,12 +93,12 @@ async def through_node(directory, hub, images, *, then=lambda: None, **settings)
         then()
 
 
-async def by_pull(directory, hub, _images, **settings):
+async def by_pull(directory, hub, _images, *, dest=None, **settings):
     access = HfAccess(hub=Hub(hub.url, OWNER), cache=HfCache(directory / "hub"))
     directory.mkdir(exist_ok=True)
     with Store(Root.open(directory / "root", create=True)) as store:
         chosen = Settings(discover=False, hub_upstream=hub.url, **settings)
-        options = PullOptions(hf=access, listen=HostPort("127.0.0.1", 0))
+        options = PullOptions(hf=access, dest=dest, listen=HostPort("127.0.0.1", 0))
         return await run_pull(
             [f"hf://{NAME}"],
             options,
@@ -124,6 +125,10 @@ async def by_keep(directory, hub, images, **settings):
             await node.close()
     for path, file in images.files.items():
         assert (directory / "kept/hf" / NAME / path).read_bytes() == file.content
+
+
+async def into_directory(directory, hub, images, **settings):
+    return await by_pull(directory, hub, images, dest=directory / "set", **settings)
 
 
 both_routes = pytest.mark.parametrize("fetch", [through_node, by_pull])
@@ -339,12 +344,15 @@ def test_a_file_in_memory_needs_the_clients_own_token(tmp_path, hub, images):
 
 
 @pytest.mark.parametrize(("fetch", "size"), [(through_node, 900), (through_node, 1_100_000), (by_pull, SIZE)])
-def test_the_hub_sends_only_what_a_neighbours_old_cache_lacks(tmp_path, hub, secret, partials, fetch, size):
+def test_the_hub_sends_only_what_a_neighbours_old_cache_lacks(
+    tmp_path, monkeypatch, hub, secret, partials, fetch, size
+):
     async def scene():
         async with hub_node(tmp_path / "old", cluster_secret=secret) as old:
             await until(lambda: old.announcer.found)
             await fetch(tmp_path, hub, images, peers=peers(old), cluster_secret=secret)
 
+    monkeypatch.setattr(small, "FILES_MIN", 1)  # a bulk request brings the others
     images = hub.add_data_set(NAME, COUNT, size)
     (fill_cache(tmp_path / "old/hub", NAME, images) / "data/2.bin").resolve().unlink()
     asyncio.run(scene())
@@ -419,3 +427,70 @@ def test_a_peer_without_the_files_does_not_delay_the_hub(tmp_path, monkeypatch, 
     monkeypatch.setattr(small.BulkPull, "_rest", lambda pull, _: was_done.append(pull._plan.is_done))
     assert asyncio.run(scene()).tally.bytes_origin == COUNT * SIZE
     assert all(was_done)
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("suffix", [".bin", ".txt"])
+@pytest.mark.parametrize("fetch", [by_pull, into_directory, by_keep])
+def test_the_root_gets_a_handful_of_files(tmp_path, hub, fetch, suffix, is_cached):
+    images = hub.add_data_set(NAME, 25, 100, suffix)
+    if is_cached:
+        fill_cache(tmp_path / "hub", NAME, images)
+    asyncio.run(fetch(tmp_path, hub, images))
+    assert hub.bytes_sent == (0 if is_cached else 2500)
+    assert all(held(tmp_path, images))
+    assert sum(path.is_file() for path in (tmp_path / "root").rglob("*")) < len(images.files)
+
+
+@pytest.mark.parametrize("fetch", [by_pull, into_directory, by_keep])
+def test_the_files_that_git_holds_leave_the_hub_once(tmp_path, monkeypatch, hub, fetch):
+    async def scene():
+        await fetch(tmp_path / "first", hub, texts)
+        async with hub_node(tmp_path / "first", hub.url) as first:
+            await by_keep(tmp_path / "second", hub, texts, peers=peers(first))
+            tally = (await by_pull(tmp_path, hub, texts, peers=peers(first))).tally
+            assert (tally.by_peer, tally.bytes_origin) == ({str(*peers(first)): COUNT * 100}, 0)
+        tally = (await into_directory(tmp_path, hub, texts)).tally
+        assert (tally.bytes_fetched, tally.bytes_reused) == (0, COUNT * 100)
+
+    for limit in ("SOON_S", "DIAL_S"):
+        monkeypatch.setattr(others, limit, NEVER_S)
+    texts = hub.add_data_set(NAME, COUNT, 100, ".txt")
+    asyncio.run(scene())
+    check_stored(tmp_path, texts)
+    assert hub.bytes_sent == COUNT * 100
+
+
+def test_a_node_without_the_files_is_seldom_asked(tmp_path, monkeypatch, hub):
+    async def scene():
+        async with hub_node(tmp_path / "empty") as empty:
+            await through_node(tmp_path, hub, hub.add_data_set(NAME, 12, 100, ".txt"), peers=peers(empty))
+
+    tries = []
+    monkeypatch.setattr(others, "MISSES_MAX", 4)
+    monkeypatch.setattr(others.Others, "_fetch", lambda *_, **__: tries.append(hub.bytes_sent // 100))
+    asyncio.run(scene())
+    assert tries == [0, 1, 2, 3, 4, 8]
+
+
+def test_a_command_and_a_poll_read_a_kept_data_set_once(tmp_path, hub):
+    async def scene():
+        async with hub_node(tmp_path) as node:
+            names = HubNames(node, HfAccess(hub=Hub(hub.url), cache=HfCache(tmp_path / "hub")))
+            await asyncio.gather(*(in_daemon_thread(names.newest, f"hf/{NAME}") for _ in range(2)))
+
+    hub.add_data_set(NAME, COUNT, 100, ".txt")
+    asyncio.run(scene())
+    assert hub.bytes_sent == COUNT * 100
+
+
+def test_old_answers_are_pruned_but_not_the_mark_of_a_gated_repository(tmp_path, monkeypatch, hub, images):
+    async def ask_node():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, f"/api/{NAME}/tree/main")).status == 200
+
+    monkeypatch.setattr("megalfs.node.hf.answers.KEPT_MAX", 0)
+    images.is_gated = True
+    asyncio.run(by_pull(tmp_path, hub, images))
+    asyncio.run(ask_node())
+    assert [path.name for path in (tmp_path / "root" / FOLDER).iterdir()] == ["closed"]

@@ -16,6 +16,7 @@ from stand_in_hub import StandInHub
 from megalfs.config import Settings
 from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.hf import HfFile, HfRepo
+from megalfs.core.tally import Tally
 from megalfs.errors import PolicyError
 from megalfs.node.api import run_pull
 from megalfs.node.pull import from_disk, hf, hf_share, placing
@@ -89,9 +90,9 @@ def test_a_small_file_that_arrives_during_its_download_stays(tmp_path):
 
     def read():
         inodes.append(put(target, CONFIG))
-        return CONFIG
+        return CONFIG, Tally()
 
-    small_job(target, read, CONFIG.__eq__, may_replace=lambda: True, source="hub")
+    small_job(target, read, CONFIG.__eq__, may_replace=lambda: True)
     assert [target.stat().st_ino] == inodes
 
 

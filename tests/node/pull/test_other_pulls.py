@@ -12,6 +12,7 @@ from processes import Megalfs
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
+from megalfs.core.tally import Tally
 from megalfs.errors import PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.node.api import run_pull
@@ -92,7 +93,7 @@ def test_a_group_refuses_a_file_that_is_only_similar(tmp_path, content, is_execu
 
 def test_a_small_file_of_the_hub_may_arrive_during_the_check(tmp_path):
     put(target := tmp_path / "config.json", b"old")
-    job = small_job(target, lambda: NEW, NEW.__eq__, may_replace=lambda: not put(target, NEW), source="hub")
+    job = small_job(target, lambda: (NEW, Tally()), NEW.__eq__, may_replace=lambda: not put(target, NEW))
     assert (job.wanted.oid, job.tally().bytes_reused) == (OID, len(NEW))
 
 
