@@ -58,6 +58,7 @@ _INFO = re.compile(rf"(/api/(?:{_KIND})/[\w.-]+(?:/[\w.-]+)?)(?:\?.*)?\Z")
 # A repository may be named like a route, such as `org/tree`. So patterns try the longest name first.
 _NAME = r"[\w.-]+(?:/[\w.-]+)?"
 _LIST = re.compile(rf"/api/({_KIND})/({_NAME})/tree/(?!revision/)([^/?]+)([^?]*)")
+_OF_FIRST_PAGE = frozenset({"recursive", "expand", "limit"})  # the parameters of a list, without its cursor
 _REFS = re.compile(rf"/api/({_KIND})/([\w.-]+/[\w.-]+)/refs(?:\?.*)?\Z")
 _PATHS_INFO = re.compile(rf"/api/({_KIND})/({_NAME})/paths-info/([^/?]+)(?:\?.*)?\Z")
 _REVISION = re.compile(
@@ -378,8 +379,15 @@ def _answer(reply: Reply | None) -> Reply | HubRefusalError | None:
     return HubAbsentError(f"{shown_url(reply.url)}: status {reply.status}", reply)
 
 
+def _is_later_page(path: str) -> bool:
+    """Whether a request continues a list. An answer from other sources would repeat the earlier pages."""
+    return bool(_LIST.match(path) and parse_qs(path.partition("?")[2]).keys() - _OF_FIRST_PAGE)
+
+
 def _followed(hub: KnownHub, path: str) -> Reply | None:
     """Derives an answer from kept ones, since programs ask for the same list in different ways."""
+    if _is_later_page(path):
+        return None  # the whole list includes this page, whose lock the caller holds
     with suppress(MegalfsError):
         if found := _LIST.match(path):
             repo, folder = HfRepo.parse(f"{found[1]}/{found[2]}"), unquote(found[4]).strip("/")
@@ -441,7 +449,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
                 raise  # anyone can cause a rate limit
             if not is_limit and (refs := _REFS.match(path)):
                 return self._main_branch(HfRepo.parse(f"{refs[1]}/{refs[2]}"))
-            asked = revision_of(path)
+            asked = None if _is_later_page(path) else revision_of(path)
             if self.cached is None or asked is None or (found := self.cached(*asked)) is None:
                 raise
             if is_limit and is_provisional(found.files):
