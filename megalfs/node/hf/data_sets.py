@@ -13,9 +13,12 @@ import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from megalfs.errors import MegalfsError
 from megalfs.net.tasks import Tasks
 from megalfs.node.pull.in_memory import UNWRITTEN_BYTES_MAX, MemoryPull, WriteQueue
+from megalfs.node.pull.request import Located
 from megalfs.store.blobs import HashedFile
 from megalfs.store.ingest import hash_path
 from megalfs.store.partial import RESERVE_BYTES
@@ -60,7 +63,7 @@ class DataSetFiles:
         """
         if wanted.oid not in self._pending:
             is_busy = self._queue.is_full or len(self._tasks) >= FETCHING_MAX
-            if not may_fetch or is_busy or wanted.is_hub_away:
+            if not may_fetch or is_busy:
                 return None
             self._pending[wanted.oid] = self._tasks.start(self._fetch(wanted))
         self._names.setdefault(wanted.oid, {})[wanted.url] = wanted
@@ -76,7 +79,10 @@ class DataSetFiles:
         try:
             target = await asyncio.to_thread(self._prepare, wanted)
             if target is not None:
-                fetched = await self._pull.fetch(wanted.request(self._node.settings, target))
+                request = wanted.request(self._node.settings, target)
+                if wanted.is_hub_away:
+                    request = replace(request, located=Located())
+                fetched = await self._pull.fetch(request)
         finally:
             if fetched is None:
                 self._forget(wanted.oid)

@@ -72,9 +72,12 @@ if TYPE_CHECKING:
     from megalfs.node.http.requests import Handler
     from megalfs.node.node import PeerNode
 
+    _Listing = tuple[Commit, Mapping[str, HfFile]]  # the files by path
+
 log = logging.getLogger(__name__)
 
 LISTS_MAX = 64
+RECALLED_S = 30.0
 BRIEFLY_AWAY = 502  # clients retry it for 23 s, but not `AWAY`. Old clients use their cache only afterwards
 OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
 RETRY_S = 1.0
@@ -102,6 +105,7 @@ class HubGateway:
         self._files = HubFiles(node, cache, found, self._others)
         self._data_sets = DataSetFiles(node, cache, found)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
+        self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
         self._xet = XetReads(self._files, self._check_access, node.now)
         anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)
         self._loaded = LoadedModels(node, found, self._others, anonymous)
@@ -317,7 +321,7 @@ class HubGateway:
         began = time.monotonic()
         try:
             async with signs_of_life(request):
-                commit, file = await in_daemon_thread(self._look_up, hub, repo, asked["revision"], path)
+                commit, files = await in_daemon_thread(self._recall_or_look_up, request, repo)
         except MegalfsError as error:
             async with signs_of_life(request):
                 if is_verdict(error) or not await in_daemon_thread(self._lacks_only_api, request, began):
@@ -326,12 +330,12 @@ class HubGateway:
         if asked["revision"] != commit.id:
             await for_asker(self._note_told, request, repo, asked["revision"], commit.id)
         headers = {"X-Repo-Commit": commit.id, "Accept-Ranges": accepted_ranges(request)}
-        if file is None:
+        if (file := files.get(path)) is None:
             error_headers = {"X-Error-Code": "EntryNotFound", "X-Error-Message": "Entry not found"}
             if commit.is_current:  # with the commit, clients remember for good that the file is missing
                 error_headers |= headers
             return _refusal(404, f"no {path!r} in {repo.path}", error_headers)
-        wanted = WantedFile(hub, repo, commit, file)
+        wanted = WantedFile(hub, repo, commit, file, is_of_many=len(files) >= FILES_MIN)
         self._loaded.was_asked_for(hub, repo, commit.id)
         async with signs_of_life(request):
             await self._check_access(wanted)
@@ -408,8 +412,22 @@ class HubGateway:
             body=reply.body, headers=_forwarded_headers(reply), content_type="application/json"
         )
 
-    def _look_up(self, hub: KnownHub, repo: HfRepo, revision: str, path: str) -> tuple[Commit, HfFile | None]:
-        """Resolves a revision, and finds the path in its commit. Blocks."""
+    def _recall_or_look_up(self, request: web.Request, repo: HfRepo) -> _Listing:
+        """As `_look_up`. Without the Hub, that walks through caches, so a data set's result is reused. Blocks."""
+        hub, revision, path = self._hub(request), request.match_info["revision"], request.match_info["path"]
+        if not (self._outage.is_away and is_commit(revision)) or self._others.is_closed(repo):
+            return self._look_up(hub, repo, revision, path)
+        key, now = (repo, revision, hub.token, uid_of(request), may_steer(request)), self._node.now()
+        self._recalled = {other: each for other, each in self._recalled.copy().items() if now < each[0]}
+        if (recent := self._recalled.get(key)) is not None and path in recent[1][1]:
+            return recent[1]
+        _, files = listing = self._look_up(hub, repo, revision, path)
+        if len(files) >= FILES_MIN and path in files:
+            self._recalled[key] = self._node.now() + RECALLED_S, listing
+        return listing
+
+    def _look_up(self, hub: KnownHub, repo: HfRepo, revision: str, path: str) -> _Listing:
+        """Resolves a revision for a client that wants `path`. Blocks."""
         commit = hub.commit(repo, revision)  # raises if the client may not see the repository
         self._others.note(hub, repo, commit)
         files = self._lists.get((repo, commit.id))
@@ -426,11 +444,11 @@ class HubGateway:
                     and (path not in files or has_moved(hub, repo, revision, path, commit.id))
                 ):
                     hub.check_here()  # the file's own URL knows better than a part of a list
-                return commit if path in files else replace(commit, is_current=False), files.get(path)
+                return commit if path in files else replace(commit, is_current=False), files
             self._lists[repo, commit.id] = files
             if len(self._lists) > LISTS_MAX:
                 self._lists.popitem(last=False)
-        return commit, files.get(path)
+        return commit, files
 
     async def _check_access(self, wanted: WantedFile) -> None:
         """Asks the Hub whether the client may read a file. While the Hub is away, its last answer holds.
@@ -536,8 +554,7 @@ class HubGateway:
         """The bytes of a file that git holds, or of a small LFS file among many."""
         if wanted.file.oid is None:
             return await in_daemon_thread(self._read_small, wanted)
-        files = self._lists.get((wanted.repo, wanted.commit.id), ())
-        if wanted.file.size <= FILE_BYTES_MAX and len(files) >= FILES_MIN:
+        if wanted.file.size <= FILE_BYTES_MAX and wanted.is_of_many:
             return await self._data_sets.read(wanted, may_fetch=is_whole)
         return None
 

@@ -33,7 +33,7 @@ class WantedFile(Struct, frozen=True):
 
     Attributes:
         is_listed: a list of files names it. Otherwise see `unlisted.py`.
-        is_of_many: see `are_many`. Other nodes are asked for it before the Hub, and the root gets no copy of it.
+        is_of_many: it belongs to a data set. If it is small, it comes from other nodes first, through memory.
     """
 
     hub: Hub

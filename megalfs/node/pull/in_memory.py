@@ -44,7 +44,7 @@ UNWRITTEN_BYTES_MAX = 32 << 20
 
 
 class MemoryPull:
-    """Fetches blobs that have a known size and one URL. Owned by the event loop. `tally` counts wrong answers."""
+    """Fetches blobs of known size with at most one URL. Owned by the event loop. `tally` counts wrong answers."""
 
     def __init__(self, node: PeerNode) -> None:
         self.tally = Tally()
@@ -87,7 +87,9 @@ class MemoryPull:
             answers = await self._ask_peers(request)
             if holders := [peer for peer, answer in answers.items() if answer is PeerAnswer.OFFERS]:
                 return await self._from_peer(request, holders[0])
-        return None if PeerAnswer.NOT_YET in answers.values() else await self._from_origin(request)
+        if PeerAnswer.NOT_YET in answers.values() or not request.located.origins:
+            return None
+        return await self._from_origin(request)
 
     async def _ask_peers(self, request: PullRequest) -> dict[HostPort, PeerAnswer]:
         """Waits for the first offer, or else for the answers of all trackers and peers."""

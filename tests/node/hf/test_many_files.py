@@ -494,3 +494,30 @@ def test_old_answers_are_pruned_but_not_the_mark_of_a_gated_repository(tmp_path,
     asyncio.run(by_pull(tmp_path, hub, images))
     asyncio.run(ask_node())
     assert [path.name for path in (tmp_path / "root" / FOLDER).iterdir()] == ["closed"]
+
+
+def test_a_data_set_is_listed_once_for_each_user_while_the_hub_is_away(
+    tmp_path, monkeypatch, hub, images, secret, partials
+):
+    async def scene():
+        async with (
+            hub_node(tmp_path / "old", cluster_secret=secret) as old,
+            hub_node(tmp_path, hub.url, peers=peers(old), cluster_secret=secret) as node,
+        ):
+            await until(lambda: old.announcer.found)
+            await get(node, f"/api/{NAME}/revision/main")
+            for path, file in images.files.items():
+                url = f"/{NAME}/resolve/{images.commit}/{path}"
+                assert (await get(node, url)).body == file.content
+            assert len(asked) == 1
+            monkeypatch.setattr(gateway, "may_steer", lambda _: False)
+            assert (await get(node, url)).status >= 500
+
+    asked, look_up = [], gateway.HubGateway._look_up
+    monkeypatch.setattr(gateway.HubGateway, "_look_up", lambda *each: asked.append(each) or look_up(*each))
+    monkeypatch.setattr(gateway, "RECALLED_S", NEVER_S)
+    fill_cache(tmp_path / "old/hub", NAME, images)
+    hub.is_down = True
+    asyncio.run(scene())
+    check_stored(tmp_path, images)
+    assert partials == []
