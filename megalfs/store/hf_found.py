@@ -305,11 +305,8 @@ class FoundModels:
 
     def is_unshared(self, oid: Oid) -> bool:
         """Whether a file was here before megalfs, and `share` has not made it public."""
-        if oid in self._shared:
-            return False
-        return self.is_private(oid) or any(
-            is_found(self._store.root, path) for path, _ in self._candidates(oid)
-        )
+        notes = (is_found(self._store.root, path) for path, _ in self._candidates(oid))
+        return oid not in self._shared and (self.is_private(oid) or any(notes))
 
     def share(self, oids: Iterable[Oid]) -> list[Oid]:
         """Makes found files public. Returns those that were not public before."""

@@ -237,7 +237,7 @@ class Routes:
         return response
 
     def _bulk_answer(self, request: web.Request, oids: list[Oid]) -> tuple[dict[str, str], Iterator[bytes]]:
-        """The headers and the body. A blob that becomes readable later is left out: the headers lack its readers."""
+        """The headers and the body. The body omits a blob that becomes readable after the headers are made."""
         node, models = self._node, self._node.found
         allowed = {oid for oid in oids if _may_read(node, request, oid)}
         found = set() if models is None else set(filter(models.has, node.store.index.unknown(allowed)))

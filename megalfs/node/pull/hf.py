@@ -117,11 +117,8 @@ class HfPull:
             made, files = share.split(files, self._lookup)
         # Only missing small files need the network now. For the others, threads would compete for the interpreter.
         missing = [file for file in files if file.oid is None and not self._is_cached(file)]
-        read = dict(
-            zip(
-                missing, each_in_daemon_thread(self._job_or_fault, missing, at_once=READ_AT_ONCE), strict=True
-            )
-        )
+        jobs = each_in_daemon_thread(self._job_or_fault, missing, at_once=READ_AT_ONCE)
+        read = dict(zip(missing, jobs, strict=True))
         self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
         # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
         if self._directory is None and [file.path for file in files] != [self._target.pattern]:
@@ -319,9 +316,8 @@ class HfPull:
         return self._outdated[file.path]
 
     def _is_here(self, file: HfFile) -> bool:
-        return (self._directory is not None and (self._directory / file.path).exists()) or self._is_cached(
-            file
-        )
+        is_in_directory = self._directory is not None and (self._directory / file.path).exists()
+        return is_in_directory or self._is_cached(file)
 
     def _is_cached(self, file: HfFile) -> bool:
         assert self._listing is not None
