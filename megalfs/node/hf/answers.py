@@ -283,7 +283,7 @@ class HubAnswers:
         with suppress(OSError, MegalfsError):
             place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(place, content)
-            kept = list(place.parent.glob("?" * 40 + "*"))  # not the marks, which are the oldest files
+            kept = list(place.parent.glob("[0-9a-f]" * 40 + "*"))  # not the marks, which are the oldest
             if len(kept) > KEPT_MAX:
                 min(kept, key=lambda each: each.stat().st_mtime_ns).unlink()
 

@@ -490,6 +490,7 @@ def test_old_answers_are_pruned_but_not_the_mark_of_a_gated_repository(tmp_path,
             assert (await get(node, f"/api/{NAME}/tree/main")).status == 200
 
     monkeypatch.setattr("megalfs.node.hf.answers.KEPT_MAX", 0)
+    monkeypatch.setattr(gateway.LoadedModels, "was_asked_for", lambda *_: None)  # it stores answers later
     images.is_gated = True
     asyncio.run(by_pull(tmp_path, hub, images))
     asyncio.run(ask_node())
