@@ -62,7 +62,7 @@ class BulkConnection(Struct, eq=False):
 
     def get(self, oid: Oid, size: int) -> bytes | None:
         """As `ask`, for one blob of any size. None if the node does not send `size` bytes now."""
-        if size <= BULK_BYTES_MAX:  # that route also has the files that a node has only found
+        if size <= BULK_BYTES_MAX:  # the bulk route also serves found files that have no record
             content = dict(self.ask([oid])).get(oid)
             return content if content is not None and len(content) == size else None
         try:

@@ -22,7 +22,7 @@ from urllib.parse import quote
 
 LOCK_AGE_S_MAX = 60.0  # transactions take milliseconds
 _probing = threading.Lock()
-_lockable: dict[tuple[int, int], bool] = {}  # whether a file can also be synced, by device and inode
+_can_sync: dict[tuple[int, int], bool] = {}  # for each file with locks, by device and inode
 
 
 class Connection(sqlite3.Connection):
@@ -64,7 +64,7 @@ def _probe(path: Path) -> tuple[bool, bool]:
     """
     with suppress(FileNotFoundError, KeyError):
         found = path.stat()
-        return True, _lockable[found.st_dev, found.st_ino]
+        return True, _can_sync[found.st_dev, found.st_ino]
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         found, syncs = os.fstat(fd), True
@@ -76,7 +76,7 @@ def _probe(path: Path) -> tuple[bool, bool]:
             ask_for_locks(fd)
         except OSError:
             return False, syncs
-        _lockable[found.st_dev, found.st_ino] = syncs
+        _can_sync[found.st_dev, found.st_ino] = syncs
         return True, syncs
     finally:
         os.close(fd)

@@ -34,7 +34,7 @@ _ANY_INODE = "any"
 
 def spellings(path: Path) -> set[Path]:
     """The absolute path and, for a symlink, its target too."""
-    return {one_spelling(path), real_path(path)}
+    return {one_spelling(path), Path(os.path.realpath(path))}
 
 
 def mark_unpublished(root: Root, path: Path) -> None:

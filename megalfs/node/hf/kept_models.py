@@ -74,7 +74,7 @@ class HubNames:
         self.last_answers = LastAnswers([hub.url])
         """When the Hub last answered. An answer from a cache does not count."""
         self._newest: dict[str, _Resolved] = {}
-        self._turns: dict[str, threading.Lock] = {}  # or a command and a poll would both read the small files
+        self._turns: dict[str, threading.Lock] = {}  # only one thread reads the small files of a name
         if hub.url:
             reach.guide(hub.url)
 

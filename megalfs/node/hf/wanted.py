@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def are_many(files: Iterable[HfFile]) -> bool:
-    """Whether git itself holds the files of a data set here, and not just a model's settings."""
+    """Whether enough files are outside LFS to count as a data set."""
     return sum(file.oid is None for file in files) >= FILES_MIN
 
 
