@@ -20,17 +20,18 @@ from msgspec.structs import replace
 
 from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.keep import HUB_NAMES
+from megalfs.core.model_files import named, without_copies
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.net import reach
+from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub
 from megalfs.node.hf.others import Others, found_models
 from megalfs.node.hf.wanted import WantedFile, are_many
 from megalfs.node.last_answers import LastAnswers
 from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfTarget
-from megalfs.node.pull.hf_weights import loaded_files
 from megalfs.node.pull.in_memory import FILES_MIN
 from megalfs.node.pull.request import Located
 from megalfs.node.threads import each_in_daemon_thread, in_daemon_thread
@@ -40,7 +41,7 @@ from megalfs.store.ingest import publish_bytes
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from megalfs.core.hf import Commit
+    from megalfs.core.hf import Commit, HfFile
     from megalfs.node.node import PeerNode
 
 READ_AT_ONCE = 8
@@ -160,7 +161,8 @@ class HubNames:
         self._others.note(self._access.hub, target.repo, commit)
         hub, is_of_many = self._access.hub, are_many(files)
         wanted = [
-            WantedFile(hub, target.repo, commit, file, is_of_many=is_of_many) for file in loaded_files(files)
+            WantedFile(hub, target.repo, commit, file, is_of_many=is_of_many)
+            for file in _kept_files(name, target, files)
         ]
         read = each_in_daemon_thread(self._entry, wanted, at_once=READ_AT_ONCE)
         entries = [entry for entry, _ in read]
@@ -195,3 +197,14 @@ class HubNames:
             self._found.look_for(wanted.repo, wanted.commit.id, file)
         self.located[oid] = Located(origins={wanted.url: wanted.hub.headers})
         return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size), content
+
+
+def _kept_files(name: str, target: HfTarget, files: list[HfFile]) -> list[HfFile]:
+    """The files of a version. A model's weights are kept in one format, unless the pattern is `*`."""
+    if target.repo.kind != "models" or target.pattern == "*":
+        return files
+    kept = without_copies(files)
+    if skipped := set(files).difference(kept):
+        text = f"{name} is kept as safetensors, without {named(skipped)}; the pattern * keeps all files"
+        tell("skipped", text, name=name, files=named(skipped))
+    return kept

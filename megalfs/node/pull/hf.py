@@ -115,6 +115,7 @@ class HfPull:
             assert self._directory is not None
             share = HfShare(self._node, self._options, self._target.repo, commit, self._directory)
             made, files = share.split(files, self._lookup)
+            self.notes += share.notes
         # Only missing small files need the network now. For the others, threads would compete for the interpreter.
         missing = [file for file in files if file.oid is None and not self._is_cached(file)]
         jobs = each_in_daemon_thread(self._job_or_fault, missing, at_once=READ_AT_ONCE)

@@ -6,6 +6,7 @@ It reads the headers of all shards, and then only the chosen tensors.
 from __future__ import annotations
 
 import json
+import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -14,12 +15,13 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from megalfs.core.excerpt import Excerpt
+from megalfs.core.model_files import folder_of, named, other_parts
 from megalfs.core.tally import Tally
 from megalfs.errors import NotFoundError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import HEADER_BYTES_MAX, Tensor
 from megalfs.node.pull.excerpt import ExcerptPull
-from megalfs.node.pull.hf_weights import WEIGHTS, HfWeights, Shard, folder_of, loaded_files
+from megalfs.node.pull.hf_weights import HfWeights, Shard
 from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.targets import Wanted
 from megalfs.store.holdings import remove
@@ -46,6 +48,7 @@ class HfShare:
         self._repo = repo
         self._commit = commit
         self._directory = directory
+        self.notes: list[str] = []
 
     def split(self, files: Sequence[HfFile], lookup: HfLookup) -> tuple[list[Job], list[HfFile]]:
         """Jobs for the chosen tensors, and the files that every node needs whole.
@@ -61,18 +64,18 @@ class HfShare:
         for shard in weights.shards:
             if tensors := [tensor for tensor in shard.layout.tensors if is_chosen(tensor.name)]:
                 jobs.append(self._job(shard, tensors))
-                chosen[Path(shard.file.path).name] = tensors
+                chosen[shard.file.path] = tensors
             else:
                 shard.ranges.close()
                 self._drop(self._directory / shard.file.path)
+        main = {shard.file for shard in weights.shards}
         if weights.index is not None:
             jobs.append(self._index_job(weights.index, chosen))
-        folder = folder_of(weights.shards[0].file)
-        return jobs, [
-            file
-            for file in loaded_files(files)
-            if file is not weights.index and not (file.path.endswith(WEIGHTS) and folder_of(file) == folder)
-        ]
+            main.add(weights.index)
+        whole = other_parts(files, main)
+        if skipped := set(files).difference(main, whole):
+            self.notes.append(f"other weights are left out: {named(skipped)}")
+        return jobs, whole
 
     def _job(self, shard: Shard, tensors: Sequence[Tensor]) -> Job:
         file = shard.file
@@ -82,7 +85,7 @@ class HfShare:
         target = make_parent(self._directory, file.path)
         job = Job(Wanted(oid=file.oid, name=target.name, size=excerpt.size), target, is_pointer=False)
 
-        def named(oid: Oid) -> None:
+        def set_oid(oid: Oid) -> None:
             job.wanted = replace(job.wanted, oid=oid)
 
         job.pull = ExcerptPull(
@@ -92,7 +95,7 @@ class HfShare:
             target,
             is_forced=self._options.force,
             is_private=self._commit.is_restricted,
-            named=named,
+            named=set_oid,
         )
         return job
 
@@ -113,7 +116,10 @@ class HfShare:
 
     def _index_job(self, index: HfFile, chosen: dict[str, list[Tensor]]) -> Job:
         size = sum(tensor.length for tensors in chosen.values() for tensor in tensors)
-        names = {tensor.name: name for name, tensors in chosen.items() for tensor in tensors}
+        names: dict[str, str] = {}
+        for path, tensors in chosen.items():
+            name = posixpath.relpath(f"/{path}", f"/{folder_of(index)}")
+            names |= {tensor.name: name for tensor in tensors}
         content = json.dumps({"metadata": {"total_size": size}, "weight_map": names}, indent=2).encode()
         target = make_parent(self._directory, index.path)
         return small_job(

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from megalfs.core.model_files import indexed, main_weights, named
 from megalfs.errors import NotFoundError, UsageError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import Layout, NeedMore, Refused
@@ -25,21 +24,6 @@ if TYPE_CHECKING:
 
 HEADERS_AT_ONCE = 8
 PREFIX_BYTES = 64 << 10  # the header of a shard of 5 GB has some 30 KB
-WEIGHTS = ".safetensors"
-INDEX = ".safetensors.index.json"
-# Other formats of the same weights, and their indexes.
-OTHER_WEIGHTS = (
-    ".bin",
-    ".bin.index.json",
-    ".ckpt",
-    ".gguf",
-    ".h5",
-    ".msgpack",
-    ".onnx",
-    ".ot",
-    ".pt",
-    ".pth",
-)
 
 
 class Shard(Struct, frozen=True):
@@ -70,7 +54,7 @@ class HfWeights(Struct, frozen=True):
         """Finds sources for the shards, and reads their headers. Blocks.
 
         Raises:
-            UsageError: there are no safetensors files.
+            UsageError: there are no safetensors files in LFS, or their index is invalid.
         """
         hub, sources = lookup.access.hub, options.sources | node.settings.sources
         # A LAN neighbour is of use only if its key is trusted.
@@ -94,39 +78,13 @@ class HfWeights(Struct, frozen=True):
             ranges = node.calls.from_thread(finding)
             return Shard(file, ranges, *_read_header(ranges, file.path))
 
-        folder = _folder_of_model(files)
-        here = [file for file in files if file.path.endswith(WEIGHTS) and folder_of(file) == folder]
-        index = next(
-            (file for file in files if file.path.endswith(INDEX) and folder_of(file) == folder), None
-        )
+        index, here = main_weights(files)
         if index is not None:  # files that the index does not list may duplicate the weights
             content = lookup.read_small(Others(node, found), WantedFile(hub, repo, commit, index)).content
-            named = json.loads(content).get("weight_map", {}).values()
-            here = [file for file in here if Path(file.path).name in named]
+            here = indexed(index, content, files) or here
+        if small := [file for file in here if file.oid is None]:
+            raise UsageError(f"files outside LFS cannot be read in parts: {named(small)}")
         return cls(index, each_in_daemon_thread(open_shard, here, at_once=HEADERS_AT_ONCE))
-
-
-def loaded_files(files: Sequence[HfFile]) -> list[HfFile]:
-    """The files that programs load. Beside safetensors files, weights in other formats are left out."""
-    if not any(file.path.endswith(WEIGHTS) for file in files):
-        return list(files)
-    return [file for file in files if not file.path.endswith(OTHER_WEIGHTS)]
-
-
-def folder_of(file: HfFile) -> str:
-    """The directory that a file is in."""
-    return file.path.rpartition("/")[0]
-
-
-def _folder_of_model(files: Sequence[HfFile]) -> str:
-    """The folder with most weights. Other folders hold small parts, such as a text encoder."""
-    sizes: dict[str, int] = {}
-    for file in files:
-        if file.path.endswith(WEIGHTS) and file.oid is not None:
-            sizes[folder_of(file)] = sizes.get(folder_of(file), 0) + file.size
-    if not sizes:
-        raise UsageError("there are no safetensors files, and other formats cannot be pulled in parts")
-    return max(sizes, key=lambda each: sizes[each])
 
 
 def _read_header(ranges: Ranges, name: str) -> tuple[bytes, Layout]:

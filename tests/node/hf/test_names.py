@@ -60,6 +60,20 @@ def test_a_model_of_the_hub_is_kept(tmp_path: Path) -> None:
             machine.close()
 
 
+def test_keep_leaves_out_only_copies_of_a_models_weights(megalfs: Megalfs) -> None:
+    files = {name: name.encode() for name in ("model.safetensors", "pytorch_model.bin", "mm_projector.bin")}
+    with StandInHub().running() as hub:
+        hub.add("acme/mixed", files)
+        hub.add("datasets/acme/mixed", files)
+        megalfs.environ["MEGALFS_HUB_UPSTREAM"] = hub.url
+        node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
+        done = megalfs.ok("keep", "hf://acme/mixed", "hf://acme/mixed/*", "hf://datasets/acme/mixed")
+        model, whole, data = ({each.name for each in Path(line).iterdir()} for line in done.out.splitlines())
+        assert model == {"model.safetensors", "mm_projector.bin"}
+        assert whole == data == files.keys()
+        assert "'pytorch_model.bin'" in node.stop().err
+
+
 def test_a_job_gets_its_older_commit_from_the_hub_after_a_restart(tmp_path: Path) -> None:
     files = {"config.json": b"1", "model.safetensors": b"old weights"}
     with StandInHub().running() as hub, closing(Megalfs(tmp_path / "ann")) as machine:

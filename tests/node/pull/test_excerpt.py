@@ -14,7 +14,7 @@ import safetensors.numpy
 from adversaries import flip, manifest_of, serve_odd
 from hub_nodes import oid_of
 from processes import Megalfs, wait_until
-from stand_in_hub import OWNER, StandInHub
+from stand_in_hub import OWNER, StandInHub, StoredFile
 
 from megalfs.net.limiter import RateLimiter
 
@@ -92,6 +92,31 @@ def test_only_the_chosen_tensors_are_fetched(machine: Megalfs, hub: StandInHub, 
     assert hub.bytes_sent < sent + headers + 10_000
     machine.ok("pull", "hf://acme/moe", "--layers", "0", "--no-discover")
     check(place, shared | {name for name in TENSORS if ".0." in name.partition("experts")[0]})
+
+
+def test_other_parts_come_whole_and_copies_are_named(machine: Megalfs, hub: StandInHub) -> None:
+    larger = safetensors.numpy.save(TENSORS | {"more": np.zeros(1 << 20)})
+    hub.add("acme/moe", FILES | {"original/model.safetensors": larger, "mm_projector.bin": b"a part"})
+    done = machine.ok("pull", "hf://acme/moe", "--layers", "0-3")
+    check(machine.directory / "moe", set(TENSORS))
+    assert (machine.directory / "moe/mm_projector.bin").read_bytes() == b"a part"
+    assert not (machine.directory / "moe/original").exists()
+    assert "out: 'original/model.safetensors', 'consolidated.safetensors', 'pytorch_model.bin'" in done.err
+
+
+def test_an_index_that_names_no_existing_file_is_rewritten(machine: Megalfs, hub: StandInHub) -> None:
+    index = "model.safetensors.index.json"
+    hub.add("acme/moe", {"model.safetensors": FILES["consolidated.safetensors"], index: FILES[index]})
+    machine.ok("pull", "hf://acme/moe", "--layers", "0-3")
+    check(machine.directory / "moe", set(TENSORS))
+
+
+def test_a_shard_outside_lfs_is_refused(machine: Megalfs, hub: StandInHub) -> None:
+    name = "model-00002-of-00002.safetensors"
+    hub.add("acme/moe", FILES).files[name] = StoredFile(FILES[name], False)
+    done = machine.run("pull", "hf://acme/moe", "--layers", "0")
+    assert done.code == 2
+    assert f"outside LFS cannot be read in parts: '{name}'" in done.err
 
 
 def test_an_excerpt_of_a_cached_file_reuses_no_more_than_its_size(machine: Megalfs, hub: StandInHub) -> None:
