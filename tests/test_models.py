@@ -448,6 +448,16 @@ def test_variants_of_the_weights_do_not_replace_the_plain_ones(
     assert "model.v2.safetensors" in caplog.text
 
 
+def test_a_file_with_null_metadata_is_read(hub: StandInHub) -> None:
+    """MLX 0.32 writes this header."""
+    header = b'{"__metadata__":null,"a":{"data_offsets":[0,8],"dtype":"F32","shape":[2]}}'
+    content = len(header).to_bytes(8, "little") + header + np.ones(2, np.float32).tobytes()
+    hub.add("acme/mlx", {"model.safetensors": content})
+    with megalfs.safe_open("hf://acme/mlx") as model:
+        assert model.get_tensor("a").tolist() == [1, 1]
+        assert not model.metadata()
+
+
 def test_calls_written_for_safetensors_work_unchanged(hub: StandInHub, tmp_path: Path) -> None:
     """`safetensors.numpy.save` writes wrong numbers for an array that is not contiguous."""
     array = np.arange(12, dtype=np.float32).reshape(4, 3)

@@ -58,8 +58,11 @@ def is_safetensors(prefix: bytes | memoryview) -> bool:
     return len(prefix) >= PROBE_BYTES and prefix[LENGTH_BYTES : LENGTH_BYTES + 1] == b"{"
 
 
-def read(prefix: bytes | memoryview, size: int) -> Reading:
+def read(prefix: bytes | memoryview, size: int, *, allows_null: bool = False) -> Reading:
     """Reads the header of a file of `size` bytes, of which `prefix` is the start and at least nine bytes.
+
+    Args:
+        allows_null: accepts `"__metadata__": null`, which MLX writes. Chunking must not: its cut points would change.
 
     Raises:
         Refused: the header cannot be used.
@@ -76,6 +79,8 @@ def read(prefix: bytes | memoryview, size: int) -> Reading:
         header = strict_json.parse(bytes(prefix[LENGTH_BYTES:data_start]))
     except JsonFault as e:
         raise Refused(str(e)) from e
+    if allows_null and isinstance(header, dict) and header.get("__metadata__") is None:
+        header["__metadata__"] = {}
     layout = Layout("safetensors", data_start, _tensors(header, data_start))
     _check_gapless(layout, size)
     return layout
@@ -84,7 +89,7 @@ def read(prefix: bytes | memoryview, size: int) -> Reading:
 def read_metadata(prefix: bytes) -> dict[str, str]:
     """The header's metadata, such as `{"format": "pt"}`. The file must have passed `read`."""
     header = json.loads(prefix[LENGTH_BYTES : LENGTH_BYTES + int.from_bytes(prefix[:LENGTH_BYTES], "little")])
-    return dict(header.get("__metadata__", {}))
+    return dict(header.get("__metadata__") or {})
 
 
 def write_header(tensors: Iterable[Tensor], metadata: Mapping[str, str]) -> bytes:

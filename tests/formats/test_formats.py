@@ -88,6 +88,7 @@ def test_every_prefix_gives_the_same_answer_or_asks_for_more() -> None:
         ({"n" * 1025: U8}, b"abcd", "bad-name"),
         ({"\ud800": U8}, b"abcd", "bad-name"),
         ({"__metadata__": {"k": 1}}, b"", "bad-metadata"),
+        ({"__metadata__": None}, b"", "bad-metadata"),  # accepting it would change cut points
         ({"__metadata__": "text"}, b"", "bad-metadata"),
         (b'{"a":%s,"a":%s}' % ((json.dumps(U8).encode(),) * 2), b"abcd", "duplicate-key"),
         (b'{"a":NaN}', b"", "not-an-integer"),

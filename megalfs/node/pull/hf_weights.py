@@ -97,7 +97,7 @@ def _read_header(ranges: Ranges, name: str) -> tuple[bytes, Layout]:
     while True:
         prefix += ranges.read(len(prefix), wanted - len(prefix))
         try:
-            reading = safetensors.read(prefix, ranges.size)
+            reading = safetensors.read(prefix, ranges.size, allows_null=True)
         except Refused as error:
             raise UsageError(f"{name} is not a safetensors file: {error}") from error
         if isinstance(reading, Layout):
