@@ -12,7 +12,12 @@ from real import parts
 
 VERSIONS = list(parts.HUB_CLIENTS)
 TRANSFORMERS = "transformers"
-_PARTS = parts.HUB_CLIENTS | {TRANSFORMERS: parts.TRANSFORMERS, "0.20": parts.OLDEST_HUB_CLIENT}
+_PARTS = parts.HUB_CLIENTS | {
+    TRANSFORMERS: parts.TRANSFORMERS,
+    "0.20": parts.OLDEST_HUB_CLIENT,
+    "hf_transfer": parts.HF_TRANSFER,
+    "datasets": parts.DATASETS,
+}
 RUN_S_MAX = 120.0
 
 

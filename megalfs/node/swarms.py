@@ -58,6 +58,11 @@ class Totals(Struct):
     pieces_rejected: int = 0
     pull_failures: Counter[int] = field(default_factory=Counter)  # by exit code
 
+    def from_origin(self, size: int) -> None:
+        """Counts bytes that an origin has sent outside a swarm."""
+        self.bytes_received += size
+        self.bytes_origin += size
+
     def failed(self, code: int) -> None:
         """One more pull ended with this exit code."""
         self.pull_failures[code] += 1

@@ -95,6 +95,8 @@ HUB_CLIENTS = {
     "2.x without xet": pip("hf", "huggingface_hub>=2"),
 }
 OLDEST_HUB_CLIENT = pip("huggingface-cli", "huggingface_hub==0.20.3")
+HF_TRANSFER = pip("huggingface-cli", "huggingface_hub==0.36.2", "hf_transfer")
+DATASETS = pip("hf", "datasets>=5")
 # Build 6999 downloads with libcurl to a cache of its own. Build 9222 uses cpp-httplib and the Hub's cache.
 LLAMA_CPP = {build: conda("llama-embedding", f"llama.cpp={build}=cpu*") for build in ("6999", "9222")}
 WGET = debian("wget", "wget")

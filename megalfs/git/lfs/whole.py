@@ -164,8 +164,7 @@ class WholeDownloads:
         except (MegalfsError, OSError) as error:
             log.info("%s: %s", wanted.oid, error)
             return False
-        self._node.swarms.totals.bytes_received += wanted.size
-        self._node.swarms.totals.bytes_origin += wanted.size
+        self._node.swarms.totals.from_origin(wanted.size)
         if not self._unrecorded:
             self._is_due.clear()
             self._tasks.start(self._record_later())

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LINGER_S = 60.0  # a download goes on this long after its last client has left
-PEEK_BYTES_MAX = 8 << 20  # a client that reads a header or one fsspec block may not want the file
+PEEK_BYTES_MAX = 8 << 20  # a client that reads a header may not want the file
 BLOCK_BYTES = 4 << 20
 AGAIN_S = 1.0
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
@@ -80,6 +80,10 @@ class Coming(Protocol):
     @property
     def refutations(self) -> int:
         """How often bytes that were readable have turned out to be wrong."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the download has ended without the file."""
 
     async def wait(self, offset: int) -> int:
         """Waits until bytes at `offset` are readable, and returns their number."""
@@ -125,6 +129,7 @@ class HubFiles:
         self._cache = cache
         self._found = found
         self._coming: dict[Oid, _Download] = {}
+        self._failed: set[_Download] = set()  # their descriptors stay open until their last reader has left
         self._spoiled = SpoiledFiles(others.directory / "spoiled", node.now)
         self._stalled: set[Oid] = set()  # files whose next bytes are late, or have failed to come
         self._tasks = Tasks()
@@ -135,7 +140,11 @@ class HubFiles:
         """Opens a file that is whole on this disk. A file from a cache is hashed first, which may take long."""
         oid, store = wanted.oid, self._node.store
         if oid in self._coming:
-            return None
+            if not self._coming[oid].reading.has_failed:
+                return None
+            # A client that has stopped reading must not keep the others from a new try.
+            self.is_spoiled(oid)  # records a refutation that no client saw
+            self._failed.add(self._coming.pop(oid))
         opened = await for_asker(open_whole, store, oid)
         if opened is None and await in_daemon_thread(self._take_up, wanted):
             opened = await for_asker(open_whole, store, oid)
@@ -174,6 +183,8 @@ class HubFiles:
         for oid, download in list(self._coming.items()):
             self.is_spoiled(oid)  # records a refutation that no client saw
             await download.reading.close()
+        while self._failed:
+            await self._failed.pop().reading.close()
 
     def link_into_cache(self, wanted: WantedFile) -> None:
         """Links a file that is elsewhere on this disk into the cache, so that clients need not download it. Blocks.
@@ -381,7 +392,9 @@ class HubFiles:
         with contextlib.closing(
             wanted.upstream(self._node.limits.down(Tier.ORIGIN), may_pause=False)
         ) as upstream:
-            return await in_daemon_thread(upstream.range, offset, size)
+            content = await in_daemon_thread(upstream.range, offset, size)
+        self._node.swarms.totals.from_origin(size)
+        return content
 
     @contextlib.asynccontextmanager
     async def _reading(self, wanted: WantedFile) -> AsyncIterator[Coming]:
@@ -417,7 +430,12 @@ class HubFiles:
                 await download.reading.ended()
         for kept in download.kept:
             await kept.is_named.wait()
-        if not download.readers and self._coming.get(wanted.oid) is download:
+        if download.readers:
+            return
+        if download in self._failed:
+            self._failed.remove(download)
+            await download.reading.close()
+        elif self._coming.get(wanted.oid) is download:
             self.is_spoiled(wanted.oid)  # records a refutation that no client saw
             del self._coming[wanted.oid]
             await download.reading.close()

@@ -51,6 +51,7 @@ from megalfs.node.hf.files import FileBlock, HubFiles
 from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
+from megalfs.node.hf.range_reads import RangeReads, joins_ranges, reads_parts
 from megalfs.node.hf.spoiled import accepted_ranges, keeps_all_bytes
 from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
@@ -103,6 +104,7 @@ class HubGateway:
         self._answers = HubAnswers(self._others)
         self._outage = self._answers.outage
         self._files = HubFiles(node, cache, found, self._others)
+        self._ranges = RangeReads(node, self._files)
         self._data_sets = DataSetFiles(node, cache, found)
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
         self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
@@ -146,6 +148,7 @@ class HubGateway:
         """Stops the downloads for clients."""
         await self._loaded.close()
         await self._data_sets.close()
+        await self._ranges.close()
         await self._files.close()
 
     # --- clients ---------------------------------------------------------------------------------------------
@@ -538,7 +541,7 @@ class HubGateway:
         if content is not None:
             return web.Response(status=status_code, headers=headers, body=content[start:stop])
         async with signs_of_life(request):
-            if keeps_all_bytes(request):
+            if keeps_all_bytes(request) or joins_ranges(request, span, file.size):
                 await self._files.prove(wanted)
             held = await self._files.held(wanted)
         if held is not None:
@@ -548,7 +551,8 @@ class HubGateway:
                     return await send_range(
                         self._node, request, held, start, stop, status_code=status_code, headers=headers
                     )
-        return await self._stream(request, wanted, self._files.blocks(wanted, start, stop), response)
+        source = self._ranges if reads_parts(request, span, file.size) else self._files
+        return await self._stream(request, wanted, source.blocks(wanted, start, stop), response)
 
     async def _in_memory(self, wanted: WantedFile, *, is_whole: bool) -> bytes | None:
         """The bytes of a file that git holds, or of a small LFS file among many."""

@@ -76,6 +76,7 @@ class Passing:
         with closing(wanted.upstream(self._node.limits.down(Tier.ORIGIN))) as upstream:
             stream = _hashed(upstream.blocks(offset, stop), hasher)
             while block := await in_daemon_thread(next, stream, b""):
+                self._node.swarms.totals.from_origin(len(block))
                 begun, offset = offset, offset + len(block)
                 if hasher is not None:
                     states.append(_State(offset, hasher.copy()))

@@ -62,6 +62,11 @@ class HubStream:
         """See `Coming`."""
         return self._fd
 
+    @property
+    def has_failed(self) -> bool:
+        """See `Coming`."""
+        return self._task.done() and (self._task.cancelled() or self._task.exception() is not None)
+
     async def ended(self) -> None:
         """See `Coming`."""
         await asyncio.wait({self._task})
@@ -110,6 +115,7 @@ class HubStream:
                     os.ftruncate(partial.fd, offset + len(block))  # keeps a sparse file sparse
                 else:
                     partial.write(offset, block)
+                self._node.swarms.totals.from_origin(len(block))
                 offset += len(block)
                 self._advance(offset)
         except BaseException as error:  # noqa: BLE001 - the hashing thread raises it

@@ -5,10 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
+from http.client import HTTPResponse
 
 from megalfs.buffers import read_buffer
-from megalfs.errors import TemporaryError
+from megalfs.errors import RemoteProtocolError, TemporaryError
 from megalfs.net.limiter import Limiter
 from megalfs.net.webseed import Origin, OriginLimitError
 
@@ -63,8 +64,15 @@ class Upstream:
             finally:
                 self._origin.close()
 
+    def _open(self, offset: int, stop: int) -> tuple[HTTPResponse, int]:
+        """A response that covers a range, and its start. That is 0 if the server ignores Range."""
+        if stop < self.size:
+            with suppress(RemoteProtocolError):
+                return self._origin.fetch_range(offset, stop - offset, self.size), offset
+        return self._origin.fetch_from(offset, total=self.size)
+
     def _one_request(self, offset: int, stop: int, bytes_max: int) -> Iterator[memoryview]:
-        response, at = self._origin.fetch_from(offset, total=self.size)  # at 0 if the server ignores Range
+        response, at = self._open(offset, stop)
         fill, buffer, size = self._origin.fill_from(response), read_buffer(bytes_max), BLOCK_BYTES_MIN
         while at < stop:
             block, began = buffer[: min(size, stop - at)], time.monotonic()

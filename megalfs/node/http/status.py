@@ -125,7 +125,7 @@ def metrics(node: PeerNode, states: Mapping[str, int]) -> str:
             Metric("sessions", "gauge", "Connected peers.", (({}, len(node.hub.sessions)),)),
             Metric("swarms", "gauge", "Swarms this node takes part in.",
                    (({"role": "leecher"}, len(leeching)), ({"role": "seeder"}, len(drivers) - len(leeching)))),
-            Metric("received_bytes_total", "counter", "Verified bytes received.",
+            Metric("received_bytes_total", "counter", "Bytes received, without rejected pieces.",
                    (({"source": "peer"}, received - origin), ({"source": "origin"}, origin))),
             Metric("sent_bytes_total", "counter", "Bytes sent.",
                    (({"via": "peer"}, node.swarms.bytes_sent()), ({"via": "http"}, totals.bytes_served_http))),

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from megalfs.core.model_files import indexed, main_weights, named
-from megalfs.errors import NotFoundError, UsageError
+from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.formats import safetensors
 from megalfs.formats.layout import Layout, NeedMore, Refused
 from megalfs.node.hf.others import Others, found_models
 from megalfs.node.hf.wanted import WantedFile
-from megalfs.node.pull.ranges import Ranges, find_ranges
+from megalfs.node.pull.ranges import Ranges, trusted_holders
 from megalfs.node.threads import each_in_daemon_thread
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from megalfs.node.pull.request import PullOptions
 
 HEADERS_AT_ONCE = 8
+HASHING_S_MAX = 600.0  # the wait for a neighbour that hashes a shard in its cache, while the Hub is away
 PREFIX_BYTES = 64 << 10  # the header of a shard of 5 GB has some 30 KB
 
 
@@ -63,19 +65,26 @@ class HfWeights(Struct, frozen=True):
 
         found, is_offline = found_models(node, lookup.access.cache), lookup.access.is_offline
 
-        def open_shard(file: HfFile) -> Shard:
+        def ranges_of(file: HfFile) -> Ranges:
             assert file.oid is not None
             found.look_for(repo, commit.id, file)
             found.take_up(file.oid)
-            origins = {hub.url_of(repo, commit.id, file.path): lookup.headers}
-            if is_offline and not node.store.holds(file.oid):
+            wanted = WantedFile(hub, repo, commit, file)
+            origins = {wanted.url: lookup.headers}
+            with suppress(MegalfsError):
+                return Ranges(node, file.oid, file.size, origins, held=node.store.open(file.oid))
+            if is_offline:
                 raise NotFoundError(
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"
                 )
-            finding = find_ranges(
-                node, file.oid, file.size, origins, sources, neighbours, is_secret=commit.is_restricted
+            wait_s = HASHING_S_MAX if wanted.is_hub_away else 0.0
+            search = trusted_holders(
+                node, file.oid, file.size, sources, neighbours, is_secret=commit.is_restricted, wait_s=wait_s
             )
-            ranges = node.calls.from_thread(finding)
+            return Ranges(node, file.oid, file.size, origins, holders=node.calls.from_thread(search))
+
+        def open_shard(file: HfFile) -> Shard:
+            ranges = ranges_of(file)
             return Shard(file, ranges, *_read_header(ranges, file.path))
 
         index, here = main_weights(files)

@@ -12,8 +12,9 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -24,7 +25,7 @@ from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.net.routes import LinkHeaders
 from megalfs.net.webseed import Origin
-from megalfs.node.pull.offers import ask_offers, fetch_manifest, node_url
+from megalfs.node.pull.offers import NotYetError, ask_offers, fetch_manifest, node_url
 from megalfs.node.pull.stream import ROUNDS_MAX, PlainSource, worst
 
 if TYPE_CHECKING:
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from megalfs.core.sources import Sources
     from megalfs.formats.hostport import HostPort
     from megalfs.formats.ids import Oid
-    from megalfs.net.limiter import Limiter
     from megalfs.net.sinks import Fill
     from megalfs.node.node import PeerNode
     from megalfs.store.open_blob import OpenBlob
@@ -44,41 +44,50 @@ BLOCK_BYTES = 1 << 20
 RETRY_S = 0.5
 
 
+class Holders(NamedTuple):
+    """A trusted manifest, and the peers that have the whole blob under it."""
+
+    manifest: Manifest
+    peers: Sequence[HostPort]
+
+
 class Ranges:
     """One blob and the sources of its ranges. Methods block, and are not thread-safe."""
 
     def __init__(
         self,
+        node: PeerNode,
         oid: Oid,
         size: int,
-        plain: Sequence[PlainSource],
+        origins: Mapping[str, Mapping[str, str]],
         *,
-        manifest: Manifest | None,
-        held: OpenBlob | None,
-        proxies: Mapping[str, str],
-        limiter: Limiter,
+        holders: Holders | None = None,
+        held: OpenBlob | None = None,
     ) -> None:
         """
         Args:
-            manifest: a trusted manifest. Without one, only origins are sources.
+            origins: the request headers for each URL.
             held: the local file, if this disk has the blob.
         """
         self.size = size
         self.tally = Tally()
         self._oid = oid
-        self._sources = list(plain)
+        self._manifest = holders.manifest if holders else None
+        self._sources = [
+            PlainSource(str(peer), node_url(peer, f"/v1/file/{oid}"), is_origin=False, private=node.key)
+            for peer in (holders.peers if holders else ())
+        ] + [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
         self._origins: dict[str, Origin] = {}
-        self._manifest = manifest
         self._held = held
-        self._proxies = proxies
-        self._limiter = limiter
+        self._proxies = node.proxies
+        self._limiter = node.limits.down(Tier.ORIGIN)
         self._stop = threading.Event()
 
     def read(self, offset: int, size: int) -> bytes:
         """Reads `size` bytes at `offset`. Raises like `blocks`."""
         return b"".join(self.blocks(offset, size))
 
-    def blocks(self, offset: int, size: int) -> Iterator[bytes]:
+    def blocks(self, offset: int, size: int) -> Generator[bytes, None, None]:
         """Yields the bytes of a range in order, trying one source after another.
 
         Raises:
@@ -183,50 +192,24 @@ def _next_chunk(manifest: Manifest, first: int) -> int:
     return max(first + 1, int(manifest.offsets.searchsorted(limit, side="right")) - 1)
 
 
-async def find_ranges(
+async def trusted_holders(
     node: PeerNode,
     oid: Oid,
     size: int,
-    origins: Mapping[str, Mapping[str, str]],
     sources: Sources,
-    peers: Sequence[HostPort],
+    others: Sequence[HostPort],
     *,
     is_secret: bool,
-) -> Ranges:
-    """Finds the sources of a blob.
+    wait_s: float,
+) -> Holders | None:
+    """Finds the peers that can supply verified ranges.
 
     Args:
-        origins: the request headers for each URL.
         sources: the keys to trust, and the peers and trackers to ask.
-        peers: more peers to ask. Being listed here does not make them trusted.
+        others: more peers to ask. Being listed here does not make them trusted.
         is_secret: the blob belongs to a gated or private model.
+        wait_s: how long to wait for a trusted peer that is hashing the file.
     """
-    proxies, limiter = node.proxies, node.limits.down(Tier.ORIGIN)
-    plain = [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
-    held, manifest = await asyncio.to_thread(_open, node, oid), None
-    if held is None:
-        found = await _trusted_manifest(node, oid, size, sources, peers, is_secret=is_secret)
-        if found is not None:
-            manifest, holders = found
-            path = f"/v1/file/{oid}"
-            plain = [
-                PlainSource(str(peer), node_url(peer, path), is_origin=False, private=node.key)
-                for peer in holders
-            ] + plain
-    return Ranges(oid, size, plain, manifest=manifest, held=held, proxies=proxies, limiter=limiter)
-
-
-def _open(node: PeerNode, oid: Oid) -> OpenBlob | None:
-    try:
-        return node.store.open(oid)
-    except MegalfsError:
-        return None
-
-
-async def _trusted_manifest(
-    node: PeerNode, oid: Oid, size: int, sources: Sources, others: Sequence[HostPort], *, is_secret: bool
-) -> tuple[Manifest, list[HostPort]] | None:
-    """A trusted manifest, and the peers that have the whole blob under it."""
     asked = {*sources.peers, *others}
     for tracker in sources.trackers:
         try:
@@ -234,10 +217,22 @@ async def _trusted_manifest(
                 asked.update(await node.announcer.ask(tracker, oid))
         except MegalfsError as error:
             log.info("tracker %s: %s", tracker, error)
-    answers = await asyncio.gather(*(_offers_of(node, peer, oid) for peer in asked))
     named = {peer for peer in sources.peers if str(peer) not in sources.strangers}
-    believed = named | {peer for peer, key, _ in answers if key in sources.keys or node.cluster.has(key)}
-    offers = [offer for _, _, found in answers for offer in found if offer.is_complete]
+    until = node.now() + wait_s
+    while True:
+        answers = await asyncio.gather(*(_offers_of(node, peer, oid) for peer in asked))
+        believed = named | {peer for peer, key, _ in answers if key in sources.keys or node.cluster.has(key)}
+        offers = [offer for _, _, found in answers for offer in found or () if offer.is_complete]
+        holders = await _best(node, oid, size, offers, sources, believed)
+        asked = {peer for peer, _, found in answers if found is None and peer in believed}
+        if holders or not asked or node.now() >= until:
+            return holders
+        await asyncio.sleep(RETRY_S)
+
+
+async def _best(
+    node: PeerNode, oid: Oid, size: int, offers: Sequence[Offer], sources: Sources, believed: set[HostPort]
+) -> Holders | None:
     for candidate in rank(offers, refuted=(), named=None, trusted_keys=sources.keys, size=size):
         if candidate.trusted_by is None and not believed.intersection(candidate.peers):
             continue
@@ -247,16 +242,18 @@ async def _trusted_manifest(
             except MegalfsError as error:
                 log.info("peer %s: %s", peer, error)
             else:
-                return manifest, list(candidate.peers)
+                return Holders(manifest, list(candidate.peers))
     return None
 
 
 async def _offers_of(
     node: PeerNode, peer: HostPort, oid: Oid
-) -> tuple[HostPort, NodeKey | None, list[Offer]]:
-    """What a peer offers, and the key that it has proven."""
+) -> tuple[HostPort, NodeKey | None, list[Offer] | None]:
+    """The key that a peer has proven, and its offers. They are None while it hashes the file."""
+    offers = None
     try:
-        offers = await ask_offers(node.calls, peer, oid)
+        with suppress(NotYetError):
+            offers = await ask_offers(node.calls, peer, oid)
         return peer, (await node.hub.connect(peer.host, peer.port)).key, offers
     except MegalfsError as error:
         log.info("peer %s: %s", peer, error)

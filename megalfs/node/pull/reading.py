@@ -73,6 +73,11 @@ class Reading:
         """Whether no other node takes part."""
         return not self._pull.has_peers
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the pull has ended without the file."""
+        return self._task.done() and (self._task.cancelled() or self._task.exception() is not None)
+
     async def ended(self) -> None:
         """Waits until the pull has succeeded or failed."""
         await asyncio.wait({self._task})
