@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Literal, Self, get_args
 from urllib.parse import quote
@@ -25,6 +26,8 @@ MASK = "*" * 64
 """Replaces a hash that the Hub hides from this reader. Clients do not cache a list that has it as a Xet hash."""
 _NAME = re.compile(r"[\w.-]{1,96}(?:/[\w.-]{1,96})?\Z", re.ASCII)
 _COMMIT = re.compile(r"[0-9a-f]{40}\Z")
+_SHARD = re.compile(r"(.*)-[0-9]+-of-([0-9]{1,6})\b")
+_NO_DATA = re.compile(r"(?:^|/)(?:\.[^/]*|LICENSE|dataset_infos?\.json|[^/]*\.(?:md|py))\Z")
 
 
 def is_commit(revision: str) -> bool:
@@ -135,6 +138,15 @@ class CachedCommit(Struct, frozen=True):
 def is_provisional(files: Iterable[HfFile]) -> bool:
     """Whether a list may lack files or hashes, and so must not be kept as the list of its commit."""
     return any(file.xet_hash == MASK for file in files)
+
+
+def may_lack_data(files: Sequence[HfFile]) -> bool:
+    """Whether a data set's list is provisional, unless names such as `-00002-of-00003` show that it is whole."""
+    if not is_provisional(files):
+        return False
+    shards = [_SHARD.match(file.path) for file in files if not _NO_DATA.search(file.path)]
+    counts = Counter(series for _, series in {(each[0], each.groups()) for each in shards if each})
+    return not (shards and all(shards)) or any(count != int(total) for (_, total), count in counts.items())
 
 
 def merged(listings: Iterable[CachedCommit | None]) -> CachedCommit | None:

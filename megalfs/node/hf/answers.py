@@ -25,7 +25,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import MASK, CachedCommit, Commit, HfFile, HfRepo, is_commit, is_provisional
+from megalfs.core.hf import (
+    MASK,
+    CachedCommit,
+    Commit,
+    HfFile,
+    HfRepo,
+    is_commit,
+    is_provisional,
+    may_lack_data,
+)
 from megalfs.errors import MegalfsError, TemporaryError, UsageError
 from megalfs.net.hf import (
     FROM_CACHE,
@@ -384,6 +393,13 @@ def _is_later_page(path: str) -> bool:
     return bool(_LIST.match(path) and parse_qs(path.partition("?")[2]).keys() - _OF_FIRST_PAGE)
 
 
+def _searches_data(path: str) -> bool:
+    """Whether a request lists a folder of a data set. `load_dataset` would take the result for all data, for good."""
+    if (found := _LIST.match(path)) is None or found[1] != "datasets":
+        return False
+    return bool(found[4].strip("/")) or "recursive=true" not in path.lower()
+
+
 def _followed(hub: KnownHub, path: str) -> Reply | None:
     """Derives an answer from kept ones, since programs ask for the same list in different ways."""
     if _is_later_page(path):
@@ -457,6 +473,12 @@ class KnownHub(Hub, frozen=True, kw_only=True):
             if is_provisional(found.files) and self.answers.outage.awaits_late_answer():
                 with suppress(TemporaryError):  # the Hub was only slow, and lists all files
                     return self.answers.get(plain, path).reply()
+            if _searches_data(path) and may_lack_data(found.files):
+                refused = copy(error)
+                refused.hint = (
+                    "the caches may lack files of this data set; `hf download` fetches those that they have"
+                )
+                raise refused from None
         else:
             return self._for_own_commit(path, reply) if known.is_old else reply
         reply = _from_cache(found, asked[0], path, self.url + path)

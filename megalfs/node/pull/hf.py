@@ -105,6 +105,9 @@ class HfPull:
             raise
         self._listing, self._target, commit = listing, listing.target, listing.commit
         files = list(self._allowed(listing.files))
+        is_single = [file.path for file in listing.files] == [self._target.path]
+        if is_provisional(listing.all_files) and not (is_single or self._access.is_offline):
+            self.notes.append(f"{self._target.repo.path} may have more files: the Hub's list is unavailable")
         if self._is_upstream:
             self._has_many = are_many(files)
             self._others.note(self._access.hub, self._target.repo, commit)

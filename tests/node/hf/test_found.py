@@ -381,6 +381,39 @@ def test_refs_and_paths_are_known_while_the_hub_is_away(
     play(tmp_path, upstream.url, secret, scene)
 
 
+@pytest.mark.parametrize(
+    ("names", "status"),
+    [
+        ("a-00000-of-00002.bin a-00001-of-00002-5f3e.bin b-00001-of-00001.bin", 200),
+        ("a-00000-of-00002.bin b-00001-of-00002.bin", 523),
+        ("a-00000-of-00002.bin a-00000-of-00002.json", 523),
+        ("a-00000-of-00001.bin 000_00000.bin", 523),
+    ],
+)
+def test_a_part_of_a_data_set_does_not_pass_for_all_of_it(tmp_path, upstream, secret, names, status):
+    """`load_dataset` lists folders, and `hf download` the whole repository."""
+    files = {"README.md": b"card"} | {f"data/{name}": name.encode() for name in names.split()}
+    fill_cache(tmp_path / "hub", "datasets/acme/data", upstream.add("datasets/acme/data", files))
+    upstream.is_down, tree = True, "/api/datasets/acme/data/tree/main"
+
+    async def scene(ann: PeerNode, _ours: PeerNode, _stranger: PeerNode) -> None:
+        peers, home = (HostPort("127.0.0.1", ann.port),), tmp_path / "bob"
+        async with hub_node(home, upstream.url, cluster_secret=secret, peers=peers) as bob:
+            for folder in ("?recursive=false", "/data?recursive=true"):
+                reply = await get(bob, tree + folder)
+                assert (reply.status, b"may lack files" in reply.body) == (status, status != 200)
+            assert len((await get(bob, f"{tree}?recursive=true")).json()) == len(files)
+
+    play(tmp_path, upstream.url, secret, scene)
+
+
+def test_a_pull_says_that_a_cache_may_lack_files(megalfs, upstream):
+    megalfs.environ |= {"MEGALFS_HUB_UPSTREAM": upstream.url, "HF_HUB_CACHE": str(megalfs.directory / "hub")}
+    fill_cache(megalfs.directory / "hub", "acme/minilm", upstream.add("acme/minilm", {"config.json": b"{}"}))
+    upstream.is_down = True
+    assert "acme/minilm may have more files" in megalfs.ok("pull", "hf://acme/minilm").err
+
+
 @pytest.mark.parametrize("place", ["hub_caches", "neighbours"])
 def test_a_part_of_a_model_does_not_hide_the_rest(
     tmp_path: Path, upstream: StandInHub, secret: str, place: str
