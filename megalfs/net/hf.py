@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from urllib.parse import quote, urlsplit, urlunsplit
 
-from msgspec import Struct, field
+from msgspec import Raw, Struct, field
 from msgspec.structs import replace
 
 from megalfs.core.hf import MASK, Commit, HfFile, HfRepo, is_commit
@@ -111,6 +111,7 @@ class RepoInfo(Struct, frozen=True):
     sha: str
     private: bool = False
     gated: bool | str = False
+    siblings: list[Raw] | None = None
 
     @property
     def is_restricted(self) -> bool:
@@ -157,6 +158,11 @@ class Hub(Struct, frozen=True):
         if not is_commit(info.sha):
             raise RemoteProtocolError(f"{self.url} resolves {revision!r} to {info.sha[:80]!r}")
         return Commit(info.sha, info.is_restricted, is_current=reply.url != FROM_CACHE)
+
+    def file_count(self, repo: HfRepo, commit: str) -> int:
+        """The number of files that the answer about a commit names. A mirror may name none."""
+        reply = self.ask(f"/api/{repo.kind}/{repo.name}/revision/{commit}")
+        return len(_info_in(reply.body, reply.url).siblings or ())
 
     def files(self, repo: HfRepo, commit: str) -> list[HfFile]:
         """All files of a commit; `HfFile.fault` says which of them cannot be on a disk."""

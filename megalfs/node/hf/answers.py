@@ -153,8 +153,20 @@ class HubAnswers:
             recent = self._recent.get(key)
             fresh_s = FRESH_COMMIT_S if _OF_COMMIT.search(path) else FRESH_S
             if recent is None or time.monotonic() - recent.at > fresh_s:
-                recent = self._ask(hub, path, key, recent)
+                recent = self._kept_page(hub, path) or self._ask(hub, path, key, recent)
         return recent
+
+    def _kept_page(self, hub: Hub, path: str) -> _CachedAnswer | None:
+        """A later page of a public commit's list, from the disk. It never changes, and the first page checks access."""
+        if hub.token or self._others is None or not _is_later_page(path) or not (asked := revision_of(path)):
+            return None
+        if not is_commit(asked[1]) or self._others.is_closed(asked[0]) or not (place := self._place(path)):
+            return None
+        with suppress(OSError, msgspec.MsgspecError):
+            reply = msgspec.msgpack.decode(place.read_bytes(), type=Reply)
+            if reply.status == 200 and not _is_masked(reply):
+                return _CachedAnswer(reply, time.monotonic())
+        return None
 
     def _ask(self, hub: Hub, path: str, key: tuple[str, str], last: _CachedAnswer | None) -> _CachedAnswer:
         """The Hub's answer, or else the last one."""

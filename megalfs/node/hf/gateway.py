@@ -13,7 +13,6 @@ import logging
 import math
 import os
 import time
-from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -48,6 +47,7 @@ from megalfs.node.events import tell
 from megalfs.node.hf.answers import HubAnswers, KnownHub, commit_of_branch, revision_of
 from megalfs.node.hf.data_sets import DataSetFiles
 from megalfs.node.hf.files import FileBlock, HubFiles
+from megalfs.node.hf.lists import FileLists
 from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
@@ -77,7 +77,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LISTS_MAX = 64
 RECALLED_S = 30.0
 BRIEFLY_AWAY = 502  # clients retry it for 23 s, but not `AWAY`. Old clients use their cache only afterwards
 OUTAGE_S = 75.0  # a plain client survives a hang of 65 s: it tries six times
@@ -106,7 +105,7 @@ class HubGateway:
         self._files = HubFiles(node, cache, found, self._others)
         self._ranges = RangeReads(node, self._files)
         self._data_sets = DataSetFiles(node, cache, found)
-        self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()  # by commit
+        self._lists = FileLists()
         self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
         self._xet = XetReads(self._files, self._check_access, node.now)
         anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)
@@ -433,9 +432,9 @@ class HubGateway:
         """Resolves a revision for a client that wants `path`. Blocks."""
         commit = hub.commit(repo, revision)  # raises if the client may not see the repository
         self._others.note(hub, repo, commit)
-        files = self._lists.get((repo, commit.id))
+        files = self._lists.quickly(hub, repo, commit, path)
         if files is None:
-            files = {file.path: file for file in hub.files(repo, commit.id)}
+            files = self._lists.read(hub, repo, commit.id)
             if is_provisional(files.values()):
                 has_just_failed = self._outage.is_brief and isinstance(self._outage.cause, HubFailureError)
                 if path not in files and has_just_failed:
@@ -448,9 +447,6 @@ class HubGateway:
                 ):
                     hub.check_here()  # the file's own URL knows better than a part of a list
                 return commit if path in files else replace(commit, is_current=False), files
-            self._lists[repo, commit.id] = files
-            if len(self._lists) > LISTS_MAX:
-                self._lists.popitem(last=False)
         return commit, files
 
     async def _check_access(self, wanted: WantedFile) -> None:

@@ -34,10 +34,15 @@ def describe(hub: Hub, repo: HfRepo, revision: str, path: str) -> tuple[WantedFi
         MegalfsError: the Hub refuses or is unavailable.
     """
     reply = hub.head(place := repo.file_path(revision, path))
-    etag = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
-    file = HfFile(path, _size(hub, place, reply), etag, Oid.parse(etag) if _SHA256.match(etag) else None)
+    file = file_in(reply, hub, place, path)
     wanted = WantedFile(hub, repo, Commit(revision, is_restricted=True), file, is_listed=False)
     return wanted, reply.header("X-Repo-Commit")
+
+
+def file_in(reply: Reply, hub: Hub, place: str, path: str) -> HfFile:
+    """The file that the headers of the URL `place` describe. Blocks."""
+    etag = (reply.header("X-Linked-ETag") or reply.header("ETag")).removeprefix("W/").strip('"')
+    return HfFile(path, _size(hub, place, reply), etag, Oid.parse(etag) if _SHA256.match(etag) else None)
 
 
 def has_moved(hub: Hub, repo: HfRepo, revision: str, path: str, commit: str) -> bool:
