@@ -58,7 +58,6 @@ log = logging.getLogger(__name__)
 LINGER_S = 60.0  # a download goes on this long after its last client has left
 PEEK_BYTES_MAX = 8 << 20  # a client that reads a header may not want the file
 BLOCK_BYTES = 4 << 20
-AGAIN_S = 1.0
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
 TAIL_BYTES = 1024  # while the file is hashed or late, one is sent every SILENCE_S; they last for an hour
@@ -260,16 +259,23 @@ class HubFiles:
         Raises:
             MegalfsError: no source has the right bytes.
         """
-
-        async def read_last_byte() -> None:
-            async for _ in self.blocks(wanted, max(0, wanted.file.size - 1), wanted.file.size):
-                pass
-
         try:
-            await read_last_byte()
-        except IntegrityError:  # as a client would, try once more when the failed download has ended
-            await asyncio.sleep(AGAIN_S)
-            await read_last_byte()
+            await self._prove_once(wanted)
+        except IntegrityError:  # as a client would, try once more
+            await self._prove_once(wanted)
+
+    async def _prove_once(self, wanted: WantedFile) -> None:
+        if (held := await self.held(wanted)) is not None:
+            held.close()
+            return
+        try:
+            async with self._reading(wanted) as reading:
+                await reading.wait(max(0, wanted.file.size - 1))
+                self.is_spoiled(wanted.oid)  # records refutations before the response begins
+        except _NOT_OF_THE_DISK:
+            raise
+        except (MegalfsError, OSError) as error:
+            log.info("%s", error)  # `blocks` meets the error too, and passes the bytes through
 
     async def passed(
         self, wanted: WantedFile, start: int, stop: int, *, is_ahead: bool = False
