@@ -432,7 +432,7 @@ class HubGateway:
         """Resolves a revision for a client that wants `path`. Blocks."""
         commit = hub.commit(repo, revision)  # raises if the client may not see the repository
         self._others.note(hub, repo, commit)
-        files = self._lists.quickly(hub, repo, commit, path)
+        files = self._lists.available(hub, repo, commit, path)
         if files is None:
             files = self._lists.read(hub, repo, commit.id)
             if is_provisional(files.values()):

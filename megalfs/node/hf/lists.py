@@ -32,12 +32,11 @@ class FileLists:
 
     def __init__(self) -> None:
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()
-        self._reading: dict[
-            tuple[HfRepo, str], tuple[threading.Thread, float]
-        ] = {}  # with the end of the wait
+        # The thread that reads each long list, and the time until which requests wait for it.
+        self._reading: dict[tuple[HfRepo, str], tuple[threading.Thread, float]] = {}
         self._lock = threading.Lock()
 
-    def quickly(self, hub: Hub, repo: HfRepo, commit: Commit, path: str) -> dict[str, HfFile] | None:
+    def available(self, hub: Hub, repo: HfRepo, commit: Commit, path: str) -> dict[str, HfFile] | None:
         """A known list by path, or its entry for `path` while it is being read. After None, call `read`."""
         if (repo, commit.id) not in self._lists and commit.is_current:
             with suppress(MegalfsError):
