@@ -24,9 +24,11 @@ Part = tuple[Session, int, int]
 S = TypeVar("S")  # a swarm
 
 
-class _Verified(Struct, Generic[S], frozen=True):
+class _Verified(Struct, Generic[S]):
     swarm: S
-    part: Part
+    session: Session
+    first: int
+    count: int
 
 
 class Reports(Generic[S]):
@@ -41,14 +43,26 @@ class Reports(Generic[S]):
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._waiting: list[_Verified[S] | Callable[[], None]] = []
+        self._unfinished: dict[tuple[S, Session, int], _Verified[S]] = {}  # waiting runs, by their next piece
         self._is_awaited = False  # a flush is already scheduled
         self._told_at = self._loop.time() - REPORT_INTERVAL_S
 
     def verified(self, swarm: S, session: Session, first: int, count: int, *, may_wait: bool = False) -> None:
-        """Reports pieces that are verified and written. `may_wait` is as for `put`."""
-        self.put(_Verified(swarm, (session, first, count)), may_wait=may_wait)
+        """Reports pieces that are verified and written.
 
-    def put(self, report: _Verified[S] | Callable[[], None], *, may_wait: bool = False) -> None:
+        Args:
+            may_wait: as for `put`. More of the run follows, and joins this report while it waits.
+        """
+        with self._lock:
+            if (report := self._unfinished.pop((swarm, session, first), None)) is None:
+                self._waiting.append(report := _Verified(swarm, session, first, 0))
+            report.count += count
+            if may_wait:
+                self._unfinished[swarm, session, first + count] = report
+                return
+        self._wake()
+
+    def put(self, report: Callable[[], None], *, may_wait: bool = False) -> None:
         """Queues a report for the loop, after all earlier reports.
 
         Args:
@@ -56,7 +70,12 @@ class Reports(Generic[S]):
         """
         with self._lock:
             self._waiting.append(report)
-            if self._is_awaited or may_wait:
+        if not may_wait:
+            self._wake()
+
+    def _wake(self) -> None:
+        with self._lock:
+            if self._is_awaited:
                 return
             self._is_awaited = True
         with suppress(RuntimeError):  # the loop has ended
@@ -77,11 +96,12 @@ class Reports(Generic[S]):
     def _flush(self) -> None:
         with self._lock:
             reports, self._waiting = self._waiting, []
+            self._unfinished.clear()
             self._is_awaited = False
         parts: dict[S, list[Part]] = {}
         for report in reports:
             if isinstance(report, _Verified):
-                parts.setdefault(report.swarm, []).append(report.part)
+                parts.setdefault(report.swarm, []).append((report.session, report.first, report.count))
             else:
                 self._tell(parts)
                 self._call(report)

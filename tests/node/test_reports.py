@@ -99,6 +99,24 @@ def test_reports_between_two_turns_of_the_loop_are_batched() -> None:
     assert [first for _, first, _ in parts] == list(range(100))
 
 
+def test_the_waiting_reports_of_one_run_are_merged() -> None:
+    async def main() -> list[Part]:
+        heard = []
+        reports = Reports(lambda _, parts: heard.extend(parts))
+        for sender, first in [(0, 0), (0, 20), (1, 2), (0, 2), (0, 22)]:
+            reports.verified("swarm", session(sender), first, 2, may_wait=True)
+        reports.catch_up()
+        reports.verified("swarm", session(0), 4, 2, may_wait=True)
+        reports.verified("swarm", session(0), 6, 2)
+        reports.verified("swarm", session(0), 8, 2)  # the next run
+        told = asyncio.Event()
+        reports.put(told.set)
+        await asyncio.wait_for(told.wait(), 60)
+        return heard
+
+    assert asyncio.run(main()) == [(0, 0, 4), (0, 20, 4), (1, 2, 2), (0, 4, 4), (0, 8, 2)]
+
+
 def test_a_run_is_not_reported_to_a_later_pull_of_its_blob(tmp_path) -> None:
     """The stopped pull's sink drops the bytes, so the later pull must not count them."""
     content = os.urandom(1000)
