@@ -372,7 +372,7 @@ class Fetching:
         outstanding = sum(bytes_of(part) for flight in flights for part in flight.remaining)
         runs = depth(params, peer, rate=rate, size=size, is_alone=not state.leechers)
         if state.is_growing and peer.kind is not NODE:
-            size, runs, wanted = import_bytes(params, rate), params.import_flights, 0.0
+            size, runs, wanted = import_bytes(state, rate), params.import_flights, 0.0
         peer.room = max(runs, params.flights_max)
         while len(flights) < runs or (outstanding < wanted and len(flights) < params.flights_max):
             run = pick(state, peer, size, now)

@@ -99,7 +99,9 @@ class SwarmParams(Struct, frozen=True):
     import_flights: int = 4
     """Concurrent requests to the origin. They help if it limits each connection."""
     import_bytes_max: int = 8 * MIB
-    """Long ranges: runs of 1 MiB took 3.3 times as long at 50 ms to the first byte."""
+    """The longest range while peers wait. Runs of 1 MiB took 3.3 times as long at 50 ms to the first byte."""
+    import_tail_bytes: int = 192 * MIB
+    """`import_bytes_max` also applies to the end of a blob. The proof runs in order, so a late range delays it."""
     import_run_s: float = 0.5
     """Caps the duration of a range, so that a slow origin delivers the start of the file first."""
     import_s: float = 2.0

@@ -90,10 +90,14 @@ def bytes_at(params: SwarmParams, rate: float) -> float:
     return max(rate * params.run_s, min(rate * params.short_run_s, params.short_run_bytes))
 
 
-def import_bytes(params: SwarmParams, rate: float) -> int:
+def import_bytes(state: SwarmState, rate: float) -> int:
     """The range length for the origin of a growing blob, which sends `rate` over all connections."""
+    params = state.params
     size = rate * params.import_run_s / params.import_flights
-    return int(max(min(size, params.import_bytes_max), params.run_bytes_initial))
+    size_max = params.import_bytes_max
+    if not state.leechers and state.pieces.unasked_bytes > params.import_tail_bytes:
+        size_max = params.run_bytes_max
+    return int(max(min(size, size_max), params.run_bytes_initial))
 
 
 def relay_bytes_max(state: SwarmState) -> float:

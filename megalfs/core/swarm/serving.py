@@ -157,7 +157,8 @@ class Serving:
 
     def _next_due(self, now: float) -> float | None:
         slow_at = self._uploads.next_slow_at(now)
-        if self.is_granting and not self._state.pieces.is_complete and self._grants and self._grants.has_pool:
+        is_importing = self.is_granting and not self._state.pieces.is_complete
+        if is_importing and self._state.leechers and self._grants and self._grants.has_pool:
             # The peers that may get a run change over time without any event. Peers cannot request runs during an
             # import.
             slow_at = min(slow_at or math.inf, now + IMPORT_TICK_S)
