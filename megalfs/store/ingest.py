@@ -355,7 +355,8 @@ class ChainThread:
 
         self.hasher = megalfs_ext.ChainHasher()
         self.digests: list[_Digests] = []
-        self._free: queue.SimpleQueue[memoryview | BaseException] = queue.SimpleQueue()
+        # The last freed slot is used first, so a file that arrives slowly takes the memory of only two.
+        self._free: queue.LifoQueue[memoryview | BaseException] = queue.LifoQueue()
         self._full: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # at most one per slot
         window, slots = (LANES_BYTES, LANES_SLOTS) if self.hasher.lanes > 2 else (SLOT_BYTES, SLOTS)
         is_one_window = size <= SLOT_BYTES
