@@ -160,8 +160,10 @@ def measure(model: Path, count: int, mbit: float, *, has_nodes: bool) -> tuple[f
         return made.download(NODE if has_nodes else made.hub, numbers)
 
 
-def cpu_s(pid: int) -> float:
-    """User and system time of a process."""
+def cpu_s(pid: int | None) -> float:
+    """User and system time of a process. None stands for the children that have ended."""
+    if pid is None:
+        return os.times().children_user + os.times().children_system
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -174,7 +176,10 @@ def size_of(model: Path) -> int:
 def single_round(
     model: Path, client: str, mbit: float, *, is_resident: bool
 ) -> dict[str, tuple[float, int, float]]:
-    """Seconds, bytes from the Hub and the node's CPU seconds for each route, on one cold machine each."""
+    """Seconds, bytes from the Hub and CPU seconds for each route, on one cold machine each.
+
+    The CPU time is the node's. On the plain route it is the client's, which shows how fast the machine is today.
+    """
     found = {}
     with machines(model, 4, mbit) as made:
         cluster = made.start_tracker()
@@ -189,9 +194,9 @@ def single_round(
             os.sync()
             touch_free_memory(model, 2 * size_of(model))
             with resident_memory(3 * size_of(model)) if is_resident else nullcontext():
-                before = cpu_s(pid) if pid else 0.0
+                before = cpu_s(pid)
                 seconds, sent = made.download(NODE if pid else made.hub, [number], client)
-                found[route] = seconds, sent, cpu_s(pid) - before if pid else 0.0
+                found[route] = seconds, sent, cpu_s(pid) - before
     return found
 
 
@@ -211,9 +216,11 @@ def single(model: Path, options: argparse.Namespace) -> str:
         ]
         best = {route: min(each[route] for each in rounds) for route in rounds[0]}
         for route, (seconds, sent, cpu) in best.items():
-            figures = seconds, seconds / best["plain"][0], sent / size, cpu * 2**30 / size
+            worst = max(each[route][0] / each["plain"][0] for each in rounds)
+            figures = seconds, seconds / best["plain"][0], worst, sent / size, cpu * 2**30 / size
             rows.append([client, route, *(f"{each:.2f}" for each in figures)])
-    return table(["client", "route", "seconds", "x plain", "copies from the Hub", "node's CPU s/GiB"], rows)
+    head = ["client", "route", "seconds", "x plain", "in the worst round", "copies from the Hub"]
+    return table([*head, "node's CPU s/GiB (plain: client's)"], rows)
 
 
 def many(model: Path, options: argparse.Namespace) -> str:
