@@ -3,7 +3,7 @@
 `Growing` takes the place of the manifest. Its pieces have a fixed length, so the oid and size are enough to join the
 swarm. The node that reads a piece from the origin signs its digest. This *claim* travels with the piece, so a peer that
 alters the bytes is detected at once. A signature costs more than hashing a small piece, so the node signs a claim only
-when it first sends the piece.
+when it first sends the piece. While no peer waits, the node *defers* the digest too, and keeps only a checksum.
 
 Only the SHA-256 of the whole blob proves the pieces. If it fails, the claims identify the node that read wrong bytes.
 """
@@ -11,13 +11,16 @@ Only the SHA-256 of the whole blob proves the pieces. If it fails, the claims id
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cached_property
+from itertools import filterfalse
 from typing import Self
 
 import numpy as np
 from msgspec import field
 
+import megalfs_ext
+from megalfs.core.bitfield import Run
 from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import KEY_BYTES, NodeKey
 from megalfs.core.parts import Parts
@@ -30,6 +33,7 @@ from megalfs.formats.profile import DEFAULT_PROFILE
 
 UNSIGNED_BYTES = DIGEST_BYTES + KEY_BYTES
 CLAIM_BYTES = UNSIGNED_BYTES + SIGNATURE_BYTES
+_SUM = np.dtype("<u8")
 SIZE_MIN = 4 << 20  # each node reads a smaller blob itself, which is faster than finding peers
 SIZE_MAX = 1 << 40  # no manifest can describe a larger blob, and a claimed size may be nonsense
 ROUNDS = 2
@@ -66,6 +70,8 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
     liars: frozenset[NodeKey] = frozenset()
     contradicted: set[int] = field(default_factory=set)
     _claims: dict[int, bytes] = field(default_factory=dict)
+    # The checksums of deferred pieces. `accept` adds a claim before it removes a checksum, so look here first.
+    _deferred: dict[int, int] = field(default_factory=dict)
 
     @classmethod
     def of(
@@ -129,7 +135,7 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         return self.blake3.data.cast("B")
 
     def claim(self, piece: int) -> bytes | None:
-        """The claim of a piece; None until the piece has arrived. Our own claim may be unsigned."""
+        """The claim of a piece; None if the piece is missing or deferred. Our own claim may be unsigned."""
         return self._claims.get(piece)
 
     def own_claim(self, digest: bytes) -> bytes:
@@ -147,12 +153,78 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         """Our signed claim that a piece has this digest."""
         return self.own_claim(digest) + self.key.sign("piece", self._subject(piece, digest))
 
-    def restore(self, piece: int, claim: bytes) -> None:
-        """Accepts a claim that an earlier pull saved. An unsigned one becomes ours, even if another host saved it."""
-        if len(claim) == UNSIGNED_BYTES:
-            self.accept(piece, self.own_claim(claim[:DIGEST_BYTES]))
-        elif len(claim) == CLAIM_BYTES:
-            self.accept(piece, claim)
+    def digests_of(self, run: Run, content: bytes | memoryview) -> list[bytes]:
+        """Hashes each piece of a run."""
+        ends = self.offsets[run.first + 1 : run.end + 1] - self.offsets[run.first]
+        digests = megalfs_ext.blake3_many(content, ends)
+        return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
+
+    def defer(self, run: Run, content: memoryview) -> bool:
+        """Records pieces that we read from the origin, without hashing them. False if they need claims now.
+
+        These need claims: pieces that arrived before, pieces of zeros (a resume finds holes by their digests), a short
+        last piece, and all pieces after a failed round. One thread at a time may record and write pieces.
+        """
+        pieces = range(run.first, run.end)
+        if self.round or not (
+            self._deferred.keys().isdisjoint(pieces) and self._claims.keys().isdisjoint(pieces)
+        ):
+            return False
+        sums = self._sums(content)
+        if len(sums) < run.count or 0 in sums:
+            return False
+        self._deferred.update(zip(pieces, sums, strict=True))
+        return True
+
+    def _sums(self, content: bytes | memoryview) -> list[int]:
+        """The sum of each full piece's 64-bit words. It detects lost writes, but would not detect a forgery."""
+        length = int(self.lengths[0])
+        count, words = len(content) // length, length // _SUM.itemsize
+        sums: list[int] = (
+            np.frombuffer(content, _SUM, count * words).reshape(count, words).sum(axis=1).tolist()
+        )
+        return sums
+
+    def intact(self, first: int, content: bytes | memoryview) -> set[int]:
+        """The deferred pieces that match their checksums. `content` starts at piece `first` of our own file."""
+        sums = enumerate(self._sums(content), first)
+        return {piece for piece, checksum in sums if self._deferred.get(piece) == checksum}
+
+    def claim_deferred(self, run: Run, read: Callable[[int, int], bytes]) -> bool:
+        """Hashes and claims the deferred pieces of a run. False if one of them has changed on disk.
+
+        Args:
+            read: reads our own file, given a length and an offset.
+        """
+        pieces = range(run.first, run.end)
+        for piece in filter(self._deferred.__contains__, pieces):
+            offset, length = self.run_extent(piece, 1)
+            if self.intact(piece, content := read(length, offset)):
+                self.accept(piece, self.own_claim(*self.digests_of(Run(piece, 1), content)))
+        return self._deferred.keys().isdisjoint(pieces)
+
+    def records(self, run: Run) -> Iterator[tuple[Run, bytes]]:
+        """The arguments of `restore` for these pieces: a run with its checksums, or a piece with its claim."""
+        pieces = range(run.first, run.end)
+        sums = list(map(self._deferred.get, pieces))
+        if None not in sums:
+            yield run, np.array(sums, _SUM).tobytes()
+            return
+        for piece, checksum in zip(pieces, sums, strict=True):
+            if checksum is not None:
+                yield Run(piece, 1), checksum.to_bytes(_SUM.itemsize, "little")
+            elif (claim := self._claims.get(piece)) is not None:
+                yield Run(piece, 1), claim
+
+    def restore(self, run: Run, record: bytes) -> None:
+        """Accepts a record that an earlier pull saved. An unsigned one becomes ours, even if another host saved it."""
+        if len(record) == run.count * _SUM.itemsize:
+            sums = enumerate(np.frombuffer(record, _SUM).tolist(), run.first)
+            self._deferred.update({piece: checksum for piece, checksum in sums if piece not in self._claims})
+        elif len(record) == UNSIGNED_BYTES:
+            self.accept(run.first, self.own_claim(record[:DIGEST_BYTES]))
+        elif len(record) == CLAIM_BYTES:
+            self.accept(run.first, record)
 
     def check(self, piece: int, claim: bytes) -> bytes:
         """Verifies a peer's claim and returns the piece's digest.
@@ -168,8 +240,12 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         return digest
 
     def accept(self, piece: int, claim: bytes) -> bool:
-        """Records a claim that matches a piece's bytes, before they are written; False if it conflicts."""
+        """Records a claim that matches a piece's bytes, before they are written; False if it conflicts.
+
+        A deferred piece conflicts only after `claim_deferred`.
+        """
         known = self._claims.setdefault(piece, claim)  # atomic, so any thread may call
+        self._deferred.pop(piece, None)
         if known is claim:
             self._digests[DIGEST_BYTES * piece : DIGEST_BYTES * (piece + 1)] = claim[:DIGEST_BYTES]
         if known[:DIGEST_BYTES] == claim[:DIGEST_BYTES]:
@@ -179,13 +255,15 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
 
     def signer(self, piece: int) -> NodeKey | None:
         """The key that signed a piece's claim."""
+        if piece in self._deferred:
+            return self.key.public
         claim = self._claims.get(piece)
         return None if claim is None else NodeKey(claim[DIGEST_BYTES:UNSIGNED_BYTES])
 
     def signed_until(self, first: int, end: int, is_trusted: Callable[[NodeKey], bool]) -> int:
-        """The first piece from `first` on that no trusted key has claimed, or `end`."""
+        """The first piece from `first` on that is neither deferred nor claimed by a trusted key, or `end`."""
         trusted = None
-        for piece in range(first, end):
+        for piece in filterfalse(self._deferred.__contains__, range(first, end)):
             key = self._claims.get(piece, b"")[DIGEST_BYTES:UNSIGNED_BYTES]
             if key != trusted and not (key and is_trusted(NodeKey(key))):
                 return piece
@@ -194,13 +272,14 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
 
     def signers(self) -> set[NodeKey]:
         """All keys that signed claims for this blob."""
+        own = {self.key.public} if self._deferred else set()
         keys = {claim[DIGEST_BYTES:UNSIGNED_BYTES] for claim in list(self._claims.values())}
-        return set(map(NodeKey, keys))
+        return own.union(map(NodeKey, keys))
 
     def contradicted_by(self, proven: Growing) -> set[NodeKey]:
         """Returns the keys whose claims differ from the proven digests."""
         differ = np.flatnonzero((self.blake3 != proven.blake3).any(axis=1)).tolist()
-        return {key for piece in differ if (key := self.signer(piece)) is not None}
+        return {key for piece in differ if piece in self._claims and (key := self.signer(piece)) is not None}
 
     def is_confirmed_by(self, later: Growing) -> bool:
         """Whether the origin has these bytes: each piece was read alike by two nodes, or by this node.

@@ -40,7 +40,7 @@ from megalfs.net import reach, socks
 from megalfs.net.idle import idle
 from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of, key_of
 from megalfs.net.proxy import Proxy
-from megalfs.net.sockets import wait_for_bytes
+from megalfs.net.sockets import bytes_waiting, wait_for_bytes
 from megalfs.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
 
 if TYPE_CHECKING:
@@ -51,8 +51,8 @@ TIMEOUT_S = 10.0
 # The lowest average speed after the first TIMEOUT_S. Without it, one byte a second would never time out.
 BYTES_PER_S_MIN = 16 << 10
 READ_BYTES = 256 << 10
-# A read of at least GATHER_BYTES_MIN first waits up to GATHER_S for all its bytes.
-GATHER_BYTES_MIN, GATHER_S = 64 << 10, 0.05
+# A read of at least GATHER_BYTES_MIN first waits up to GATHER_S for all its bytes, then takes those that have come.
+GATHER_BYTES_MIN, GATHER_S = 64 << 10, 0.25
 USER_AGENT = "megalfs/0.1"
 JSON_BYTES_MAX = 4 << 20
 SKIP_S = 0.02  # the wait for the body of a redirect, which usually arrives with its headers
@@ -162,14 +162,16 @@ class _Response(http.client.HTTPResponse):
         self._socket = sock
 
     def readinto(self, b: WriteableBuffer) -> int:
-        self._gather(memoryview(b).nbytes)
-        return super().readinto(b)
-
-    def _gather(self, count: int) -> None:
+        view = memoryview(b).cast("B")
         # Buffers may hold the next bytes already. Wait only for bytes that have certainly not been received.
-        count = min(count, (self.length or 0) - RECEIVE_BYTES - GATHER_BYTES_MIN)
-        if count >= GATHER_BYTES_MIN and not self.isclosed():
-            wait_for_bytes(self._socket, count, GATHER_S)
+        count = min(len(view), (self.length or 0) - RECEIVE_BYTES - GATHER_BYTES_MIN)
+        if (
+            count >= GATHER_BYTES_MIN
+            and not self.isclosed()
+            and not wait_for_bytes(self._socket, count, GATHER_S)
+        ):
+            view = view[: max(1, bytes_waiting(self._socket))]
+        return super().readinto(view)
 
 
 class _PlainConnection(http.client.HTTPConnection):

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 import megalfs_ext
 from megalfs.buffers import read_buffer
+from megalfs.core.bitfield import Run
 from megalfs.core.codec import DATA_FRAME_BYTES, Decoder, encode
 from megalfs.core.growing import Growing
 from megalfs.core.messages import Data
@@ -52,6 +53,8 @@ def proof_of_run(manifest: Manifest, proofs: ChunkProofs, first: int, count: int
         StoreError: the file does not contain such a chunk.
     """
     if isinstance(manifest, Growing):
+        if not manifest.claim_deferred(Run(first, count), partial(os.pread, fd)):
+            raise StoreError(f"a piece of {manifest.oid} changed on disk")
         return b"".join([_claim_of(manifest, piece, fd) for piece in range(first, first + count)])
     stretches = manifest.parts.stretches(first, count)
     return b"".join(_proof_of(manifest, proofs, each.chunk, fd) for each in stretches if not each.chunks)
@@ -60,13 +63,9 @@ def proof_of_run(manifest: Manifest, proofs: ChunkProofs, first: int, count: int
 def _claim_of(growing: Growing, piece: int, fd: int) -> bytes:
     if growing.claim(piece) is None:  # the file was here before the swarm began
         offset, length = growing.run_extent(piece, 1)
-        digest = megalfs_ext.blake3_many(os.pread(fd, length, offset), _end(length))
+        [digest] = growing.digests_of(Run(piece, 1), os.pread(fd, length, offset))
         growing.accept(piece, growing.own_claim(digest))
     return growing.signed_claim(piece)
-
-
-def _end(length: int) -> bytes:
-    return length.to_bytes(8, "little")
 
 
 def _proof_of(manifest: Manifest, proofs: ChunkProofs, chunk: int, fd: int) -> bytes:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import mmap
 import time
-from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -37,6 +36,8 @@ GRANULE_BYTES = 1 << 20
 GRANULE_BYTES_FIRST = 128 << 10
 # Peers and clients wait for the pieces of a growing blob, so its granules shrink if one takes longer than this.
 GRANULE_S = 0.04
+# The limits for a growing blob that no peer waits for. Each granule wakes several threads, whose caches are cold.
+LONE_GRANULE_BYTES, LONE_GRANULE_S = 2 << 20, 0.2
 # The verified pieces of a long run are reported in batches. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
 REPORT_BYTES = 4 << 20
@@ -69,6 +70,13 @@ class Sink(Protocol):
     def write(self, offset: int, buffer: memoryview) -> None:
         """Writes verified bytes at `offset` of the blob. Raises StoreError, SpaceError."""
 
+    def write_pieces(self, run: Run, buffer: memoryview, claims: Sequence[bytes] | None) -> None:
+        """As `write`, for a growing blob. Raises TemporaryError if a piece has arrived before with other bytes.
+
+        Args:
+            claims: None for pieces that we read from the origin, and have not hashed.
+        """
+
     def is_closed(self) -> bool:
         """True when the pull has ended and what still arrives is to be thrown away."""
 
@@ -82,12 +90,14 @@ class LaneReporter(Struct, frozen=True):
         progressed: this many bytes arrived and cannot be verified yet. It shows that a slow link is alive.
         verified_early: replaces `verified` while more of the run follows. The scheduler needs these pieces only
             to announce them.
+        is_alone: whether no peer waits for pieces.
     """
 
     verified: Callable[[ManifestId, int, int], None]
     corrupt: Callable[[ManifestId, Sequence[int]], None]
     progressed: Callable[[ManifestId, int], None]
     verified_early: Callable[[ManifestId, int, int], None] | None = None
+    is_alone: Callable[[], bool] = lambda: False
 
 
 class GranuleBuffer:
@@ -97,7 +107,7 @@ class GranuleBuffer:
         self._open(GRANULE_BYTES)
 
     def _open(self, size: int) -> None:
-        self._memory = mmap.mmap(-1, size)
+        self._memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
         if hasattr(mmap, "MADV_HUGEPAGE"):
             self._memory.madvise(mmap.MADV_HUGEPAGE)
         self.view = memoryview(self._memory)
@@ -106,7 +116,7 @@ class GranuleBuffer:
         """The first `size` bytes. The buffer grows for a larger chunk, up to `CHUNK_BYTES_MAX`."""
         if size > len(self.view):
             self.close()
-            self._open(size)
+            self._open(max(size, LONE_GRANULE_BYTES))
         return self.view[:size]
 
     def close(self) -> None:
@@ -170,38 +180,40 @@ class Receiver:
         self, fill: Fill, sink: Sink, growing: Growing, run: Run, *, has_claims: bool
     ) -> bool:
         """Receives pieces of a growing blob. A peer's pieces must match their claims. We claim the origin's."""
-        claims = bytearray(CLAIM_BYTES * run.count if has_claims else 0)
+        sent = memoryview(bytearray(CLAIM_BYTES * run.count if has_claims else 0))
         if has_claims:
-            fill(memoryview(claims), self._progressed)
+            fill(sent, self._progressed)
+        theirs = [bytes(sent[at : at + CLAIM_BYTES]) for at in range(0, len(sent), CLAIM_BYTES)]
         offsets, piece = growing.offsets.data, run.first
         while piece < run.end:
-            stop = self._granule_end(offsets, piece, run.end)
-            start, began_at = offsets[piece], time.monotonic()
-            view = self._buffer.part(offsets[stop] - start)
+            granule = Run(piece, self._granule_end(offsets, piece, run.end) - piece)
+            view, began_at = self._buffer.part(offsets[granule.end] - offsets[piece]), time.monotonic()
             fill(view, self._progressed)
-            self._resize(is_slow=time.monotonic() - began_at > GRANULE_S)
-            digests = megalfs_ext.blake3_many(
-                view, array("Q", [end - start for end in offsets[piece + 1 : stop + 1]])
-            )
-            for index, each in enumerate(range(piece, stop)):
-                digest, at = digests[DIGEST_BYTES * index :][:DIGEST_BYTES], CLAIM_BYTES * (each - run.first)
-                claim = bytes(claims[at : at + CLAIM_BYTES]) if has_claims else growing.own_claim(digest)
-                if has_claims and not _fits(growing, each, claim, digest):
-                    return self._corrupt([each])
-                if not growing.accept(each, claim):
-                    raise TemporaryError(f"piece {each} of {growing.oid} has conflicting claims")
-            sink.write(start, view)
-            self._verified(stop - piece, len(view))
-            piece = stop
+            is_alone = self._progress.is_alone()
+            self._resize(time.monotonic() - began_at, is_alone=is_alone)
+            claims = None
+            if has_claims:
+                claims = theirs[piece - run.first : granule.end - run.first]
+                for index, digest in enumerate(growing.digests_of(granule, view)):
+                    if not _fits(growing, piece + index, claims[index], digest):
+                        return self._corrupt([piece + index])
+            elif not is_alone:
+                claims = list(map(growing.own_claim, growing.digests_of(granule, view)))
+            sink.write_pieces(granule, view, claims)
+            self._verified(granule.count, len(view))
+            piece = granule.end
         return True
 
     def _granule_end(self, offsets: memoryview, first: int, end: int) -> int:
         """The chunk after the next granule, which has at least one chunk."""
         return bisect_right(offsets, offsets[first] + self._granule_bytes, first + 2, end + 1) - 1
 
-    def _resize(self, *, is_slow: bool = False) -> None:
-        size = self._granule_bytes // 2 if is_slow else 2 * self._granule_bytes
-        self._granule_bytes = min(max(size, GRANULE_BYTES_FIRST), GRANULE_BYTES)
+    def _resize(self, took_s: float = 0.0, *, is_alone: bool = False) -> None:
+        bytes_max, took_s_max = (
+            (LONE_GRANULE_BYTES, LONE_GRANULE_S) if is_alone else (GRANULE_BYTES, GRANULE_S)
+        )
+        size = self._granule_bytes // 2 if took_s > took_s_max else 2 * self._granule_bytes
+        self._granule_bytes = min(max(size, GRANULE_BYTES_FIRST), bytes_max)
 
     def _receive_proofs(self, fill: Fill, sink: Sink, stretches: list[Stretch]) -> bool:
         for stretch in stretches:

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import select
 import socket
 import struct
 import sys
+import termios
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -225,8 +227,8 @@ def receive_exactly(
             progressed(count)
 
 
-def wait_for_bytes(sock: socket.socket | TlsSocket, count: int, timeout_s: float) -> None:
-    """Sleeps until `count` bytes can be read, the connection ends, or the time is over.
+def wait_for_bytes(sock: socket.socket | TlsSocket, count: int, timeout_s: float) -> bool:
+    """Sleeps until `count` bytes can be read or the connection ends. Returns False after a time-out.
 
     A thread that reads at once wakes for every few segments. Errors are left to the read that follows.
     """
@@ -234,10 +236,19 @@ def wait_for_bytes(sock: socket.socket | TlsSocket, count: int, timeout_s: float
         readable = select.poll()
         readable.register(sock, select.POLLIN)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
-        readable.poll(timeout_s * 1000)
+        events = readable.poll(timeout_s * 1000)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
     except (OSError, ValueError):  # it is closed
-        return
+        return True
+    return bool(events)
+
+
+def bytes_waiting(sock: socket.socket | TlsSocket) -> int:
+    """The number of bytes that the kernel has received and no thread has read."""
+    try:
+        return int.from_bytes(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder)
+    except (OSError, ValueError):  # it is closed
+        return 0
 
 
 def abort(sock: socket.socket) -> None:

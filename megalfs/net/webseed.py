@@ -285,7 +285,7 @@ class Origin:
                 while got < len(view):
                     began_at, size = time.monotonic(), self._read_bytes
                     count = response.readinto(view[got : got + size])
-                    is_slow = time.monotonic() - began_at > SIGN_S
+                    is_slow = count < min(size, len(view) - got) or time.monotonic() - began_at > SIGN_S
                     size = size // 2 if is_slow else min(2 * size, max(READ_BYTES, len(view)))
                     self._read_bytes = max(size, READ_BYTES_FIRST)
                     if not count:

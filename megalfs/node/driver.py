@@ -341,9 +341,12 @@ class SwarmDriver:
             corrupt=lambda _, pieces: report(self._corrupt, pieces),
             progressed=lambda _, size: report(self._progressed, size, may_wait=True),
             verified_early=lambda _, *run: report(self._verified, *run, may_wait=not self.has_leechers),
+            is_alone=lambda: not self.has_leechers,
         )
         reports = WebSeedReports(
-            progress, arriving=partial(report, self._arriving), failed=partial(report, self._origin_failed)
+            progress,
+            arriving=lambda *run: report(self._arriving, *run, may_wait=not self.has_leechers),
+            failed=partial(report, self._origin_failed),
         )
         self._web_seeds[peer] = WebSeed(
             url,

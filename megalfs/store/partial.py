@@ -28,7 +28,7 @@ from megalfs.buffers import is_hole
 from megalfs.core.bitfield import Bitfield, Run, runs_of
 from megalfs.core.chunk_proofs import ChunkProofs
 from megalfs.core.growing import Growing
-from megalfs.errors import BusyError, SpaceError
+from megalfs.errors import BusyError, SpaceError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import (
     Claim,
@@ -52,7 +52,7 @@ from megalfs.store.target import check_target, give_name, held_path
 from megalfs.store.verify import ChunkReader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from megalfs.core.manifest import Manifest
     from megalfs.core.parts import Stretch
@@ -213,10 +213,10 @@ class Partial:
         """Loads an earlier pull's records of parts, up to the first invalid record."""
         parts = None if self.manifest is None else self.manifest.parts
         if isinstance(self.manifest, Growing):
-            for run, claim in decode_records(records):
-                if run.end <= self.manifest.chunk_count:
-                    self.manifest.restore(run.first, claim)  # the bytes are hashed before they count
-                    self._records += encode_record(run, claim)
+            for run, record in decode_records(records):
+                if run.first < run.end <= self.manifest.chunk_count:
+                    self.manifest.restore(run, record)  # the bytes are checked before they count
+                    self._records += encode_record(run, record)
             self._records_saved = len(self._records)
             return
         if parts is None or parts.are_chunks:
@@ -319,6 +319,7 @@ class Partial:
         assert manifest.oid == self.oid
         if self.manifest is not None and self.manifest.id == manifest.id:
             return self.have.copy()
+        self._claim_deferred()  # another manifest's bytes could be made to fit the checksums
         with map_os_errors(f"cannot continue with {str(self.path)!r}"):
             fresh = PartialState.of(self.oid, manifest.size, manifest, self._part_name, self._state.owner)
             kept = Bitfield(manifest.chunk_count)
@@ -378,6 +379,35 @@ class Partial:
         if self.manifest is None:
             self._beat()
 
+    def record_pieces(self, run: Run, buffer: memoryview, claims: Sequence[bytes] | None) -> None:
+        """Records pieces of a growing blob. No other thread may record or write until they are written.
+
+        Args:
+            claims: None for pieces that we read from the origin, and have not hashed.
+
+        Raises:
+            TemporaryError: a piece has arrived before with other bytes, so the run must not be written.
+        """
+        growing = self.manifest
+        assert isinstance(growing, Growing)
+        if claims is None:
+            if growing.defer(run, buffer):
+                return
+            claims = list(map(growing.own_claim, growing.digests_of(run, buffer)))
+        self._claim_deferred(run)
+        for piece, claim in enumerate(claims, run.first):
+            if not growing.accept(piece, claim):
+                raise TemporaryError(f"piece {piece} of {self.oid} has conflicting claims")
+
+    def _claim_deferred(self, run: Run | None = None) -> None:
+        """Hashes the deferred pieces of a growing blob, before their bytes are replaced."""
+        if isinstance(self.manifest, Growing):
+            self.manifest.claim_deferred(run or Run(0, self.manifest.chunk_count), self._read)
+
+    def _read(self, length: int, offset: int) -> bytes:
+        with map_os_errors(f"cannot read {str(self.path)!r}"):
+            return os.pread(self.fd, length, offset)
+
     def _beat(self) -> None:
         """Shows other machines that the pull is alive. Without a manifest, no driver calls `flush`."""
         if (now := time.monotonic()) >= self._beat_due:
@@ -389,10 +419,9 @@ class Partial:
         """Notes that chunks are verified and written; returns how many of them are new."""
         with self._lock:
             self._is_changed = True
-            if isinstance(self.manifest, Growing):
-                for piece in range(first, first + count):
-                    if not self.have.has(piece) and (claim := self.manifest.claim(piece)) is not None:
-                        self._records += encode_record(Run(piece, 1), claim)
+            if isinstance(self.manifest, Growing) and not self.have.has_all(first, count):
+                for run, record in self.manifest.records(Run(first, count)):
+                    self._records += encode_record(run, record)
             return self.have.add(first, count)
 
     def mark_parts(self, stretch: Stretch) -> None:
@@ -442,13 +471,21 @@ class Partial:
 
     # Ending.
 
-    def commit(self, *, replace: bool, executable: bool = False, durable: bool = True) -> Stamp:
+    def commit(
+        self,
+        *,
+        replace: bool,
+        executable: bool = False,
+        durable: bool = True,
+        named: Callable[[], None] = lambda: None,
+    ) -> Stamp:
         """Renames the complete file to its target. The caller has verified the SHA-256.
 
         Args:
             replace: replace an existing regular file.
             executable: set the x bit wherever the r bit is set.
             durable: bytes and name survive a power cut from now on (fdatasync and fsync of the directory).
+            named: called after the rename. On a busy disk, removing the sidecar may take seconds more.
 
         Returns:
             The stamp of the renamed file.
@@ -466,6 +503,7 @@ class Partial:
             give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd)
             if durable:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))
+            named()
             with suppress(FileNotFoundError):
                 os.unlink(self._state_name, dir_fd=self._directory_fd)
             stamp = Stamp.of_fd(self.fd)

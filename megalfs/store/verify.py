@@ -18,6 +18,7 @@ import numpy as np
 import megalfs_ext
 from megalfs.buffers import read_buffer
 from megalfs.core.bitfield import Run
+from megalfs.core.growing import Growing
 from megalfs.errors import CancelledByUserError
 from megalfs.store.files import pread_into
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
@@ -83,7 +84,10 @@ class ChunkReader:
         for window in windows(self._manifest, run):
             if should_stop is not None and should_stop():
                 raise CancelledByUserError("stopped while checking", exit_code=143)
-            _, bad = self.read(window)
+            view, bad = self.read(window)
+            if bad and isinstance(self._manifest, Growing):
+                intact = self._manifest.intact(window.first, view)
+                bad = [index for index in bad if window.first + index not in intact]
             yield from split(window, bad)
 
 

@@ -16,7 +16,7 @@ from megalfs.core.growing import PIECE_BYTES_SMALL, Growing
 from megalfs.core.signing import SigningKey
 from megalfs.errors import TemporaryError
 from megalfs.formats.ids import Oid
-from megalfs.net import sinks, sockets
+from megalfs.net import http, sinks, sockets
 from megalfs.net.lanes import SealedLane
 from megalfs.net.sealed import Bulk, Mode, Ticket
 from megalfs.net.sinks import GranuleBuffer, LaneReporter, Receiver
@@ -55,6 +55,19 @@ def test_a_wait_ends_with_the_connection(ends, end: str) -> None:
         waiting.result(60)
 
 
+def test_a_read_from_a_slow_server_returns_the_bytes_that_have_come(ends, monkeypatch) -> None:
+    sender, receiver = ends
+    monkeypatch.setattr(http, "GATHER_S", 0.01)
+    receiver.settimeout(60)
+    sender.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 9000000\r\n\r\n")
+    with http._Response(receiver) as response:
+        response.begin()
+        sender.sendall(b"abc")
+        assert sockets.wait_for_bytes(receiver, 3, NEVER_S)
+        block = bytearray(4 << 20)
+        assert block[: response.readinto(block)] == b"abc"
+
+
 def test_a_silent_peer_is_reported_as_no_progress(ends, monkeypatch) -> None:
     sender, receiver = ends
     monkeypatch.setattr(sockets, "RECEIVE_TIMEOUT_S", 0.01)
@@ -77,12 +90,14 @@ def test_a_sealed_lane_reads_across_its_blocks(ends) -> None:
         receiver.read(memoryview(bytearray(1)))
 
 
-def reports_of(count: int, monkeypatch, *, piece_s: float, at_third=lambda progressed: None) -> list[tuple]:
+def reports_of(
+    count: int, monkeypatch, *, piece_s: float, at_third=lambda progressed: None, is_alone=False
+) -> list[tuple]:
     """Receives a run of pieces from an origin, each of which takes `piece_s`."""
     clock, heard, filled = [0.0], [], []
     monkeypatch.setattr(sinks, "time", SimpleNamespace(monotonic=lambda: clock[0]))
     growing = Growing.of(Oid(bytes(32)), 64 * PIECE_BYTES_SMALL, SigningKey(bytes(32)))
-    sink = SimpleNamespace(manifest=growing, write=lambda *_: None)
+    sink = SimpleNamespace(manifest=growing, write_pieces=lambda *_: None)
 
     def fill(view, progressed) -> None:
         clock[0] += piece_s * len(view) / PIECE_BYTES_SMALL
@@ -94,7 +109,9 @@ def reports_of(count: int, monkeypatch, *, piece_s: float, at_third=lambda progr
         return lambda _, *what: heard.append((kind, *what))
 
     buffer = GranuleBuffer()
-    receiver = Receiver(buffer, LaneReporter(hear("last"), hear("corrupt"), hear("bytes"), hear("early")))
+    receiver = Receiver(
+        buffer, LaneReporter(hear("last"), hear("corrupt"), hear("bytes"), hear("early"), lambda: is_alone)
+    )
     try:
         receiver.receive(fill, sink, 10, count, has_proofs=False)
     except TemporaryError:
@@ -121,6 +138,11 @@ def test_pieces_arrive_in_larger_granules_on_a_fast_link(monkeypatch) -> None:
     assert [count for _, _, count in reports_of(23, monkeypatch, piece_s=0.004)] == [3, 4, 8, 8]
 
 
+def test_granules_grow_further_while_no_peer_waits(monkeypatch) -> None:
+    heard = reports_of(47, monkeypatch, piece_s=0.004, is_alone=True)
+    assert [count for _, _, count in heard] == [3, 4, 8, 16, 16]
+
+
 def test_granules_shrink_again_when_they_take_too_long(monkeypatch) -> None:
     assert [count for _, _, count in reports_of(15, monkeypatch, piece_s=0.015)] == [1, 2, 4, 2, 4, 2]
 
@@ -135,7 +157,10 @@ def test_each_piece_of_a_granule_must_match_its_own_claim(monkeypatch, wrong) ->
     claims = [theirs.sign(number, blake3(piece).digest()) for number, piece in enumerate(pieces)]
     sent = [piece[:-1] + b"!" if number == wrong else piece for number, piece in enumerate(pieces)]
     stream, file, corrupt = io.BytesIO(b"".join(claims + sent)), io.BytesIO(), []
-    sink = SimpleNamespace(manifest=ours, write=lambda offset, view: (file.seek(offset), file.write(view)))
+    sink = SimpleNamespace(
+        manifest=ours,
+        write_pieces=lambda run, view, _: (file.seek(run.first * PIECE_BYTES_SMALL), file.write(view)),
+    )
     reporter = LaneReporter(lambda *_: None, lambda _, bad: corrupt.extend(bad), lambda *_: None)
     with closing(GranuleBuffer()) as buffer:
         is_whole = Receiver(buffer, reporter).receive(lambda view, _: stream.readinto(view), sink, 0, 7)

@@ -58,6 +58,7 @@ log = logging.getLogger(__name__)
 LINGER_S = 60.0  # a download goes on this long after its last client has left
 PEEK_BYTES_MAX = 8 << 20  # a client that reads a header may not want the file
 BLOCK_BYTES = 4 << 20
+FILE_BLOCK_BYTES_MAX = 16 << 20  # `sendfile` needs no buffer
 GATHER_S = 0.02  # the pause after a short block; fewer and larger blocks cost less CPU
 LIFE_BYTES = 64 << 10
 TAIL_BYTES = 1024  # while the file is hashed or late, one is sent every SILENCE_S; they last for an hour
@@ -310,7 +311,7 @@ class HubFiles:
             while offset < stop:
                 until, may_refuse = tail, offset == start and not is_ahead
                 if offset >= tail:
-                    until = stop if await _ends_soon(reading) else offset + 1
+                    until = stop if await _ends_soon(reading, size) else offset + 1
                 try:
                     block = await self._next(
                         reading, wanted, (offset, until), patience_s, may_refuse=may_refuse
@@ -376,7 +377,7 @@ class HubFiles:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if offset == last else patience_s):
-                    size = min(await reading.wait(offset), stop - offset, BLOCK_BYTES)
+                    size = min(await reading.wait(offset), stop - offset, FILE_BLOCK_BYTES_MAX)
                     return FileBlock(reading.fileno(), offset, size)
             self._stalled.add(wanted.oid)
             try:
@@ -521,11 +522,12 @@ async def _without_reserve(reading: Coming, block: FileBlock, stop: int) -> File
     return FileBlock(block.fd, block.offset, 1)
 
 
-async def _ends_soon(reading: Coming) -> bool:
+async def _ends_soon(reading: Coming, size: int) -> bool:
     """Whether a download ends before its client needs another byte. On a fast link, hashing can lag by minutes."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(SILENCE_S):
-            await reading.ended()
+            with contextlib.suppress(MegalfsError, OSError):  # the next `wait` raises it again
+                await reading.wait(size - 1)
             return True
     return False
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from megalfs.buffers import is_hole
 from megalfs.errors import IntegrityError
 from megalfs.node.hf.upstream import Upstream
+from megalfs.node.pull.reading import LastByte
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.arriving import ArrivingFile
 from megalfs.store.partial import Partial
@@ -43,6 +44,7 @@ class HubStream:
         self._fd = -1
         self._file = ArrivingFile(upstream.size)
         self._came = asyncio.Event()
+        self._last = LastByte(upstream.size, self._came.set)
         self._loop = asyncio.get_running_loop()
         # Not in the loop's pool: the shards of one model would occupy all its threads.
         self._task = asyncio.create_task(in_daemon_thread(self._run))
@@ -52,7 +54,7 @@ class HubStream:
         """See `Coming`. Raises MegalfsError if the Hub or the disk has failed."""
         while not self._task.done():
             self._came.clear()
-            if (size := min(self._file.arrived, self._size - 1) - offset) > 0:
+            if (size := min(self._file.arrived, self._last.end) - offset) > 0:
                 return size
             await self._came.wait()
         self._task.result()
@@ -103,7 +105,7 @@ class HubStream:
             self.refutations += 1
             partial.discard()
             raise IntegrityError(f"the bytes from {self._upstream.name} do not match {self._oid}")
-        stamp = partial.commit(replace=True, durable=False)
+        stamp = partial.commit(replace=True, durable=False, named=self._last.named)
         self._node.store.adopt(self._target, manifest, stamp=stamp, is_computed=True)
         self._node.announcer.wake()
 

@@ -62,7 +62,7 @@ FIND_BYTES_PER_S = 64 << 20
 FIND_READ_S = 0.25  # the limit while a client waits for the bytes
 SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
 EXCHANGED_MAX = 200
-READABLE_CHUNKS_MAX = 64  # claims examined in one call of `readable`
+READABLE_CHUNKS_MAX = 128  # claims examined in one call of `readable`
 RECONNECT_S_MIN = 0.5
 RECONNECT_S_MAX = 8.0
 # A peer that offers the blob counts as unusable after this many joins in a row without progress. A dial that gets
@@ -102,7 +102,7 @@ class PartialSink:
         self.proofs = partial.proofs
         self._partial = partial
         self._failed = failed
-        self._writing = threading.Lock()
+        self._writing = threading.RLock()
         self._is_closed = False
         self._error: MegalfsError | None = None
 
@@ -119,6 +119,13 @@ class PartialSink:
                 self._error, self._is_closed = error, True
                 self._failed(error)
                 raise
+
+    def write_pieces(self, run: Run, buffer: memoryview, claims: Sequence[bytes] | None) -> None:
+        """See `Sink`."""
+        with self._writing:
+            if not self._is_closed:
+                self._partial.record_pieces(run, buffer, claims)
+            self.write(self.manifest.offsets.data[run.first], buffer)
 
     def is_closed(self) -> bool:
         """Whether the pull has ended."""
@@ -173,6 +180,7 @@ class Attempt:
         self._started_at = self._progress_at = self._loop.time()
         self._find_s = min(ORIGIN_PATIENCE_S, manifest.size / FIND_BYTES_PER_S)
         self._spare_origin_s = 0.0
+        self._flush_s_min = FLUSH_INTERVAL_S_MIN
         is_trusted = candidate.trusted_by is not None and node.settings.proof == "auto"
         self.prover: Prover | GrowingProver | None = None
         if isinstance(manifest, Growing):
@@ -203,6 +211,7 @@ class Attempt:
         self._find_s = min(self._find_s, FIND_READ_S)
         self._spare_origin_s = SPARE_ORIGIN_S if self.candidate.is_vouched else 0.0
         self._limit_s_max = RETRY_AFTER_S_MAX  # after a longer one, the client gets the 429 and waits itself
+        self._flush_s_min = FLUSH_INTERVAL_S_MAX  # the download survives a killed client
         self._loop.call_later(self._find_s, self._changed)
 
     async def start(self, extra_paths: Sequence[Path]) -> None:
@@ -337,7 +346,7 @@ class Attempt:
                 with contextlib.suppress(MegalfsError):
                     await asyncio.to_thread(self._node.store.note_manifest, self.manifest)
             pause_s = FLUSH_SHARE * lasts_s
-            await asyncio.sleep(min(max(pause_s, FLUSH_INTERVAL_S_MIN), FLUSH_INTERVAL_S_MAX))
+            await asyncio.sleep(min(max(pause_s, self._flush_s_min), FLUSH_INTERVAL_S_MAX))
             self._node.hub.catch_up()
             try:
                 await asyncio.to_thread(self.partial.flush)

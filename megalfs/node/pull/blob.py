@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,10 +55,18 @@ class Pull:
         came: set when more bytes may be readable.
     """
 
-    def __init__(self, node: PeerNode, request: PullRequest, *, is_read: bool = False) -> None:
+    def __init__(
+        self,
+        node: PeerNode,
+        request: PullRequest,
+        *,
+        is_read: bool = False,
+        named: Callable[[], None] = lambda: None,
+    ) -> None:
         """
         Args:
             is_read: a client reads the file while it arrives; see `readable`.
+            named: called from a thread when the proven file has its name, before it is recorded.
         """
         self.request = request
         self.came = asyncio.Event()
@@ -67,7 +75,7 @@ class Pull:
         self._wake = asyncio.Event()
         self._sources = BlobSources(node, request, self._wake.set)
         self._manifests = Manifests(node, request, self._sources)
-        self._file = Placement(node, request, self._manifests.refuted)
+        self._file = Placement(node, request, self._manifests.refuted, named)
         self._attempt: Attempt | None = None
         self._plain: PlainPull | None = None
         self._tally = Tally()  # of attempts that have ended

@@ -7,7 +7,7 @@ This holds whatever else the pull tries, and however it ends.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -44,7 +44,10 @@ class Placement:
         stop: interrupts hashing when the pull ends.
     """
 
-    def __init__(self, node: PeerNode, request: PullRequest, refuted: Set[ManifestId]) -> None:
+    def __init__(
+        self, node: PeerNode, request: PullRequest, refuted: Set[ManifestId], named: Callable[[], None]
+    ) -> None:
+        self._named = named
         self._node = node
         self._request = request
         self._refuted = refuted
@@ -151,15 +154,21 @@ class Placement:
     def _rename(self, partial: Partial) -> Stamp:
         request = self._request
         durable = self._node.settings.durable and request.syncs
+
+        def commit(*, replace: bool) -> Stamp:
+            return partial.commit(
+                replace=replace, executable=request.is_executable, durable=durable, named=self._named
+            )
+
         try:
-            return partial.commit(replace=False, executable=request.is_executable, durable=durable)
+            return commit(replace=False)
         except PolicyError:
             if (found := self._same_there()) is not None:
                 partial.discard()
                 return found
             if not request.may_replace():
                 raise
-        return partial.commit(replace=True, executable=request.is_executable, durable=durable)
+        return commit(replace=True)
 
     def _same_there(self) -> Stamp | None:
         """The target's stamp, if it already holds this blob. A file that is known to differ is not read."""

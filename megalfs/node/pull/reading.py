@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.node.pull.blob import Pull
@@ -18,19 +20,46 @@ if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.request import PullRequest
 
-BLOCK_BYTES_MAX = 4 << 20
+BLOCK_BYTES_MAX = 16 << 20
+# While the kernel writes a large file to the disk, a transaction of the index can take seconds.
+RECORD_S, LARGE_BYTES = 0.2, 64 << 20
+
+
+class LastByte:
+    """Holds back the last byte of a download. Clients wait at most `RECORD_S` for the record of a large file."""
+
+    def __init__(self, size: int, released: Callable[[], None]) -> None:
+        self.end = size - 1
+        """Clients may get the bytes before this offset while the download runs."""
+        self._size = size
+        self._released = released
+        self._loop = asyncio.get_running_loop()
+
+    def named(self) -> None:
+        """Reports that the proven file has its name. Thread-safe."""
+        if self._size >= LARGE_BYTES:
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._loop.call_later, RECORD_S, self._release)
+
+    def _release(self) -> None:
+        self.end = self._size
+        self._released()
 
 
 class Reading:
     """One pull and its readers. Owned by the event loop; several may read at their own offsets."""
 
     def __init__(self, node: PeerNode, request: PullRequest) -> None:
-        self._pull = Pull(node, request, is_read=True)
+        self._last = LastByte(request.size or 0, self._wake)
+        self._pull = Pull(node, request, is_read=True, named=self._last.named)
         self._task = asyncio.create_task(self._pull.run())
-        self._task.add_done_callback(lambda _: self._pull.came.set())
+        self._task.add_done_callback(lambda _: self._wake())
         self._size = request.size
         self._fds: dict[ManifestId | None, int] = {}  # by attempt; None: the finished file
         self._fd = -1
+
+    def _wake(self) -> None:
+        self._pull.came.set()
 
     async def wait(self, offset: int) -> int:
         """How many bytes may be read from `offset` on, as soon as there are any; 0 at the end of the file.
@@ -42,11 +71,13 @@ class Reading:
             self._pull.came.clear()
             size = self._pull.readable(offset)
             if self._size is not None:
-                size = min(size, self._size - 1 - offset)
+                size = min(size, self._last.end - offset)
             if size > 0:
                 manifest, fd = self._pull.read_from()
                 if manifest not in self._fds:
                     self._fds[manifest] = os.dup(fd)  # the attempt may end while a client reads
+                if self._last.end == self._size and None not in self._fds:
+                    self._fds[None] = os.dup(fd)  # a client's copy may take the name before the pull ends
                 self._fd = self._fds[manifest]
                 return min(size, BLOCK_BYTES_MAX)
             await self._pull.came.wait()

@@ -14,7 +14,8 @@ from threading import Event, Thread
 from urllib.parse import quote
 
 import pytest
-from hub_nodes import block_cache, get, hub_node
+from hub_nodes import block_cache, get, hub_node, oid_of
+from processes import wait_until
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.core.node_key import NodeKey
@@ -25,6 +26,7 @@ from megalfs.node.hf import gateway, xet
 from megalfs.node.hf.answers import KnownHub
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.node import PeerNode
+from megalfs.store.blobs import Store
 from megalfs.store.partial import Partial
 
 WEIGHTS = Random(6).randbytes(3 << 20)
@@ -231,6 +233,36 @@ def test_a_client_gets_bytes_while_it_waits_for_the_proof(
 
     asyncio.run(run())
     assert may_end.is_set()
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+def test_a_client_does_not_wait_for_a_busy_index(tmp_path, upstream, monkeypatch, has_peer) -> None:
+    """The node records its copy only after the client has finished, and has put its own copy into the cache."""
+    adopt, may_record, content = Store.adopt, Event(), WEIGHTS * 2
+    upstream.add("acme/minilm", {"model.safetensors": content})
+    blob = tmp_path / "ann/hub/models--acme--minilm/blobs" / str(oid_of(content))
+    monkeypatch.setattr(Store, "adopt", lambda *args, **more: may_record.wait(60) and adopt(*args, **more))
+    monkeypatch.setattr("megalfs.node.pull.reading.LARGE_BYTES", len(content))
+    monkeypatch.setattr("megalfs.node.pull.reading.RECORD_S", 0)
+    monkeypatch.setattr("megalfs.node.hf.kept_copy.LAG_BYTES", 0)
+
+    async def run() -> None:
+        async with hub_node(tmp_path / "bob") as bob:
+            peers = (HostPort("127.0.0.1", bob.port),) if has_peer else ()
+            async with hub_node(tmp_path / "ann", upstream.url, peers=peers) as node:
+                blob.parent.mkdir(parents=True)
+                (copy := blob.with_suffix(".incomplete")).write_bytes(content)
+                assert (await get(node, FILE)).body == content
+                copy.replace(blob)
+                may_record.set()
+                await asyncio.to_thread(
+                    wait_until, lambda: node.store.holds(oid_of(content)), "it is recorded"
+                )
+                sent = upstream.bytes_sent
+                assert (await get(node, FILE)).body == content
+                assert upstream.bytes_sent == sent
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("is_wrong", [False, True])

@@ -268,7 +268,7 @@ def test_cancelled_runs_are_not_read() -> None:
         manifest = Growing.of(oid_of(content), len(content), SigningKey(bytes(32)))
         proofs = None
 
-        def write(self, offset: int, buffer: memoryview) -> None:
+        def write_pieces(self, *_: object) -> None:
             pass
 
     def ignore(*_: object) -> None:
