@@ -34,6 +34,7 @@ from megalfs.formats.profile import DEFAULT_PROFILE
 UNSIGNED_BYTES = DIGEST_BYTES + KEY_BYTES
 CLAIM_BYTES = UNSIGNED_BYTES + SIGNATURE_BYTES
 _SUM = np.dtype("<u8")
+_SUMS_TAG = b"S"  # makes the length of a record odd, so that no version takes it for a claim
 SIZE_MIN = 4 << 20  # each node reads a smaller blob itself, which is faster than finding peers
 SIZE_MAX = 1 << 40  # no manifest can describe a larger blob, and a claimed size may be nonsense
 ROUNDS = 2
@@ -208,18 +209,18 @@ class Growing(Manifest, frozen=True, eq=False, kw_only=True, dict=True):
         pieces = range(run.first, run.end)
         sums = list(map(self._deferred.get, pieces))
         if None not in sums:
-            yield run, np.array(sums, _SUM).tobytes()
+            yield run, _SUMS_TAG + np.array(sums, _SUM).tobytes()
             return
         for piece, checksum in zip(pieces, sums, strict=True):
             if checksum is not None:
-                yield Run(piece, 1), checksum.to_bytes(_SUM.itemsize, "little")
+                yield Run(piece, 1), _SUMS_TAG + checksum.to_bytes(_SUM.itemsize, "little")
             elif (claim := self._claims.get(piece)) is not None:
                 yield Run(piece, 1), claim
 
     def restore(self, run: Run, record: bytes) -> None:
         """Accepts a record that an earlier pull saved. An unsigned one becomes ours, even if another host saved it."""
-        if len(record) == run.count * _SUM.itemsize:
-            sums = enumerate(np.frombuffer(record, _SUM).tolist(), run.first)
+        if len(record) == len(_SUMS_TAG) + run.count * _SUM.itemsize:
+            sums = enumerate(np.frombuffer(record[len(_SUMS_TAG) :], _SUM).tolist(), run.first)
             self._deferred.update({piece: checksum for piece, checksum in sums if piece not in self._claims})
         elif len(record) == UNSIGNED_BYTES:
             self.accept(run.first, self.own_claim(record[:DIGEST_BYTES]))

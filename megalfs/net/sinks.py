@@ -101,15 +101,13 @@ class LaneReporter(Struct, frozen=True):
 
 
 class GranuleBuffer:
-    """A thread's reused buffer: anonymous memory, touched once, on huge pages where there are any."""
+    """A thread's reused buffer: anonymous memory, touched once."""
 
     def __init__(self) -> None:
         self._open(GRANULE_BYTES)
 
     def _open(self, size: int) -> None:
         self._memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
-        if hasattr(mmap, "MADV_HUGEPAGE"):
-            self._memory.madvise(mmap.MADV_HUGEPAGE)
         self.view = memoryview(self._memory)
 
     def part(self, size: int) -> memoryview:

@@ -3,7 +3,7 @@
 The write order makes `kill -9` safe: data first, then the sidecar, then the rename. Each pull has a uniquely named
 partial, because Lustre, GPFS and NFS grant file locks to every process. A partial is abandoned if its owner is dead, or
 runs on another machine and was silent for 30 s. A pull takes it over by renaming the sidecar, which only one process
-can do. The chunks that the sidecar lists are hashed again before they count.
+can do. The chunks that the sidecar lists are checked again before they count.
 
 The whole size is allocated first, so a full disk is detected before the first byte. If space runs out anyway (a quota),
 the partial and its allocation stay, and the next run resumes.
@@ -503,10 +503,10 @@ class Partial:
             give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd)
             if durable:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))
+            stamp = Stamp.of_fd(self.fd)
             named()
             with suppress(FileNotFoundError):
                 os.unlink(self._state_name, dir_fd=self._directory_fd)
-            stamp = Stamp.of_fd(self.fd)
         self.close()
         return stamp
 

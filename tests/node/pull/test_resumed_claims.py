@@ -11,7 +11,7 @@ from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
 from megalfs.core.bitfield import Run
-from megalfs.core.growing import PIECE_BYTES_SMALL, SIZE_MIN, Growing
+from megalfs.core.growing import CLAIM_BYTES, PIECE_BYTES_SMALL, SIZE_MIN, UNSIGNED_BYTES, Growing
 from megalfs.core.signing import SigningKey
 from megalfs.core.sources import Sources
 from megalfs.errors import StoreError, TemporaryError
@@ -104,7 +104,7 @@ def write(partial, first, content, claims=None):
 
 @pytest.fixture
 def deferred(tmp_path, root):
-    """A partial with eight deferred pieces. Their record is as long as an unsigned claim."""
+    """A partial with eight deferred pieces."""
     growing = Growing.of(OID, SIZE_MIN, EARLIER)
     with Partial.create_or_resume(tmp_path / "model", growing, root=root) as partial:
         partial.mark(*write(partial, 0, CONTENT[: 8 * len(PIECE)]))
@@ -137,6 +137,15 @@ def test_a_resume_keeps_only_intact_deferred_pieces(deferred, root, damage):
     with Partial.create_or_resume(deferred.target, Growing.of(OID, SIZE_MIN, LATER), root=root) as later:
         assert list(later.recheck()) == [((0, 2), True), ((2, 1), False), ((3, 8), True)]
     assert pull(deferred.target, root) < SIZE_MIN
+
+
+def test_older_versions_cannot_take_checksums_for_a_claim(deferred):
+    """They recognise a claim by its length, and would blame a key that does not exist."""
+    write(deferred, 8, CONTENT[8 * len(PIECE) :])
+    lengths = {
+        len(record) for count in range(1, 33) for _, record in deferred.manifest.records(Run(0, count))
+    }
+    assert len(lengths - {CLAIM_BYTES, UNSIGNED_BYTES}) == 32
 
 
 FORGED = PIECE[8:] + PIECE[:8]  # has the checksum of PIECE
