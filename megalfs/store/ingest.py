@@ -15,6 +15,7 @@ import queue
 import threading
 from array import array
 from bisect import bisect_right
+from collections import deque
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -41,11 +42,14 @@ if TYPE_CHECKING:
 SLOTS = 4  # 5 MiB each: one being read, one being hashed, two in between
 # Where chunks are hashed in many lanes, each window must fill them: 16 MiB are 50 chunks.
 LANES_BYTES, LANES_SLOTS = 16 << 20, 3
-# Starting and joining a thread takes as long as hashing this many bytes.
-INLINE_BYTES = 256 << 10
+# Up to this size, starting and joining a thread takes longer than the work that it could overlap.
+INLINE_BYTES = 1 << 20
 # Limits of a group that is recorded at once. After a kill, rehashing it takes a fraction of a second.
 GROUP_FILES = 256
 GROUP_BYTES = 64 << 20
+
+# Files of one window reuse these slots. The page faults of a new slot cost about as much as hashing it.
+_spare_slots: deque[memoryview] = deque(maxlen=2)
 
 
 class Published(Struct, frozen=True):
@@ -359,9 +363,16 @@ class ChainThread:
         self._free: queue.LifoQueue[memoryview | BaseException] = queue.LifoQueue()
         self._full: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # at most one per slot
         window, slots = (LANES_BYTES, LANES_SLOTS) if self.hasher.lanes > 2 else (SLOT_BYTES, SLOTS)
-        is_one_window = size <= SLOT_BYTES
-        for _ in range(1 if is_one_window else slots):
-            self._free.put(read_buffer(size if is_one_window else slot_bytes(profile, min(window, size))))
+        self._borrowed: memoryview | None = None
+        if size <= SLOT_BYTES:
+            try:
+                self._borrowed = _spare_slots.pop()
+            except IndexError:
+                self._borrowed = read_buffer(SLOT_BYTES)
+            self._free.put(self._borrowed[:size])
+        else:
+            for _ in range(slots):
+                self._free.put(read_buffer(slot_bytes(profile, min(window, size))))
         self._thread = None
         if size > INLINE_BYTES:
             self._thread = threading.Thread(target=self._run, name="megalfs-sha256", daemon=True)
@@ -373,6 +384,8 @@ class ChainThread:
 
     def __exit__(self, *_exc: object) -> None:
         self._join()
+        if self._borrowed is not None:
+            _spare_slots.append(self._borrowed)
 
     def _join(self) -> None:
         if self._thread is not None:

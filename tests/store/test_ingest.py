@@ -41,7 +41,7 @@ from megalfs.formats.layout import Layout, Plain
 from megalfs.formats.manifest_fields import EncodedManifest
 from megalfs.formats.profile import DEFAULT_PROFILE
 from megalfs.store.cutting import SLOT_BYTES, Window
-from megalfs.store.ingest import LANES_BYTES, SLOTS, hash_file, publish
+from megalfs.store.ingest import LANES_BYTES, SLOTS, ChainThread, hash_file, publish
 from megalfs.store.publish_tree import publish_tree
 from megalfs.store.publishing import publish_path
 from megalfs.store.stamp import ChangedError
@@ -84,6 +84,30 @@ def test_the_manifest_does_not_depend_on_which_thread_hashes_the_chunks(tmp_path
         expected = hash_file(file.fileno(), size).id
         monkeypatch.setattr(megalfs_ext, "ChainHasher", Hasher)
         assert hash_file(file.fileno(), size).id == expected
+
+
+def test_short_files_reuse_slots_but_never_share_one(tmp_path: Path, monkeypatch) -> None:
+    """A second file is hashed while the first is still in its slot."""
+    contents = {"first": random_bytes(MIB, 1), "second": random_bytes(MIB // 2, 2)}
+    for name, content in contents.items():
+        (tmp_path / name).write_bytes(content)
+    slots, put = [], ChainThread.put
+
+    def check(name: str) -> None:
+        with (tmp_path / name).open("rb") as file:
+            manifest = hash_file(file.fileno(), len(contents[name]))
+        assert manifest.oid.raw == hashlib.sha256(contents[name]).digest()
+
+    def interrupt(chain: ChainThread, window: Window) -> None:
+        slots.append(window.slot.obj)
+        if len(window.view) == MIB:
+            check("second")
+        put(chain, window)
+
+    monkeypatch.setattr(ChainThread, "put", interrupt)
+    check("first")
+    check("first")
+    assert (len(slots), len(set(slots))) == (4, 2)
 
 
 def test_an_idle_chain_thread_takes_over_blake3(tmp_path: Path, monkeypatch) -> None:
