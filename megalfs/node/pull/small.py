@@ -53,11 +53,9 @@ log = logging.getLogger(__name__)
 # Two connections hide the time that a peer needs to read the blobs. More peers share the work.
 CONNECTIONS_MIN = 2
 CONNECTIONS_MAX = 8
-# The limit for blobs queued for writing. The group being written has the same limit.
-READY_BYTES_MAX = 16 << 20
 # A group is written once it is large enough to justify a disk sync, or after GATHER_S without new blobs.
 GROUP_FILES_MIN = 512
-GROUP_BYTES_MIN = 8 << 20
+GROUP_BYTES_MIN = 8 << 20  # also the limit of the queue, so memory holds two groups
 GATHER_S = 0.3
 RECORDED_LATE_MAX = 8192  # files written but not indexed; after a kill they are hashed again
 # The share of time spent on indexing. Transactions are slower in a large index, so each then covers more files.
@@ -287,7 +285,7 @@ class BulkPull:
             if content is None or len(content) != self.sizes[oid]:
                 self._plan.refused(peer, oid)
                 return
-            while self._ready_bytes >= READY_BYTES_MAX and not self._stop.is_set():
+            while self._ready_bytes >= GROUP_BYTES_MIN and not self._stop.is_set():
                 self._changed.wait()
             self._plan.came(oid)
             self._sent_at[peer] = time.monotonic()
