@@ -6,11 +6,10 @@ Bases are not trusted. A changed base yields wrong bytes, which fail the check o
 from __future__ import annotations
 
 import threading
+from array import array
 from bisect import bisect_right
 from contextlib import suppress
 from typing import TYPE_CHECKING
-
-import numpy as np
 
 from megalfs.core.alike import Alike, alike
 from megalfs.core.codec import BASES_MAX
@@ -18,10 +17,8 @@ from megalfs.errors import MegalfsError
 from megalfs.store.files import pread_into
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
-
-    from numpy.typing import NDArray
 
     from megalfs.core.manifest import Manifest
     from megalfs.formats.ids import Oid
@@ -38,30 +35,32 @@ def similar(store: Store, manifest: Manifest) -> list[Oid]:
     """The local blobs that share tensors with this blob, ordered by nearest size, then newest first."""
     if manifest.size < SIZE_MIN or not manifest.tensors:
         return []
-    ours = _keys(manifest)
-    lengths = np.array([each.length for each in manifest.tensors], np.int64)
+    lengths = dict(zip(_keys(manifest), (each.length for each in manifest.tensors), strict=True))
     found: list[Oid] = []
-    for blob in store.index.blobs_like(manifest.size, step=SIZE_MIN, count_max=LOOKED_AT_MAX):
-        if blob.oid == manifest.oid or not blob.is_held:
-            continue
-        shared = lengths[np.isin(ours, _known_keys(store, blob))].sum()
-        if shared >= SHARE_MIN * manifest.size:
-            found.append(blob.oid)
+    for oid in store.index.blobs_like(manifest.size, step=SIZE_MIN, count_max=LOOKED_AT_MAX):
+        shared = sum(filter(None, map(lengths.get, _known_keys(store, oid))))
+        if oid != manifest.oid and shared >= SHARE_MIN * manifest.size and _held(store, oid) is not None:
+            found.append(oid)
         if len(found) == BASES_MAX:
             break
     return found
 
 
-def _known_keys(store: Store, blob: Blob) -> NDArray[np.int64]:
-    if blob.oid not in store.known_tensors:
+def _held(store: Store, oid: Oid) -> Blob | None:
+    blob = store.index.blob(oid)
+    return blob if blob is not None and blob.is_held else None
+
+
+def _known_keys(store: Store, oid: Oid) -> Sequence[int]:
+    if oid not in store.known_tensors and (blob := _held(store, oid)) is not None:
         for manifest in _manifests(store, [blob]):
-            store.known_tensors[blob.oid] = _keys(manifest)
-    return store.known_tensors.get(blob.oid, np.zeros(0, np.int64))
+            store.known_tensors[oid] = _keys(manifest)
+    return store.known_tensors.get(oid, ())
 
 
-def _keys(manifest: Manifest) -> NDArray[np.int64]:
+def _keys(manifest: Manifest) -> Sequence[int]:
     """A hash of each tensor's name, type and shape. It is valid only in this process."""
-    return np.array([hash((each.name, each.dtype, each.shape)) for each in manifest.tensors or ()], np.int64)
+    return array("q", [hash((each.name, each.dtype, each.shape)) for each in manifest.tensors or ()])
 
 
 def _manifests(store: Store, blobs: Iterable[Blob]) -> Iterator[Manifest]:

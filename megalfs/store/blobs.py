@@ -39,9 +39,6 @@ from megalfs.store.target import check_target
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    import numpy as np
-    from numpy.typing import NDArray
-
     from megalfs.core.manifest import Manifest
     from megalfs.core.names import SignedName
     from megalfs.core.node_key import NodeKey
@@ -117,7 +114,7 @@ class Store:
         # the stamps of touched files when they were last sampled or hashed
         self._sampled: dict[Path, Stamp] = {}
         self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
-        self.known_tensors: dict[Oid, NDArray[np.int64]] = {}
+        self.known_tensors: dict[Oid, Sequence[int]] = {}
         """A cache for `bases.similar`: the tensors of each examined blob, 8 bytes per tensor."""
 
     def close(self) -> None:

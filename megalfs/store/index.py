@@ -232,12 +232,10 @@ class Index:
             paths = _grouped(self._ask("SELECT oid, path FROM places ORDER BY suspect, path", ()))
         return [(oid.hex(), size, list(map(os.fsdecode, paths.get(oid, ())))) for oid, size in rows]
 
-    def blobs_like(self, size: int, *, step: int, count_max: int) -> list[Blob]:
+    def blobs_like(self, size: int, *, step: int, count_max: int) -> list[Oid]:
         """Blobs of at least `step` bytes, ordered by distance from `size` in steps, then newest first."""
-        query = "SELECT oid, size, pinned, added FROM blobs WHERE size >= ?"
-        query += " ORDER BY abs(size - ?) / ?, added DESC LIMIT ?"
-        with self._lock:
-            return [self._blob(row) for row in self._ask(query, (step, size, step, count_max))]
+        query = "SELECT oid FROM blobs WHERE size >= ? ORDER BY abs(size - ?) / ?, added DESC LIMIT ?"
+        return [Oid(oid) for (oid,) in self._ask(query, (step, size, step, count_max))]
 
     def oids(self, prefix: str) -> list[Oid]:
         """The blobs whose ids begin with these hex digits."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from helpers_store import MIB, make_store, published, random_bytes, safetensors_bytes
 
 from megalfs.core.manifest import Manifest
+from megalfs.errors import MegalfsError
 from megalfs.store.bases import Bases, similar
 from megalfs.store.blobs import Store
 
@@ -34,6 +36,23 @@ def test_versions_are_found_by_their_tensors(store: Store, tmp_path: Path) -> No
     found = similar(store, new)
     assert set(found[:2]) == {old.oid, other.oid}
     assert found[2:] == [shard.oid]
+
+
+def test_unrelated_blobs_are_looked_up_once(store, tmp_path, monkeypatch) -> None:
+    """A data set may have thousands of tensor files, and the pull of each looks for bases."""
+    files = [published(store, tmp_path / names, model(1, names)) for names in ("ab", "cd", "ef")]
+    monkeypatch.setattr(store.index, "manifests", lookups := Mock(wraps=store.index.manifests))
+    assert [similar(store, each) for each in files] == [[], [], []]
+    assert lookups.call_count == len(files)
+
+
+def test_a_version_whose_file_has_changed_is_no_longer_a_base(store, tmp_path) -> None:
+    old, new = (published(store, tmp_path / f"v{i}", model(1000 * i, "ab")) for i in (1, 2))
+    assert similar(store, new) == [old.oid]
+    (tmp_path / "v1").write_bytes(b"changed")
+    with pytest.raises(MegalfsError):
+        store.open(old.oid)
+    assert similar(store, new) == []
 
 
 def test_each_place_leads_to_the_same_tensor(store: Store, tmp_path: Path) -> None:
