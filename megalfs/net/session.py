@@ -20,6 +20,7 @@ from megalfs.core.messages import Hello, Message, Refuse
 from megalfs.core.node_key import NodeKey
 from megalfs.core.places import is_loopback
 from megalfs.core.refusals import error_of, refusal_of
+from megalfs.core.swarm.meter import Meter
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import ManifestId
@@ -131,6 +132,7 @@ class Session(Struct, eq=False):
         is_dialer: whether we opened the connections.
         dialled: the addresses at which we reached the peer.
         source: the peer's source host with its advertised port, if it dialled us.
+        down: the rate of verified pieces from the peer, over all swarms.
         joins_sent: the swarms that we told the peer we joined. Each event is set once the peer is not in that swarm.
         addresses: the peer's known addresses, for others to dial. The first is the observed or advertised one.
     """
@@ -149,6 +151,7 @@ class Session(Struct, eq=False):
     source: tuple[str, int] | None = None
     addresses: list[HostPort] = field(default_factory=list)
     totals: SessionTotals = field(default_factory=SessionTotals)
+    down: Meter = field(default_factory=lambda: Meter(asyncio.get_running_loop().time()))
     uploads: queue.SimpleQueue[LaneUpload | None] = field(default_factory=queue.SimpleQueue)
     receive_lanes: set[ReceiveLane] = field(default_factory=set)
     send_lanes: set[SendLane] = field(default_factory=set)

@@ -213,6 +213,8 @@ class SwarmDriver:
             instance=session.hello.instance,
             now=self._loop.time(),
             is_stranger=not self._hub.cluster.relies_on(session.key),
+            # Other peers may be about to join, and long first runs would leave nothing to exchange.
+            link_rate=session.down.rate(self._loop.time()) if len(self._hub.sessions) == 1 else 0.0,
         )
         self._step()
 
@@ -401,7 +403,9 @@ class SwarmDriver:
         for session, first, count in parts:
             # A peer that has not joined yet may still send what an earlier pull requested.
             self.names.setdefault(PeerId(session.id), session.name)
-            session.totals.bytes_in += self.parts.extent(first, count)[1]
+            size = self.parts.extent(first, count)[1]
+            session.totals.bytes_in += size
+            session.down.add(size, self._loop.time())
         self._verified_many([(PeerId(session.id), first, count) for session, first, count in parts])
 
     def corrupt(self, session: Session, pieces: list[int]) -> None:

@@ -55,7 +55,13 @@ class Solo:
         )
 
     def join(
-        self, number: int, holds: str | None = None, *, tier: Tier = Tier.ZONE, origin: bool = False
+        self,
+        number: int,
+        holds: str | None = None,
+        *,
+        tier: Tier = Tier.ZONE,
+        origin: bool = False,
+        link_rate: float = 0.0,
     ) -> PeerId:
         """Connects a peer; `holds` is its drawing, "all", or None if it has announced nothing yet."""
         peer = PeerId(number)
@@ -66,6 +72,7 @@ class Solo:
             tier=Tier.ORIGIN if origin else tier,
             instance=number.to_bytes(16, "big"),
             now=self.now,
+            link_rate=link_rate,
         )
         if holds == "all":
             self.hear(peer, HaveAll(MANIFEST))

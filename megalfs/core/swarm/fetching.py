@@ -11,7 +11,15 @@ from megalfs.core.messages import Credit, Expecting
 from megalfs.core.swarm.effects import Cancel, Fetch, PeerId
 from megalfs.core.swarm.meter import Meter
 from megalfs.core.swarm.peer import GRANTS, NODE, Flight, Peer
-from megalfs.core.swarm.picker import depth, import_bytes, outruns_nodes, pick, run_bytes, wanted_bytes
+from megalfs.core.swarm.picker import (
+    depth,
+    import_bytes,
+    known_run_bytes,
+    outruns_nodes,
+    pick,
+    run_bytes,
+    wanted_bytes,
+)
 from megalfs.core.swarm.state import SwarmState
 
 MEAN_WEIGHT = 0.1  # of the newest run in a running mean
@@ -365,7 +373,7 @@ class Fetching:
         if not state.pieces.unasked:
             return
         rate = peer.down.rate(now)
-        size = self._run_bytes(rate, now)
+        size = max(self._run_bytes(rate, now), known_run_bytes(state, peer))
         params, rate_total = state.params, self.rate.rate(now)
         wanted = wanted_bytes(params, peer, rate=rate, rate_total=rate_total, size=size)
         flights, bytes_of = peer.flights, state.pieces.bytes_of

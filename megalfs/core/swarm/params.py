@@ -24,6 +24,8 @@ class SwarmParams(Struct, frozen=True):
     """Used until a rate is known: 21 ms at 100 Mbit/s. With longer runs the first leecher would monopolise a slow
     uplink.
     """
+    known_run_bytes_max: int = 4 * MIB
+    """Limits a run whose size follows from the rate of other blobs. The link may have become slower since."""
     run_s: float = 0.05
     """A run is what a peer sends in this time, so that Python decides tens of times a second."""
     short_run_bytes: int = MIB

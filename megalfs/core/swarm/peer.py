@@ -121,6 +121,7 @@ class Peer:
         self.delay_mean_s = 0.0
         self.rate_used = 0.0
         """The peer's capacity: bytes per second during its last run, concurrent runs included."""
+        self.link_rate = 0.0  # bytes per second of other blobs from this peer, when it joined
         self.last_end = 0
         """The end of the last requested run. Requests to an origin continue there."""
 

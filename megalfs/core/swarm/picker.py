@@ -85,6 +85,16 @@ def run_bytes(state: SwarmState, *, rate: float, rate_total: float, sources: int
     return int(max(1.0, min(size, rest, params.run_bytes_max, relay_bytes_max(state))))
 
 
+def known_run_bytes(state: SwarmState, peer: Peer) -> int:
+    """The shortest run for the only peer, given its speed with other blobs.
+
+    Without it, a file of a few MB would consist of short first and last runs, and need several round trips.
+    """
+    if state.leechers or len(state.peers) > 1:
+        return 0
+    return int(min(peer.link_rate * state.params.run_s, state.params.known_run_bytes_max))
+
+
 def bytes_at(params: SwarmParams, rate: float) -> float:
     """The size of a relayed run that travels at `rate`, before any limit."""
     return max(rate * params.run_s, min(rate * params.short_run_s, params.short_run_bytes))

@@ -102,16 +102,19 @@ class Swarm:
         now: float,
         instance: bytes = b"",
         is_stranger: bool = False,
+        link_rate: float = 0.0,
     ) -> None:
         """Adds a peer to this swarm.
 
         Args:
             instance: the id by which all nodes know this peer.
             is_stranger: the peer is not trusted to read the origin for us.
+            link_rate: the bytes per second at which other blobs have just come from this peer.
         """
         assert peer_id not in self._state.peers
         meters = {"down": Meter(now), "up": Meter(now)}
         peer = Peer(peer_id, kind, tier, instance, **meters, touched_at=now, is_stranger=is_stranger)
+        peer.link_rate = link_rate
         self._state.meet(peer)
         importing = self._importing
         if importing is not None and kind is PeerKind.ORIGIN:

@@ -170,6 +170,30 @@ def test_a_peer_that_lost_pieces_is_not_asked_for_them() -> None:
 # -- requests
 
 
+@pytest.mark.parametrize(
+    ("pieces", "link_rate", "counts"),
+    [
+        (20, 0.0, [2] * 4),
+        (20, 1e5, [2] * 4),
+        (20, 1.25e7, [6, 6, 6, 2]),
+        (20, 1e9, [20]),
+        (400, 1e9, [41] * 4),
+    ],
+)
+def test_the_first_runs_follow_the_rate_of_earlier_blobs(pieces, link_rate, counts) -> None:
+    solo = Solo(" " * pieces)
+    solo.join(1, "all", link_rate=link_rate)
+    assert [each.count for each in solo.effects(Fetch)] == counts
+
+
+@pytest.mark.parametrize("holdings", [[None, "all"], [" " * 20, "all"], ["x" * 19 + " "]])
+def test_the_first_runs_stay_short_unless_the_only_peer_is_a_seeder(holdings) -> None:
+    solo = Solo(" " * 20)
+    for number, holds in enumerate(holdings):
+        solo.join(number, holds, link_rate=1e9)
+    assert max(each.count for each in solo.effects(Fetch)) <= 2
+
+
 def test_a_requested_run_is_served() -> None:
     solo = Solo("xxxx")
     leecher = solo.join(1, "    ")
