@@ -213,7 +213,7 @@ class SwarmDriver:
             instance=session.hello.instance,
             now=self._loop.time(),
             is_stranger=not self._hub.cluster.relies_on(session.key),
-            # Other peers may be about to join, and long first runs would leave nothing to exchange.
+            # A node with several peers starts with short runs, because they may join and exchange pieces.
             link_rate=session.down.rate(self._loop.time()) if len(self._hub.sessions) == 1 else 0.0,
         )
         self._step()

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 SLOTS = 4  # 5 MiB each: one being read, one being hashed, two in between
 # Where chunks are hashed in many lanes, each window must fill them: 16 MiB are 50 chunks.
 LANES_BYTES, LANES_SLOTS = 16 << 20, 3
-# Up to this size, starting and joining a thread takes longer than the work that it could overlap.
+# A file up to this size is hashed without a second thread, which would save little time.
 INLINE_BYTES = 1 << 20
 # Limits of a group that is recorded at once. After a kill, rehashing it takes a fraction of a second.
 GROUP_FILES = 256
