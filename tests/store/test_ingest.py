@@ -111,6 +111,7 @@ def test_short_files_reuse_slots_but_never_share_one(tmp_path: Path, monkeypatch
 
 
 def test_an_idle_chain_thread_takes_over_blake3(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("megalfs.store.ingest.LANES_BYTES", SLOT_BYTES)  # the same windows on every processor
     size, threads, windows, compute = (SLOTS + 2) * SLOT_BYTES, [], [], Window.blake3
 
     def slowly(count: int) -> None:
