@@ -13,10 +13,15 @@ The pool has the pieces that no leecher is known to hold and that are not in tra
 leecher leaves, or when it does not arrive in time. A run that arrives and does not spread is requested normally once
 the pool is empty. So a leecher that never uploads delays only a few runs, and granting also ends for leechers that
 never meet.
+
+Granting ends only when the last runs have arrived. Otherwise every leecher would request those runs from the seeder,
+and they are a large part of a short blob.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
 from random import Random
 
 import numpy as np
@@ -83,6 +88,11 @@ class Grants:
             unheld = self._availability.counts(0, self._pieces.count) == 0
             self._pool[:] = unheld & (self._grant_of == 0) & self._pieces.have.bits
         self._left = int(np.count_nonzero(self._pool))
+
+    def leave_out(self, runs: Iterable[Run]) -> None:
+        """Takes runs out of the pool, because a leecher has requested them."""
+        for run in runs:
+            self._drain(run)
 
     def offer(self, run: Run) -> None:
         """Adds newly arrived pieces to the pool, unless a peer holds them."""
@@ -162,6 +172,10 @@ class Grants:
     def oldest_at(self) -> float | None:
         """The sending time of the oldest run in transit."""
         return next(iter(self._travelling.values())).sent_at if self._travelling else None
+
+    def newest_at(self) -> float:
+        """The sending time of the newest run in transit; minus infinity if there is none."""
+        return max([grant.sent_at for grant in self._travelling.values()], default=-math.inf)
 
     def _numbers(self, run: Run) -> list[int]:
         """The grants of a run's pieces. `np.unique` takes ten times as long for a short run, and imports `numpy.ma`."""

@@ -6,6 +6,7 @@ The importer of a growing blob grants too, since it acts as the seeder.
 from __future__ import annotations
 
 import math
+from collections import deque
 
 from megalfs.core.bitfield import Run
 from megalfs.core.messages import Granting, HaveAll, Reject, RejectReason
@@ -33,6 +34,7 @@ class Serving:
         self._grants: Grants | None = None  # set for every complete node, also a former leecher
         self.completed()
         self._granted = 0
+        self._requested: dict[PeerId, deque[Run]] = {}  # each peer's last requests
         self.is_granting = False
         self.rate = Meter(now)
         self.due: float | None = None
@@ -76,7 +78,11 @@ class Serving:
             wanted = self._state.leechers >= GRANT_LEECHERS_MIN
             if wanted and not self.is_granting:
                 grants.refill()
-            if (wanted and grants.has_pool) != self.is_granting:
+                for (
+                    runs
+                ) in self._requested.values():  # a leecher that was alone has not announced its last runs
+                    grants.leave_out(runs)
+            if (wanted and (grants.has_pool or now < self._arrived_at())) != self.is_granting:
                 self._turn_granting()
             elif newcomer is not None:
                 self.reveal(newcomer)
@@ -106,6 +112,9 @@ class Serving:
         elif not self._uploads.request(peer.id, run):
             self._reject(peer, run, RejectReason.BUSY)
         else:
+            if peer.id not in self._requested:
+                self._requested[peer.id] = deque(maxlen=self._state.params.flights_max)
+            self._requested[peer.id].append(run)
             self.go_on(now)
 
     def cancelled(self, peer: Peer, run: Run) -> None:
@@ -133,6 +142,7 @@ class Serving:
     def dropped(self, peer: Peer) -> None:
         """The peer is gone."""
         self._uploads.forget(peer.id)
+        self._requested.pop(peer.id, None)
         if self._grants is not None:
             self._grants.left(peer)
 
@@ -162,6 +172,12 @@ class Serving:
             # The peers that may get a run change over time without any event. Peers cannot request runs during an
             # import.
             slow_at = min(slow_at or math.inf, now + IMPORT_TICK_S)
+        if (
+            self._grants is not None
+            and not self._grants.has_pool
+            and now < (arrived_at := self._arrived_at())
+        ):
+            slow_at = min(slow_at or math.inf, arrived_at)
         oldest = self._grants.oldest_at() if self._grants is not None else None
         if oldest is None:
             return slow_at
@@ -185,7 +201,8 @@ class Serving:
         if grants is None or not self.is_granting:
             return None
         if not grants.has_pool:
-            if self._state.pieces.is_complete:  # every piece was sent once, so peers request from now on
+            # Once every piece has reached a leecher, peers send requests.
+            if self._state.pieces.is_complete and now >= self._arrived_at():
                 self._turn_granting()
             return None
         since = now - self._slow_s()
@@ -247,6 +264,11 @@ class Serving:
         if all_stuck:
             size = float(params.run_bytes_max)
         return int(max(1.0, min(size, params.run_bytes_max, relay_bytes_max(self._state))))
+
+    def _arrived_at(self) -> float:
+        """When a granting node stops waiting for the runs in transit."""
+        assert self._grants is not None
+        return self._grants.newest_at() + self._slow_s() if self.is_granting else -math.inf
 
     def _slow_s(self) -> float:
         params = self._state.params

@@ -265,3 +265,12 @@ def test_a_slow_peer_hides_no_fast_origin(origin: float, copies: float) -> None:
     bound_s = world.size / (0.1 * RATE)
     assert server.sent <= copies * world.size
     assert (seconds(leecher) < 0.5 * bound_s) == (origin > 1)
+
+
+def test_a_short_blob_leaves_the_seeder_about_once() -> None:
+    copies = []
+    for seed in range(1, 9):
+        world, seeder, leechers = broadcast(4, 100 * MBIT, chunks=7, seed=seed)
+        world.run(limit=10)
+        copies.append(measure(world, seeder.host, leechers).seeder_copies)
+    assert sum(copies) / len(copies) < 1.25

@@ -370,7 +370,6 @@ def test_a_grant_returns_when_its_leecher_leaves() -> None:
     solo, peers = granting(pieces=2, leechers=3)
     first, second = solo.effects(Serve)
     assert first.first != second.first
-    assert not solo.swarm.is_granting  # everything is out once
     solo.swarm.disconnected(first.peer, now=0.1)
     assert solo.swarm.is_granting
     for peer in peers:
@@ -378,6 +377,41 @@ def test_a_grant_returns_when_its_leecher_leaves() -> None:
     again = solo.effects(Serve)
     assert [serve.first for serve in again] == [first.first]
     assert again[0].peer != first.peer
+
+
+def test_granting_ends_when_the_last_runs_have_arrived() -> None:
+    solo, peers = granting(pieces=2, leechers=3)
+    for serve in solo.effects(Serve):
+        assert solo.swarm.is_granting
+        solo.swarm.served(serve.peer, serve.first, 1, ok=True, now=solo.now)
+        assert solo.said(HaveAll) == []
+        solo.hear(serve.peer, HaveRuns(MANIFEST, (Run(serve.first, 1),)))
+    assert [peer for peer, _ in solo.said(HaveAll)] == list(peers)
+
+
+def test_a_slow_leecher_delays_the_end_of_granting_only_briefly() -> None:
+    solo, _ = granting(pieces=2, leechers=3, arrive_s_min=100.0)
+    for serve in solo.effects(Serve):
+        solo.swarm.served(serve.peer, serve.first, 1, ok=True, now=solo.now)
+    solo.wait(1.9)
+    assert solo.swarm.is_granting
+    solo.wait(0.2)
+    assert not solo.swarm.is_granting
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_runs_that_a_lone_leecher_has_requested_are_not_granted(has_left: bool) -> None:
+    solo = Solo("x" * 8, **ONE)
+    first = solo.join(1, " " * 8)
+    solo.hear(first, Request(MANIFEST, 0, 6))
+    for serve in solo.effects(Serve):
+        solo.swarm.served(first, serve.first, serve.count, ok=True, now=solo.now)
+    if has_left:
+        solo.swarm.disconnected(first, now=solo.now)
+    later = [solo.join(number, " " * 8) for number in (2, 3)]
+    for peer in later:
+        solo.hear(peer, Credit(MANIFEST, 1))
+    assert sorted(take_all(solo, *later)) == list(range(0 if has_left else 6, 8))
 
 
 def take_all(solo: Solo, *takers: PeerId) -> list[int]:
