@@ -5,16 +5,19 @@
 
 An answer may end once it reaches `ANSWER_BYTES_MAX`. The remaining oids are then unanswered.
 
-`BulkPlan` assigns blobs to peers. A peer that pulls the same files has some of them now and more later. So it is asked
-for a few blobs at a time, and is paused when it had none, while the other peers continue. A peer that lacks a blob is
-not asked for it again.
+`BulkPlan` assigns blobs to peers in order. A peer that lacks a blob is not asked for it again.
+
+A peer may refer us to a leecher that has asked it for the same blob (`referrals.py`). That blob is postponed: the
+leecher may send it first. If it does not, the blob is requested as any other, so a referral can only cause a delay.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from heapq import heappop, heappush
 from typing import Generic, TypeVar
 
 from megalfs.errors import RemoteProtocolError, UsageError
@@ -26,6 +29,11 @@ OIDS_MAX = 256
 ANSWER_BYTES_MAX = 4 << 20  # the last blob may exceed this limit by up to BULK_BYTES_MAX
 SIZE_BYTES = 4
 NOT_HERE = (1 << 32) - 1
+# Other leechers wait for the blobs that a referring peer sends to us. So a request to it takes about DIRECT_S, plus
+# DIRECT_DELAYS round trips. Shorter requests than DIRECT_BYTES_MIN would cost too much CPU time.
+DIRECT_BYTES_MIN = 256 << 10
+DIRECT_S = 0.25
+DIRECT_DELAYS = 4
 
 Peer = TypeVar("Peer", bound=Hashable)
 
@@ -62,49 +70,77 @@ def read_size(field_bytes: bytes) -> int | None:
     return size
 
 
+def direct_bytes(size: int, *, took_s: float, delay_s: float) -> int:
+    """The size of the next request to a referring peer, after one of `size` bytes. It grows at most twofold."""
+    wanted_s = DIRECT_S + DIRECT_DELAYS * delay_s
+    return max(DIRECT_BYTES_MIN, int(size * wanted_s / max(took_s, wanted_s / 2)))
+
+
 class BulkPlan(Generic[Peer]):
     """Tracks the missing blobs and the peers that may have them. `sizes` are in bytes.
 
-    Each blob is waiting, requested, left over, or received. A requested blob belongs to one request: the list that
-    `take` returned. So a request that ends late cannot requeue a blob that has since been requested from another peer.
+    Each blob is waiting, requested, postponed, left over, or received. A requested blob belongs to one request: the
+    list that `take` returned. So a request that ends late cannot requeue a blob that has since been requested from
+    another peer.
     """
 
     def __init__(self, sizes: Mapping[Oid, int], peers: Iterable[Peer]) -> None:
         self.sizes = sizes
         self.peers = set(peers)
         self.leftover: list[Oid] = []  # blobs that no peer has
-        self._waiting: deque[Oid] = deque()
+        self._waiting: set[Oid] = set()
+        # Nodes that pull together keep one order, so that referrals come early. A referred blob gets its second rank:
+        # after all others, and in reverse, since leechers send the oldest first.
+        self._ranked = [*sizes, *reversed(list(sizes))]
+        self._rank = {oid: rank for rank, oid in enumerate(sizes)}
+        self._heaps: dict[Peer, list[int]] = {peer: [] for peer in self.peers}  # ranks, with stale entries
         self._refused: dict[Oid, set[Peer]] = {}
         self._asked: dict[Oid, tuple[Peer, list[Oid]]] = {}  # the peer and request of each requested blob
+        self._postponed: set[Oid] = set()
+        self._referred_at: deque[tuple[float, Oid]] = deque()  # oldest first, with stale entries
+        self._leechers: dict[Peer, deque[Oid]] = {}  # the blobs to request from each, with stale entries
+        self._received: set[Oid] = set()
         self._put_back(sizes)
 
     @property
     def is_done(self) -> bool:
         """Whether every blob is received or left over."""
-        return not self._waiting and not self._asked
+        return not self._waiting and not self._asked and not self._postponed
 
     def take(self, peer: Peer) -> list[Oid]:
         """Returns the next oids to request from a peer; none if it is gone or lacks all waiting blobs."""
-        taken: list[Oid] = []
-        passed: list[Oid] = []
-        size = 0
-        while peer in self.peers and self._waiting and len(taken) < OIDS_MAX and size < ANSWER_BYTES_MAX:
-            oid = self._waiting.popleft()
-            if peer in self._refused.get(oid, ()):
-                passed.append(oid)
-            else:
-                taken.append(oid)
-                size += self.sizes[oid]
-        self._waiting.extendleft(reversed(passed))
+        taken = self._one_request(self._waiting_for(peer)) if peer in self.peers else []
         self._asked.update(dict.fromkeys(taken, (peer, taken)))
         return taken
 
-    def came(self, oid: Oid) -> None:
-        """Records a verified blob. It may come from a peer that was already dropped."""
-        if self._asked.pop(oid, None) is None:
-            for others in (self._waiting, self.leftover):
-                with suppress(ValueError):
-                    others.remove(oid)
+    def _waiting_for(self, peer: Peer) -> Iterator[Oid]:
+        heap = self._heaps[peer]
+        while heap:
+            oid = self._ranked[rank := heappop(heap)]
+            if oid in self._waiting and self._rank[oid] == rank and peer not in self._refused.get(oid, ()):
+                self._waiting.remove(oid)
+                yield oid
+
+    def _one_request(self, oids: Iterator[Oid]) -> list[Oid]:
+        taken, size = [], 0
+        for oid in oids:
+            taken.append(oid)
+            size += self.sizes[oid]
+            if len(taken) == OIDS_MAX or size >= ANSWER_BYTES_MAX:
+                break
+        return taken
+
+    def came(self, oid: Oid) -> bool:
+        """Records a verified blob. It may come from a peer that was already dropped. False if it came before."""
+        if oid in self._received:
+            return False
+        self._received.add(oid)
+        if self._asked.pop(oid, None) is None and oid not in self._waiting and oid not in self._postponed:
+            with suppress(ValueError):
+                self.leftover.remove(oid)
+        self._waiting.discard(oid)
+        self._postponed.discard(oid)
+        return True
 
     def refused(self, peer: Peer, oid: Oid) -> None:
         """Records that the peer lacks the blob or sent wrong bytes."""
@@ -113,20 +149,72 @@ class BulkPlan(Generic[Peer]):
         if asked is not None and asked[0] == peer:
             self._put_back_asked([oid])
 
-    def unanswered(self, taken: list[Oid]) -> None:
-        """Ends a request. Its unanswered blobs go to the end of the queue, where other peers may be quicker.
+    def unanswered(self, taken: list[Oid], *, besides: Container[Oid] = ()) -> None:
+        """Ends a request, or shortens it to `besides`. Its other unanswered blobs wait for any peer again.
 
         Args:
             taken: the same list object that `take` returned.
         """
-        self._put_back_asked([oid for oid in taken if self._asked.get(oid, (None, None))[1] is taken])
+        still_asked = (oid for oid in taken if self._asked.get(oid, (None, None))[1] is taken)
+        self._put_back_asked([oid for oid in still_asked if oid not in besides])
 
     def gone(self, peer: Peer) -> None:
         """Drops a peer and requeues the blobs that were requested from it."""
         self.peers.discard(peer)
-        waiting, self._waiting = self._waiting, deque()
-        self._put_back(waiting)
+        self._heaps.pop(peer, None)
+        hopeless = [oid for oid in self._waiting if self._is_hopeless(oid)]
+        self._waiting.difference_update(hopeless)
+        self.leftover += hopeless
         self._put_back_asked([oid for oid, (asked, _) in self._asked.items() if asked == peer])
+        if not self.peers:
+            self.resume(math.inf)
+
+    # --- referrals ---------------------------------------------------------------------------------------------
+
+    def unreferred(self, oids: Iterable[Oid]) -> list[Oid]:
+        """The blobs that may still get a referral. A second one could make two leechers wait for each other."""
+        return [oid for oid in oids if self._rank[oid] < len(self.sizes)]
+
+    def refer(self, oid: Oid, leecher: Peer, now: float) -> None:
+        """Postpones a requested blob, because a leecher is about to have it."""
+        if self._asked.pop(oid, None) is not None:
+            self._rank[oid] = len(self._ranked) - 1 - self._rank[oid]
+            self._postponed.add(oid)
+            self._referred_at.append((now, oid))
+            self._leechers.setdefault(leecher, deque()).append(oid)
+
+    @property
+    def postponed_at(self) -> float | None:
+        """When the oldest postponed blob was referred."""
+        while self._referred_at and self._referred_at[0][1] not in self._postponed:
+            self._referred_at.popleft()
+        return self._referred_at[0][0] if self._referred_at else None
+
+    def resume(self, before: float) -> None:
+        """Requeues the blobs that were referred until this time."""
+        overdue = []
+        while (at := self.postponed_at) is not None and at <= before:
+            overdue.append(oid := self._referred_at.popleft()[1])
+            self._postponed.remove(oid)
+        self._put_back(overdue)
+
+    def take_referred(self, leecher: Peer) -> list[Oid]:
+        """Returns the next oids to request from a leecher. Peers may be asked for them meanwhile."""
+        queue = self._leechers.get(leecher, deque())
+        oids = (queue.popleft() for _ in range(len(queue)))
+        return self._one_request(oid for oid in oids if oid not in self._received)
+
+    def not_yet(self, leecher: Peer, taken: Iterable[Oid]) -> None:
+        """Ends a request to a leecher. It is asked again for the blobs that are still missing, after its others."""
+        self._leechers[leecher].extend(oid for oid in taken if oid not in self._received)
+
+    def leecher_gone(self, leecher: Peer) -> None:
+        """Requeues the blobs that wait for a leecher. Its last request must have ended."""
+        lost = [oid for oid in self._leechers.pop(leecher, ()) if oid in self._postponed]
+        self._postponed.difference_update(lost)
+        self._put_back(lost)
+
+    # --- inside ------------------------------------------------------------------------------------------------
 
     def _put_back_asked(self, oids: Sequence[Oid]) -> None:
         for oid in oids:
@@ -135,5 +223,12 @@ class BulkPlan(Generic[Peer]):
 
     def _put_back(self, oids: Iterable[Oid]) -> None:
         for oid in oids:
-            is_hopeless = self.peers <= self._refused.get(oid, set())
-            (self.leftover if is_hopeless else self._waiting).append(oid)
+            if self._is_hopeless(oid):
+                self.leftover.append(oid)
+                continue
+            self._waiting.add(oid)
+            for heap in self._heaps.values():
+                heappush(heap, self._rank[oid])
+
+    def _is_hopeless(self, oid: Oid) -> bool:
+        return self.peers.issubset(self._refused.get(oid, ()))

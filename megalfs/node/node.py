@@ -19,7 +19,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
@@ -63,6 +63,7 @@ from megalfs.node.last_answers import LastAnswers, places_of
 from megalfs.node.questions import Meant
 from megalfs.node.reached import Reached
 from megalfs.node.record_questions import RecordQuestions
+from megalfs.node.referrals import Referrer
 from megalfs.node.relay import WAIT, Relay
 from megalfs.node.swarms import Swarms
 from megalfs.node.threads import in_daemon_thread
@@ -73,6 +74,8 @@ from megalfs.store.root import REPOS_NAME
 from megalfs.store.state import FileState, state_of
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aiohttp import web
 
     from megalfs.node.control import SeedOptions
@@ -191,6 +194,19 @@ class PeerNode:
             readers_of=self.readers_of,
         )
         answers.serve(self.calls)
+        Referrer(
+            self.hub,
+            self.swarms.labels,
+            is_on=self._refers,
+            known=self.known,
+            may_read=self.may_read,
+            readers_of=self.readers_of,
+        )
+
+    def _refers(self) -> bool:
+        """Whether this node names its leechers to each other. With a tracker, they are known there anyway."""
+        is_tracked = self.is_tracker or bool(self.settings.trackers)
+        return self.settings.discover or (is_tracked and not socks.server())
 
     def _make_hub(self, options: PeerHubOptions) -> PeerHub:
         return PeerHub(
@@ -290,6 +306,11 @@ class PeerNode:
         """Starts rehashing files that change. Meant for a long-running node."""
         self._tasks.start(self.watch.run())
 
+    def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
+        """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""
+        unknown = self.store.index.unknown(oids)
+        return set(oids) - unknown, set() if self.found is None else set(filter(self.found.has, unknown))
+
     def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
         """Whether a node may read a blob. Some blobs have an access list from their owner. Thread-safe."""
         if self.found is not None and self.found.is_private(oid) and not self.cluster.has(key):
@@ -354,9 +375,13 @@ class PeerNode:
         if self.may_read(None, oid) and not self.store.holds(oid):
             self.repos.access.set_readers(oid, {self.key.public, *readers})
 
+    @cached_property
+    def _repos_path(self) -> Path:
+        return self.store.root.host / REPOS_NAME
+
     @property
     def _has_repos(self) -> bool:
-        return self._repos is not None or exists(self.store.root.host / REPOS_NAME)
+        return self._repos is not None or exists(self._repos_path)
 
     @property
     def repos(self) -> Repos:

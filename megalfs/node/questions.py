@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from megalfs.core.bulk import OIDS_MAX
 from megalfs.core.tracker import NAMES_PER_ANSWER_MAX
 from megalfs.node.calls import Digest32
 
@@ -13,6 +14,7 @@ NAMES_PER_QUESTION_MAX = 512
 MARK_BYTES = 8
 MARKS_MAX = 4096
 NEWS_BYTES_MAX = 512 << 10  # a record has some 600 bytes
+AVOIDED_MAX = 256
 READERS_MAX = 1000  # readers listed in a response; further readers must be admitted by the owner
 
 
@@ -56,6 +58,31 @@ class ManifestPart(Struct):
 
     octets: bytes
     size: int
+
+
+class WantedReferrals(Struct):
+    """`referrals`: names the small blobs that the caller is about to request.
+
+    Attributes:
+        shares: the caller serves these blobs once it has them.
+        direct_max: the caller requests at most this many from the peer itself. Later blobs get no referral.
+        avoided: the addresses of leechers that the caller cannot use.
+    """
+
+    oids: Annotated[list[Digest32], Meta(max_length=OIDS_MAX)]
+    shares: bool
+    direct_max: Annotated[int, Meta(ge=1)] = OIDS_MAX
+    avoided: Annotated[list[str], Meta(max_length=AVOIDED_MAX)] = []
+
+
+class Referrals(Struct):
+    """For each blob, the address of a leecher that has it or is about to; empty where the caller should request it.
+
+    `is_public` says that no referred blob has an access list.
+    """
+
+    leechers: Annotated[list[str], Meta(max_length=OIDS_MAX)]
+    is_public: bool = False
 
 
 class WantedName(Struct):

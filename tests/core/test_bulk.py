@@ -9,11 +9,14 @@ import pytest
 from sim.network import Clock
 
 from megalfs.core.bulk import (
+    ANSWER_BYTES_MAX,
     BULK_BYTES_MAX,
+    DIRECT_BYTES_MIN,
     NOT_HERE,
     OIDS_MAX,
     BulkPlan,
     decode_oids,
+    direct_bytes,
     encode_oids,
     encode_size,
     read_size,
@@ -129,6 +132,78 @@ def test_a_late_blob_from_a_dropped_peer_is_not_requested_again() -> None:
     assert plan.leftover == []
 
 
+def test_refusals_keep_the_order() -> None:
+    plan = BulkPlan({oid(number): BULK_BYTES_MAX for number in range(10)}, "ab")
+    for _ in range(2):
+        for blob in plan.take("a"):
+            plan.refused("a", blob)
+    assert [shown(plan.take("b")) for _ in range(3)] == ["0123", "4567", "89"]
+
+
+def test_a_shortened_request_keeps_only_some_blobs() -> None:
+    plan = plan_of("123", "ab")
+    plan.unanswered(plan.take("a"), besides={oid(2)})
+    assert shown(plan.take("b")) == "13"
+
+
+def referred(blobs: str, to_x: str) -> BulkPlan[str]:
+    """A plan whose peer `a` has referred blobs to the leecher `x`. The time of a referral is the blob's digit."""
+    plan = plan_of(blobs, "a")
+    taken = plan.take("a")
+    for blob in map(int, to_x):
+        plan.refer(oid(blob), "x", blob)
+    plan.unanswered(taken)
+    return plan
+
+
+def test_a_referred_blob_comes_from_the_leecher() -> None:
+    plan = referred("12", "12")
+    assert (plan.take("a"), plan.is_done) == ([], False)
+    taken = plan.take_referred("x")
+    assert plan.came(oid(2))
+    plan.not_yet("x", taken)
+    assert shown(plan.take_referred("x")) == "1"
+    assert plan.came(oid(1))
+    assert (plan.is_done, plan.postponed_at, plan.leftover) == (True, None, [])
+
+
+def test_overdue_blobs_are_requested_last_and_in_reverse() -> None:
+    plan = referred("12345", "124")
+    assert plan.postponed_at == 1
+    plan.resume(2)
+    assert plan.postponed_at == 4
+    assert shown(taken := plan.take("a")) == "3521"
+    assert shown(plan.unreferred(taken)) == "35"
+    assert shown(plan.take_referred("x")) == "124"
+    assert [plan.came(oid(1)), plan.came(oid(1))] == [True, False]
+
+
+def test_the_blobs_of_a_lost_leecher_are_requested_at_once() -> None:
+    plan = referred("123", "12")
+    plan.leecher_gone("x")
+    assert shown(plan.take("a")) == "321"
+
+
+def test_referred_blobs_are_left_over_without_peers() -> None:
+    plan = referred("123", "12")
+    plan.gone("a")
+    assert plan.is_done
+    assert sorted(shown(plan.leftover)) == list("123")
+
+
+def test_requests_to_a_referring_peer_follow_its_rate() -> None:
+    def settled(rate: float, delay_s: float) -> int:
+        size = DIRECT_BYTES_MIN
+        for _ in range(30):
+            size = direct_bytes(size, took_s=delay_s + size / rate, delay_s=delay_s)
+        return size
+
+    assert settled(100e3, 0) == DIRECT_BYTES_MIN
+    assert settled(10e6, 0) == pytest.approx(2.5e6, rel=0.01)
+    assert settled(10e6, 0.3) > ANSWER_BYTES_MAX  # a long round trip needs long requests
+    assert direct_bytes(1_000_000, took_s=0, delay_s=0) == 2_000_000
+
+
 class Crowd:
     """Simulated peers with two connections each. Times are whole seconds, so many events coincide."""
 
@@ -144,6 +219,7 @@ class Crowd:
         self.came: set[Oid] = set()
         self.asked: dict[Oid, str] = {}
         self.loses = self.rng.choice([0, 0.3])
+        self.refers = self.rng.choice([0, 0.5])
         self.mortal = {peer for peer in self.has if self.rng.random() < 0.2}
 
     def run(self) -> None:
@@ -158,7 +234,13 @@ class Crowd:
         """Sends a request on one connection, and the next when the exchange has ended."""
         if self.plan.is_done or peer not in self.plan.peers:
             return
+        self.plan.resume(self.clock.now - 3)
         taken = self.plan.take(peer)
+        for blob in self.plan.unreferred(taken):
+            if self.rng.random() < self.refers:
+                self.plan.refer(blob, leecher := self.rng.choice("xy"), self.clock.now)
+                self.clock.at(self.clock.now + self.rng.randint(0, 6), self.follow, leecher)
+                taken.remove(blob)
         for blob in taken:
             assert blob not in self.asked, "two peers are asked for one blob"
             assert blob not in self.came, "a received blob is requested again"
@@ -171,6 +253,17 @@ class Crowd:
         if peer in self.mortal and self.rng.random() < 0.1:
             self.clock.at(now, self.leave, peer)
         self.clock.at(now + self.rng.randint(0, 2), self.end, peer, taken)
+
+    def follow(self, leecher: str) -> None:
+        """Asks a leecher, which has some of the blobs and may then fail."""
+        if taken := self.plan.take_referred(leecher):
+            for blob in taken:
+                if self.rng.random() < 0.5:
+                    assert self.plan.came(blob)
+                    self.came.add(blob)
+            self.plan.not_yet(leecher, taken)
+        if self.rng.random() < 0.1:
+            self.plan.leecher_gone(leecher)
 
     def hear(self, peer: str, blob: Oid) -> None:
         """Delivers one blob of an answer, or reports it missing."""

@@ -136,7 +136,7 @@ def test_a_pull_does_the_same_work_for_each_file(
         if case == "copied":
             shutil.copytree(tmp_path / "data", out)
         elif case == "singly":  # no peer answers requests for many files
-            monkeypatch.setattr("megalfs.node.pull.small.BulkPull._run", lambda _: None)
+            monkeypatch.setattr("megalfs.node.pull.bulk.BulkPull._run", lambda _: None)
         else:
             pull(link)
         if case == "touched":

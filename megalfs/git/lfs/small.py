@@ -28,7 +28,8 @@ from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
 from megalfs.net.tasks import Tasks, wait_at_most
-from megalfs.node.pull.small import BulkPull, BulkTarget, find_peers
+from megalfs.node.pull.bulk import BulkPull, BulkTarget
+from megalfs.node.pull.small import listed_peers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -269,7 +270,7 @@ class SmallObjects:
         """Gets the objects that the peers have. An ordinary pull handles the rest: it can wait and explain errors."""
         now = asyncio.get_running_loop().time()
         if group and now > run.peers_until:
-            found = await find_peers(self._node, remotes.sources, group, uses_lan=False)
+            found = [*remotes.sources.peers, *await listed_peers(self._node, remotes.sources.trackers, group)]
             run.peers, run.peers_until = list(dict.fromkeys((*run.peers, *found))), now + PEERS_S
         if not group or not run.peers:
             return

@@ -238,12 +238,12 @@ class Routes:
 
     def _bulk_answer(self, request: web.Request, oids: list[Oid]) -> tuple[dict[str, str], Iterator[bytes]]:
         """The headers and the body. The body omits a blob that becomes readable after the headers are made."""
-        node, models = self._node, self._node.found
-        allowed = {oid for oid in oids if _may_read(node, request, oid)}
-        found = set() if models is None else set(filter(models.has, node.store.index.unknown(allowed)))
+        node, models, key = self._node, self._node.found, _asker(self._node, request)
+        recorded, found = node.known(oids)
+        allowed = {oid for oid in recorded | found if node.may_read(key, oid)}
 
         def may_read(oid: Oid) -> bool:
-            return oid in allowed and _may_read(node, request, oid)
+            return oid in allowed and node.may_read(key, oid)
 
         def read_found(oid: Oid) -> bytes | None:
             return models.read(oid, bytes_max=BULK_BYTES_MAX) if models and oid in found else None

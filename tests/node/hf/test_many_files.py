@@ -23,7 +23,7 @@ from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.http import routes
 from megalfs.node.keeper import Keeper
 from megalfs.node.node import PeerNode
-from megalfs.node.pull import in_memory, small
+from megalfs.node.pull import bulk, in_memory, small
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.offers import node_url
 from megalfs.node.pull.request import PullOptions
@@ -424,7 +424,7 @@ def test_a_peer_without_the_files_does_not_delay_the_hub(tmp_path, monkeypatch, 
 
     was_done = []
     monkeypatch.setattr("megalfs.core.bulk.OIDS_MAX", 1)
-    monkeypatch.setattr(small.BulkPull, "_rest", lambda pull, _: was_done.append(pull._plan.is_done))
+    monkeypatch.setattr(bulk.BulkPull, "_rest", lambda pull, _: was_done.append(pull._plan.is_done))
     assert asyncio.run(scene()).tally.bytes_origin == COUNT * SIZE
     assert all(was_done)
 

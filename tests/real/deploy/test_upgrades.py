@@ -79,6 +79,20 @@ def test_machines_of_both_versions_keep_a_model(
     assert len(pulled.out.split()) == 2
 
 
+def test_many_small_files_come_from_the_other_version(pair: Makers) -> None:
+    """Enough files for a request for referrals, which the last version does not know."""
+    gives, takes = pair
+    store, gpu = gives("store").megalfs, takes("gpu", MEGALFS_DISCOVER="true").megalfs
+    (store.directory / "set").mkdir()
+    for number in range(600):
+        (store.directory / "set" / str(number)).write_text(str(number))
+    seeder = store.seed("set")
+    gpu.ok("pull", seeder.link, "--peer", seeder.address)
+    assert [(gpu.directory / "set" / str(number)).read_text() for number in range(600)] == [
+        str(number) for number in range(600)
+    ]
+
+
 def test_repositories_are_shared_between_both_versions(pair: Makers) -> None:
     """Cloned, pulled and followed."""
     gives, takes = pair
