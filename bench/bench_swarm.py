@@ -1,10 +1,11 @@
 """Times one seeder and N receivers on shaped links in network namespaces: last finisher against the bound.
 
-    sudo .venv/bin/python bench/bench_swarm.py [--nodes 8] [--mbit 100] [--size-mib 256] [--rounds 1]
+    sudo .venv/bin/python bench/bench_swarm.py [--nodes 8] [--mbit 100] [--size-mib 256] [--rounds 1] [--files N]
          [--scenario equal,slow,kill,late,leave,origin,racks,thin,tuned] [--rivals libtorrent,aria2] [--as-it-is]
 
 Each round runs the scenarios in turn. Rivals run only `equal` and `thin`. "x equal" is the time relative to the median
 of `equal` in the same command. With --as-it-is, megalfs runs again with receivers that cannot decode weights.
+With --files, the seeder has a directory of that many equal-sized files of noise instead of a model.
 
     equal: no faults.
     slow: one receiver has a fifth of the bandwidth.
@@ -36,8 +37,10 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
@@ -75,6 +78,25 @@ class Figures:
 
 
 Run = tuple[str, float, Figures]  # scenario, bound in seconds, result
+
+
+def files_of(model: Path) -> list[Path]:
+    """A file itself, or the files of a directory."""
+    return sorted(model.iterdir()) if model.is_dir() else [model]
+
+
+@cache
+def size_of(model: Path) -> int:
+    """The bytes of a file or a directory."""
+    return sum(path.stat().st_size for path in files_of(model))
+
+
+def make_data_set(directory: Path, count: int, size: int) -> Path:
+    """Writes files of noise that have `size` bytes together."""
+    directory.mkdir()
+    for number in range(count):
+        (directory / f"{number:06d}.bin").write_bytes(Random(number).randbytes(size // count))
+    return directory
 
 
 def wait_for(check: Callable[[], bool], what: str, timeout_s: float) -> None:
@@ -139,7 +161,7 @@ class Megalfs:
             str(self.directory / f"r{index}"),
             str(self.out(index)),
             f"{host.address}:{PORT}",
-            self.oid,
+            f"megalfs:{self.oid},kind=tree" if self.model.is_dir() else self.oid,
             *self.sources(index),
         ]
         process = self._popen(index, argv)
@@ -163,7 +185,7 @@ class Megalfs:
         """Where a puller writes."""
         path = self.directory / f"out{index}"
         path.mkdir(exist_ok=True)
-        return path / "model.safetensors"
+        return path / self.model.name
 
     def _popen(self, index: int, argv: list[str]) -> subprocess.Popen[str]:
         env = dict(self.env)
@@ -194,12 +216,12 @@ class Megalfs:
         (self.processes.pop(index) if index else self.seeder).kill()
 
     def is_done(self, index: int) -> bool:
-        """Whether one puller's target file exists."""
-        return self.out(index).exists()
+        """Whether one puller has its file, or has finished its directory."""
+        return (self.out(index).with_name("done") if self.model.is_dir() else self.out(index)).exists()
 
     def figures(self, finished: dict[int, float], started: float) -> Figures:
         """Collects the summaries of all processes and adds them up."""
-        size = self.model.stat().st_size
+        size = size_of(self.model)
         first = self.origin if self.scenario == "origin" else f"{self.network.hosts[0].address}:{PORT}"
         records = []
         for index, process in self.processes.items():
@@ -283,7 +305,9 @@ class Rival:
         host = self.network.hosts[index]
         where = self.directory / f"d{index}"
         where.mkdir()
-        if index == 0:
+        if index == 0 and self.model.is_dir():
+            shutil.copytree(self.model, where / self.model.name, copy_function=os.link)
+        elif index == 0:
             os.link(self.model, where / self.model.name)
         if self.name == "libtorrent":
             script = self.directory / "client.py"
@@ -355,7 +379,7 @@ class Rival:
 
     def figures(self, finished: dict[int, float], started: float) -> Figures:
         """Copies from the seeder's link counter: payload is 0.957 of it."""
-        size = self.model.stat().st_size
+        size = size_of(self.model)
         sent = self.network.hosts[0].bytes_sent() - self._seeder_before
         before = children_cpu()
         self.close()
@@ -387,16 +411,16 @@ def make_torrent(path: Path, model: Path, tracker: str) -> None:
     """A v1 torrent with 256 KiB pieces."""
     import hashlib
 
-    pieces = b""
-    with model.open("rb") as file:
-        while block := file.read(256 * 1024):
-            pieces += hashlib.sha1(block).digest()
-    info = {
-        b"length": model.stat().st_size,
-        b"name": model.name.encode(),
-        b"piece length": 256 * 1024,
-        b"pieces": pieces,
-    }
+    pieces, unhashed, piece_bytes = b"", b"", 256 * 1024
+    for each in files_of(model):
+        with each.open("rb") as file:
+            while block := file.read(piece_bytes - len(unhashed)):
+                if len(unhashed := unhashed + block) == piece_bytes:
+                    pieces, unhashed = pieces + hashlib.sha1(unhashed).digest(), b""
+    pieces += hashlib.sha1(unhashed).digest() if unhashed else b""
+    files = [{b"length": each.stat().st_size, b"path": [each.name.encode()]} for each in files_of(model)]
+    info: dict[bytes, object] = {b"files": files} if model.is_dir() else {b"length": size_of(model)}
+    info |= {b"name": model.name.encode(), b"piece length": piece_bytes, b"pieces": pieces}
     path.write_bytes(bencode({b"announce": tracker.encode(), b"info": info}))
 
 
@@ -462,7 +486,7 @@ def run_once(client: Megalfs | Rival, network: Network, scenario: str, bound_s: 
             joined_at = now
         if scenario == "leave" and now - looked_at > 0.5:
             looked_at = now
-            if network.hosts[0].bytes_sent() > 1.04 * client.model.stat().st_size:
+            if network.hosts[0].bytes_sent() > 1.04 * size_of(client.model):
                 client.kill(0)
                 scenario = "left"
         if victim is not None and isinstance(client, Megalfs) and now - started > bound_s / 2:
@@ -474,7 +498,7 @@ def run_once(client: Megalfs | Rival, network: Network, scenario: str, bound_s: 
             pending.discard(index)
     sent = network.bytes_sent() - sent_before
     figures = client.figures(finished, started)
-    figures.on_links = sent / (client.model.stat().st_size * len(finished))
+    figures.on_links = sent / (size_of(client.model) * len(finished))
     if scenario == "left":
         figures.note = "the seeder was killed once one copy was out"
     if scenario == "late":
@@ -491,6 +515,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=8)
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--size-mib", type=int, default=256)
+    parser.add_argument("--files", type=int, default=0, help="a directory instead of a model")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--scenario", type=scenarios_of, default=["equal"], help=", ".join(SCENARIOS))
     parser.add_argument("--chunk-sizes", default="", help="of megalfs, such as ,128K: the default, then 128K")
@@ -498,6 +523,8 @@ def main() -> None:
     parser.add_argument("--as-it-is", action="store_true", help="also without encoding weights")
     parser.add_argument("--congestion", default="reno", help="TCP congestion control of everybody")
     args = parser.parse_args()
+    if args.files and {"origin", "tuned"} & set(args.scenario):
+        parser.error("the scenarios origin and tuned need a model")
     reason = why_not()
     if reason is not None:
         print(f"skipped: {reason}")
@@ -508,11 +535,14 @@ def main() -> None:
         ours.append(f"megalfs{AS_IT_IS}")
     runs: list[Run] = []
     with tempfile.TemporaryDirectory(prefix="megalfs-swarm-") as name:
-        base = make_model(Path(name) / BASE_NAME, args.size_mib, deviation=DEVIATION)
-        model = tuned(Path(name) / "model.safetensors", base, NOISE)
+        if args.files:
+            model = make_data_set(Path(name) / "data", args.files, args.size_mib << 20)
+        else:
+            base = make_model(Path(name) / BASE_NAME, args.size_mib, deviation=DEVIATION)
+            model = tuned(Path(name) / "model.safetensors", base, NOISE)
         for round_index in range(args.rounds):
             for scenario in args.scenario:
-                bound = bound_of(scenario, args.nodes, args.mbit, model.stat().st_size)
+                bound = bound_of(scenario, args.nodes, args.mbit, size_of(model))
                 for client in [*ours, *(rivals if scenario in WITH_RIVALS else [])]:
                     where = Path(name) / f"{client}-{scenario}{round_index}"
                     figures = play(client, scenario, args, where, model, bound)
@@ -575,7 +605,7 @@ def play(
             print("skipped: libtorrent (pip install '.[bench]')")
             return None
     directory.mkdir()
-    touch_free_memory(directory, args.nodes * model.stat().st_size)
+    touch_free_memory(directory, args.nodes * size_of(model))
     racks = 2 if scenario == "racks" else 1
     thin = args.mbit if racks == 2 else None
     with Network(
@@ -596,7 +626,7 @@ def play(
             figures = run_once(client, network, scenario, bound)
             if racks == 2:
                 figures.note = (
-                    f"{network.thin_bytes() * GOODPUT / model.stat().st_size:.2f} copies over the thin link"
+                    f"{network.thin_bytes() * GOODPUT / size_of(model):.2f} copies over the thin link"
                 )
             return figures
         finally:

@@ -1,6 +1,6 @@
 """One puller of bench_swarm: imports, reports ready, awaits the start signal, pulls, seeds until stopped.
 
-swarm_client.py ROOT OUT LISTEN OID SOURCE...    (run by bench_swarm.py, inside a namespace)
+swarm_client.py ROOT OUT LISTEN TARGET SOURCE...    (run by bench_swarm.py, inside a namespace)
 
 A SOURCE is a peer (HOST:PORT) or an origin (http://...).
 """
@@ -33,7 +33,7 @@ LINGER_S_MAX = 900.0
 
 async def main() -> None:
     """Runs one pull."""
-    root, out, listen, oid, *sources = sys.argv[1:]
+    root, out, listen, target, *sources = sys.argv[1:]
     if "SWARM_AS_IT_IS" in os.environ:
         hub.can_decode = lambda: False
     settings = load(flags={}, environ=os.environ)
@@ -57,16 +57,20 @@ async def main() -> None:
         sys.stdin.readline()
         loop.call_soon_threadsafe(stop.set)
 
+    def done(_: object) -> None:
+        Path(out).with_name("done").touch()
+        print("done", flush=True)
+
     threading.Thread(target=wait_for_stop, daemon=True).start()
     summary = await run_pull(
-        [oid],
+        [target],
         options,
         store=store,
         settings=settings,
         cwd=Path.cwd(),
         on_progress=lambda _: None,
         stop=stop,
-        on_done=lambda _: print("done", flush=True),
+        on_done=done,
     )
     used = resource.getrusage(resource.RUSAGE_SELF)
     record = {
