@@ -37,7 +37,7 @@ def similar(store: Store, manifest: Manifest) -> list[Oid]:
         return []
     lengths = dict(zip(_keys(manifest), (each.length for each in manifest.tensors), strict=True))
     found: list[Oid] = []
-    for oid in store.index.blobs_like(manifest.size, step=SIZE_MIN, count_max=LOOKED_AT_MAX):
+    for oid in store.index.blobs_like(manifest.size, count_max=LOOKED_AT_MAX):
         shared = sum(filter(None, map(lengths.get, _known_keys(store, oid))))
         if oid != manifest.oid and shared >= SHARE_MIN * manifest.size and _held(store, oid) is not None:
             found.append(oid)

@@ -51,11 +51,15 @@ log = logging.getLogger(__name__)
 
 SCHEMA_VERSION = 2
 BUSY_TIMEOUT_S = 20.0  # a transaction takes milliseconds; 20 s means a failing disk
+_MIB, _IS_LARGE = "(size >> 20)", "size >= 1048576"
+# Queries also work without it, so it is no part of the schema's version.
+_BY_SIZE = f"CREATE INDEX IF NOT EXISTS blobs_by_size ON blobs ({_MIB}, added) WHERE {_IS_LARGE}"
 _SCHEMA = f"""
 BEGIN;
 CREATE TABLE blobs (
   oid BLOB PRIMARY KEY, size INTEGER NOT NULL, pinned INTEGER NOT NULL, added INTEGER NOT NULL
 ) WITHOUT ROWID;
+{_BY_SIZE};
 CREATE TABLE places (
   path BLOB PRIMARY KEY, oid BLOB NOT NULL, dev INTEGER NOT NULL, ino INTEGER NOT NULL, size INTEGER NOT NULL,
   mtime_ns INTEGER NOT NULL, ctime_ns INTEGER NOT NULL, suspect INTEGER NOT NULL
@@ -232,10 +236,13 @@ class Index:
             paths = _grouped(self._ask("SELECT oid, path FROM places ORDER BY suspect, path", ()))
         return [(oid.hex(), size, list(map(os.fsdecode, paths.get(oid, ())))) for oid, size in rows]
 
-    def blobs_like(self, size: int, *, step: int, count_max: int) -> list[Oid]:
-        """Blobs of at least `step` bytes, ordered by distance from `size` in steps, then newest first."""
-        query = "SELECT oid FROM blobs WHERE size >= ? ORDER BY abs(size - ?) / ?, added DESC LIMIT ?"
-        return [Oid(oid) for (oid,) in self._ask(query, (step, size, step, count_max))]
+    def blobs_like(self, size: int, *, count_max: int) -> list[Oid]:
+        """Blobs of at least 1 MiB, ordered by their distance from `size` in whole MiB, then newest first."""
+        query = f"SELECT abs({_MIB} - ?1), -added, oid FROM blobs WHERE {_IS_LARGE} AND {_MIB}"  # noqa: S608 - constant
+        values = size >> 20, count_max
+        rows = self._ask(f"{query} <= ?1 ORDER BY {_MIB} DESC, added DESC LIMIT ?2", values)
+        rows += self._ask(f"{query} > ?1 ORDER BY {_MIB}, added LIMIT ?2", values)
+        return [Oid(oid) for _, _, oid in sorted(rows)[:count_max]]
 
     def oids(self, prefix: str) -> list[Oid]:
         """The blobs whose ids begin with these hex digits."""
@@ -698,6 +705,8 @@ class Index:
             connection = _connect(self._path)
         try:
             add_small_tables(connection, self.log)
+            with suppress(sqlite3.OperationalError):  # a full disk must not stop `rm`
+                connection.execute(_BY_SIZE)
         except BaseException:
             connection.close()
             raise

@@ -10,6 +10,7 @@ from helpers_store import MIB, make_store, published, random_bytes, safetensors_
 
 from megalfs.core.manifest import Manifest
 from megalfs.errors import MegalfsError
+from megalfs.formats.ids import Oid
 from megalfs.store.bases import Bases, similar
 from megalfs.store.blobs import Store
 
@@ -44,6 +45,32 @@ def test_unrelated_blobs_are_looked_up_once(store, tmp_path, monkeypatch) -> Non
     monkeypatch.setattr(store.index, "manifests", lookups := Mock(wraps=store.index.manifests))
     assert [similar(store, each) for each in files] == [[], [], []]
     assert lookups.call_count == len(files)
+
+
+def test_blobs_of_the_nearest_size_come_first(store: Store) -> None:
+    blobs = [(5.5, 2), (5.1, 1), (6.0, 9), (4.9, 3), (9.0, 9), (1.0, 8), (0.9, 9)]  # MiB, date
+    with store.index.change():
+        for number, (mib, added_s) in reversed(list(enumerate(blobs))):
+            store.index.put_blob(Oid(bytes([number]) * 32), int(mib * MIB), added_s=added_s)
+    for count in (2, 9):
+        assert [oid.raw[0] for oid in store.index.blobs_like(5 * MIB, count_max=count)] == [*range(6)][:count]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_the_search_for_bases_does_not_grow_with_the_index(store: Store, is_older: bool) -> None:
+    def steps_with(count: int) -> int:
+        with store.index.change():
+            for number in range(count):
+                store.index.put_blob(Oid(number.to_bytes(32, "big")), number % 8 * MIB)
+        if is_older:
+            store.index._execute("DROP INDEX blobs_by_size", ())
+            store.index.close()
+        steps = []
+        store.index._current().set_progress_handler(lambda: steps.append(1), 10)
+        assert len(store.index.blobs_like(4 * MIB, count_max=10)) == 10
+        return len(steps)
+
+    assert 2 * steps_with(200) > steps_with(4000)
 
 
 def test_a_version_whose_file_has_changed_is_no_longer_a_base(store, tmp_path) -> None:
