@@ -1,9 +1,11 @@
 """A data set of many files from a distant Hub, with and without megalfs.
 
     .venv/bin/python bench/bench_hub_files.py [--files 500] [--kib 200] [--round-trip-ms 30] [--suffix .bin]
+        [--together N]
 
 The Hub is tests/stand_in_hub.py on loopback, by https. It delays each request and each handshake by one round trip.
 Programs trust the system's authorities and the Hub's certificate. `--suffix .txt` makes files that git itself holds.
+With --together, N machines pull at once instead, and share a link of 20 Mbit/s to the Hub.
 """
 
 from __future__ import annotations
@@ -29,6 +31,9 @@ from common import free_port, machine, table
 from hf_clients import HfClient, hf_client
 from stand_in_hub import StandInHub
 
+from megalfs.net.limiter import RateLimiter
+
+SHARED_BYTES_PER_S = 20e6 / 8
 DATA_SET = "acme/images"
 DOWNLOAD = ["download", DATA_SET, "--repo-type", "dataset", "--quiet"]
 
@@ -71,6 +76,22 @@ class Routes:
         """`megalfs pull` without a node."""
         argv = [*MEGALFS, "pull", f"hf://datasets/{DATA_SET}"]
         self._run(route, self._machine(route, self._hub.url, **settings), argv)
+
+    def together(self, count: int) -> int:
+        """`megalfs pull` on several machines at once, with a tracker. Returns the bytes that the Hub sent."""
+        before, argv = self._hub.bytes_sent, [*MEGALFS, "pull", "-q", f"hf://datasets/{DATA_SET}"]
+        with self.node("tracker") as (_, _, address):
+            clients = [
+                self._machine(f"machine {number}", self._hub.url, MEGALFS_TRACKERS=f"http://{address}")
+                for number in range(count)
+            ]
+            pulls = [
+                subprocess.Popen(argv, env=dict(each.environ), cwd=each.home, stdout=subprocess.DEVNULL)
+                for each in clients
+            ]
+            codes = [pull.wait() for pull in pulls]
+        assert not any(codes), codes
+        return self._hub.bytes_sent - before
 
     @contextmanager
     def node(self, route: str, **settings: str) -> Iterator[tuple[HfClient, int, str]]:
@@ -125,12 +146,18 @@ def main() -> None:
     parser.add_argument("--kib", type=int, default=200)
     parser.add_argument("--round-trip-ms", type=float, default=30)
     parser.add_argument("--suffix", default=".bin")
+    parser.add_argument("--together", type=int, default=0)
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-hub-files-")))
         hub, authorities = https_hub(directory, options.round_trip_ms / 1000)
         hub.add_data_set(f"datasets/{DATA_SET}", options.files, options.kib << 10, options.suffix)
         routes = Routes(directory, stack.enter_context(hub.running()), authorities)
+        if options.together:
+            hub.limiter = RateLimiter(SHARED_BYTES_PER_S)
+            copies = routes.together(options.together) / (options.files * (options.kib << 10))
+            print(f"{options.together} machines took {copies:.2f} copies from the Hub; {machine()}")
+            return
         routes.plain()
         for name, fetch in (("megalfs pull", routes.pull), ("through a node", routes.through_node)):
             fetch(name)

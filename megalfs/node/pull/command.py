@@ -22,6 +22,7 @@ from megalfs.formats.ids import Oid
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
+from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.node.pull.job import Job, Jobs, is_small
 from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
@@ -150,7 +151,7 @@ class PullSet:
         small = [job for job in jobs if job.pull is None and is_small(job)]
         together = set(small) if len(small) > 1 else set()
         work = [self._run_small(small)] if together else []
-        work += [self._run(job) for job in jobs if job not in together]
+        work += [self._run(job) for job in self._shuffled([job for job in jobs if job not in together])]
         results = await asyncio.gather(*work, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, MegalfsError):
@@ -341,7 +342,7 @@ class PullSet:
             firsts: dict[Oid, Job] = {}
             twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
             downloads = [job for job in firsts.values() if self._is_short_download(job)]
-            await self._small.download(downloads, self._run, at_once=SHORT_PULLS_AT_ONCE)
+            await self._small.download(self._shuffled(downloads), self._run, at_once=SHORT_PULLS_AT_ONCE)
             await asyncio.gather(*(self._run(job) for job in firsts.values() if not job.is_settled))
             left = await self._small.copy(twins)
         except MegalfsError as error:  # a local failure of the index or the disk
@@ -374,6 +375,19 @@ class PullSet:
         located = wanted.located if job.tree is None else self._options.located.get(wanted.oid)
         has_url = located is not None and len(located.origins) == 1
         return has_url and wanted.size is not None and wanted.size <= SHORT_BYTES_MAX
+
+    def _shuffled(self, jobs: list[Job]) -> list[Job]:
+        """Puts the short files of a data set from the Hub in a random order.
+
+        No node reads such a file for all. So machines that start together read different ones, and exchange them.
+        """
+        short = [
+            job for job in jobs if self._is_short_download(job) and (job.wanted.size or 0) <= FILE_BYTES_MAX
+        ]
+        if len(short) < FILES_MIN:
+            return jobs
+        self._node.swarms.make_rng().shuffle(short)
+        return list(dict.fromkeys([*short, *jobs]))
 
     def _may_replace(self, job: Job) -> bool:
         return job.is_pointer or self._options.force or self._node.store.may_replace(job.target)

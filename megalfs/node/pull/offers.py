@@ -227,7 +227,13 @@ class Offers:
                     try:
                         return task.result()
                     except MegalfsError as error:
-                        log.warning("manifest %s: %s", manifest_id, error)
+                        has_left = isinstance(error, DisconnectedError)  # its own pull may have ended
+                        log.log(
+                            logging.INFO if has_left else logging.WARNING,
+                            "manifest %s: %s",
+                            manifest_id,
+                            error,
+                        )
                         last = error
         finally:
             for task in asked:

@@ -23,7 +23,7 @@ from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.http import routes
 from megalfs.node.keeper import Keeper
 from megalfs.node.node import PeerNode
-from megalfs.node.pull import bulk, in_memory, small
+from megalfs.node.pull import bulk, command, in_memory, small
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.offers import node_url
 from megalfs.node.pull.request import PullOptions
@@ -415,6 +415,24 @@ def test_a_found_file_is_offered_in_the_first_answer(tmp_path, images, secret):
     answer = asyncio.run(scene())
     assert [each.size for each in answer.manifests] == [SIZE]
     assert answer.readers is not None
+
+
+@pytest.mark.parametrize("bulk_bytes_max", [1000, 1], ids=["in groups", "one by one"])
+@pytest.mark.parametrize("fetch", [by_pull, by_keep])
+def test_machines_read_a_data_set_in_different_orders(tmp_path, monkeypatch, hub, fetch, bulk_bytes_max):
+    """So they can exchange the files. In one order, each would read every file from the Hub."""
+    images = hub.add_data_set(NAME, 24, 100)
+    monkeypatch.setattr(command, "FILES_MIN", COUNT)
+    monkeypatch.setattr(command, "SHORT_PULLS_AT_ONCE", 1)
+    monkeypatch.setattr("megalfs.node.pull.job.BULK_BYTES_MAX", bulk_bytes_max)
+    orders = []
+    for name in "ab":
+        hub.requests.clear()
+        asyncio.run(fetch(tmp_path / name, hub, images))
+        orders.append(list(dict.fromkeys(hub.file_requests())))
+    assert len(orders[0]) == 24
+    assert sorted(orders[0]) == sorted(orders[1])
+    assert orders[0] != orders[1]
 
 
 def test_a_peer_without_the_files_does_not_delay_the_hub(tmp_path, monkeypatch, hub, images):
