@@ -3,7 +3,7 @@
 Each connection has a thread that requests blobs, checks every SHA-256 and queues the bytes. One writer thread writes
 the queued files as a group (store/write_group.py), and adds files to the index while it is idle.
 
-Before a request, a peer may refer us to other leechers for some blobs. Each such leecher gets a thread too.
+Before a request, a peer may refer us to other leechers for some blobs (`leechers.py`).
 """
 
 from __future__ import annotations
@@ -12,19 +12,17 @@ import asyncio
 import logging
 import threading
 import time
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import cache
-from itertools import accumulate, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.bulk import ANSWER_BYTES_MAX, BULK_BYTES_MAX, DIRECT_BYTES_MIN, BulkPlan, direct_bytes
+from megalfs.core.bulk import ANSWER_BYTES_MAX, BULK_BYTES_MAX, BulkPlan
 from megalfs.core.node_key import NodeKey
 from megalfs.core.tally import Tally
 from megalfs.errors import IntegrityError, MegalfsError, SpaceError, TemporaryError
@@ -32,8 +30,8 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.bulk import BULK_PATH, BulkConnection
 from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S
+from megalfs.node.pull.leechers import Leechers
 from megalfs.node.pull.offers import node_url
-from megalfs.node.questions import AVOIDED_MAX, Referrals, WantedReferrals
 from megalfs.node.threads import in_daemon_thread, wait_for_loop
 from megalfs.store.write_group import NewFile, record_group, write_group
 
@@ -47,13 +45,6 @@ log = logging.getLogger(__name__)
 # Two connections hide the time that a peer needs to read the blobs. More peers share the work.
 CONNECTIONS_MIN = 2
 CONNECTIONS_MAX = 8
-LEECHERS_MAX = 64  # with a thread at one time; a referral to a further one is ignored
-LEECHER_REST_S_MAX = 1.0
-LEECHER_IDLE_S = 5.0  # its thread then ends
-# An idle peer is asked for a postponed blob after this many times the duration of a request. First copies that are
-# on their way to other leechers have arrived by then. Passing them on takes about PATIENCE_S_MIN.
-PATIENCE_FACTOR = 2
-PATIENCE_S_MIN = 1.0
 # A group is written once it is large enough to justify a disk sync, or its first blob has waited for GATHER_S.
 GROUP_FILES_MIN = 512
 GROUP_BYTES_MIN = 8 << 20  # also the limit of the queue, so memory holds two groups
@@ -118,18 +109,14 @@ class BulkPull:
         self.wanted = wanted
         self.wait_s = wait_s
         self.tally = Tally()
-        self._plan = BulkPlan(sizes, peers[:CONNECTIONS_MAX])
-        self._changed = threading.Condition()
+        self.plan = BulkPlan(sizes, peers[:CONNECTIONS_MAX])
+        self.changed = threading.Condition()
         self._ready: list[tuple[Oid, bytes, HostPort]] = []
         self._ready_bytes = 0
         self._ready_at = 0.0  # of the first ready blob
-        self._stop = threading.Event()
+        self.stop = threading.Event()
         self._threads: dict[BulkConnection, threading.Thread] = {}
-        self._referrers = dict.fromkeys(referrers, DIRECT_BYTES_MIN)  # with the size of the next request
-        self._leechers: dict[HostPort, threading.Event] = {}  # with a thread; set by each referral
-        self._avoided: set[HostPort] = set()  # leechers that have failed
-        self._public: set[Oid] = set()  # referred blobs that have no access list at the peer
-        self._request_s = 0.0  # the duration of the last request that a peer answered with blobs
+        self._leechers = Leechers(self, referrers)
         self._asking: Counter[HostPort] = Counter()  # connections to each peer
         self._sent_at: dict[HostPort, float] = {}  # the time of each peer's last blob
         self._full: SpaceError | None = None
@@ -141,7 +128,7 @@ class BulkPull:
         if len(self._lost) < min(len(self.peers), CONNECTIONS_MAX):
             return None
         error = next(iter(self._lost.values()))
-        return TemporaryError(f"no peer for {len(self._plan.leftover)} small files: {error}")
+        return TemporaryError(f"no peer for {len(self.plan.leftover)} small files: {error}")
 
     async def run(self) -> list[Oid]:
         """Returns the blobs that no peer had. If cancelled, it ends its threads first."""
@@ -152,24 +139,23 @@ class BulkPull:
             if not work.done():
                 self._end()
                 await asyncio.gather(work, return_exceptions=True)
-        return self._plan.leftover
+        return self.plan.leftover
 
     def _end(self) -> None:
-        self._stop.set()
-        with self._changed:
+        self.stop.set()
+        with self.changed:
             for connection in self._threads:
                 connection.cut()
-            for referred in self._leechers.values():
-                referred.set()
-            self._changed.notify_all()
+            self._leechers.wake_all()
+            self.changed.notify_all()
 
     def _run(self) -> None:
         """The writer thread. Writes groups until all request threads have ended."""
-        each = max(1, CONNECTIONS_MIN // max(1, len(self._plan.peers)))
-        with self._changed:
-            for peer in list(self._plan.peers) * each:
+        each = max(1, CONNECTIONS_MIN // max(1, len(self.plan.peers)))
+        with self.changed:
+            for peer in list(self.plan.peers) * each:
                 self._asking[peer] += 1
-                self._start(self._ask_all, peer)
+                self.start(self._ask_all, peer)
         named: list[HashedFile] = []
         record_at = 0.0
         try:
@@ -184,14 +170,14 @@ class BulkPull:
             self._record(named)
             self._end()
             until = time.monotonic() + CUT_S_MAX
-            with self._changed:
+            with self.changed:
                 threads = list(self._threads.values())
             for thread in threads:
                 thread.join(max(0.0, until - time.monotonic()))
         if self._full is not None:
             self._fail_rest(self._full)
 
-    def _start(self, ask: Callable[[HostPort, BulkConnection], None], peer: HostPort) -> None:
+    def start(self, ask: Callable[[HostPort, BulkConnection], None], peer: HostPort) -> None:
         """Runs `ask` in a thread with a new connection. The caller holds the lock."""
         connection = BulkConnection(node_url(peer, BULK_PATH), self.node.key, self.node.limits.all_down)
 
@@ -200,7 +186,7 @@ class BulkPull:
                 ask(peer, connection)
             finally:
                 connection.close()
-                with self._changed:
+                with self.changed:
                     del self._threads[connection]
 
         self._threads[connection] = thread = threading.Thread(target=run, name="megalfs-bulk", daemon=True)
@@ -214,11 +200,11 @@ class BulkPull:
             while self._is_wanted(peer):
                 try:
                     connection.open()  # connect first, so that an unreachable peer reserves no blobs
-                    self._introduce(peer)
+                    self.introduce(peer)
                     has_progressed = bool(oids := self._take(peer)) and self._ask(peer, connection, oids)
                 except TemporaryError as error:
                     log.info("%s: %s", peer, error)
-                    if time.monotonic() > patient_until_s:
+                    if time.monotonic() > max(patient_until_s, self._leechers.sent_at + self.wait_s):
                         self._give_up(peer, error)
                         return
                     has_progressed = False
@@ -235,12 +221,12 @@ class BulkPull:
             log.info("%s: %s", peer, error)
             self._leave(peer)
         finally:
-            with self._changed:
+            with self.changed:
                 self._asking[peer] -= 1
                 if not self._asking[peer]:
                     self._leave(peer)
 
-    def _introduce(self, peer: HostPort) -> None:
+    def introduce(self, peer: HostPort) -> None:
         """Opens a session if there is none. Only that proves our cluster's secret to the peer."""
         if not self.node.cluster.is_alone:
             with suppress(MegalfsError, RuntimeError, CancelledError):  # the node may be closing
@@ -248,35 +234,35 @@ class BulkPull:
 
     def _leave(self, peer: HostPort) -> None:
         """Stops sending requests to a peer, on all its connections."""
-        with self._changed:
-            self._plan.gone(peer)
-            self._changed.notify_all()
+        with self.changed:
+            self.plan.gone(peer)
+            self.changed.notify_all()
 
     def _give_up(self, peer: HostPort, error: TemporaryError) -> None:
         """Notes why a peer is lost, if this was the last connection to it."""
-        with self._changed:
+        with self.changed:
             if self._asking[peer] == 1:
                 self._lost[peer] = error
 
     def _is_wanted(self, peer: HostPort) -> bool:
-        with self._changed:
-            return not self._stop.is_set() and not self._plan.is_done and peer in self._plan.peers
+        with self.changed:
+            return not self.stop.is_set() and not self.plan.is_done and peer in self.plan.peers
 
     def _take(self, peer: HostPort) -> list[Oid]:
         """The blobs to request next. Empty if the pull is done or no longer needs this peer."""
-        with self._changed:
+        with self.changed:
             while self._is_wanted(peer):
-                if oids := self._plan.take(peer):
+                if oids := self.plan.take(peer):
                     return oids
-                due = time.monotonic() - max(PATIENCE_S_MIN, PATIENCE_FACTOR * self._request_s)
-                if (referred_at := self._plan.postponed_at) is None:
-                    if not self._changed.wait(SILENCE_S_MAX):
+                due = time.monotonic() - self._leechers.patience_s
+                if (referred_at := self.plan.postponed_at) is None:
+                    if not self.changed.wait(SILENCE_S_MAX):
                         raise TemporaryError(f"no peer answered within {SILENCE_S_MAX:.0f} s")
                 elif referred_at <= due:
-                    self._plan.resume(due)
-                    self._changed.notify_all()
+                    self.plan.resume(due)
+                    self.changed.notify_all()
                 else:
-                    self._changed.wait(referred_at - due)
+                    self.changed.wait(referred_at - due)
         return []
 
     def _ask(self, peer: HostPort, connection: BulkConnection, taken: list[Oid]) -> bool:
@@ -284,147 +270,56 @@ class BulkPull:
         answered = came = 0
         try:
             began = time.monotonic()
-            if not (oids := self._without_referred(peer, taken)):
+            if not (oids := self._leechers.refer(peer, taken)):
                 return True
             sent_at = time.monotonic()
             for oid, content in connection.ask(oids):
                 answered += 1
                 came += content is not None
-                if not self._take_in(peer, oid, content, connection.readers):
-                    with self._changed:
-                        self._plan.refused(peer, oid)
-            if came and peer in self._referrers:
-                self._request_s = time.monotonic() - sent_at
-                size = sum(map(self.sizes.__getitem__, oids[:answered]))
-                self._referrers[peer] = direct_bytes(size, took_s=self._request_s, delay_s=sent_at - began)
+                if not self.take_in(peer, oid, content, connection.readers):
+                    with self.changed:
+                        self.plan.refused(peer, oid)
+            if came:
+                size, took_s = sum(self.sizes[oid] for oid in oids[:answered]), time.monotonic() - sent_at
+                self._leechers.answered(peer, size, took_s=took_s, delay_s=sent_at - began)
         finally:
-            with self._changed:
-                self._plan.unanswered(taken)
-                self._changed.notify_all()
+            with self.changed:
+                self.plan.unanswered(taken)
+                self.changed.notify_all()
         return bool(came or (answered and self._delays_origin(peer)))
 
     def _delays_origin(self, peer: HostPort) -> bool:
         """Whether a pause would only delay the origin: no other peer sends blobs that this one could fetch."""
         since = time.monotonic() - REST_S_MAX
-        with self._changed:
+        with self.changed:
             return self._has_origins and all(
                 at < since for other, at in self._sent_at.items() if other != peer
             )
 
-    def _take_in(self, peer: HostPort, oid: Oid, content: bytes | None, readers: Sequence[str]) -> bool:
+    def take_in(self, peer: HostPort, oid: Oid, content: bytes | None, readers: Sequence[str]) -> bool:
         """Queues a blob for the writer. False if it is missing, or has a size that the ordinary pull must explain."""
         if content is None or len(content) != self.sizes[oid]:
             return False
         if readers:
             self.node.inherit_readers(map(NodeKey.parse, readers), oid)
-        with self._changed:
-            while self._ready_bytes >= GROUP_BYTES_MIN and not self._stop.is_set():
-                self._changed.wait()
+        with self.changed:
+            while self._ready_bytes >= GROUP_BYTES_MIN and not self.stop.is_set():
+                self.changed.wait()
             self._sent_at[peer] = now = time.monotonic()
-            if not self._plan.came(oid):
+            if not self.plan.came(oid):
                 return True
             was_worth_writing = self._is_worth_writing()
             if not self._ready:
                 self._ready_at = now
             self._ready.append((oid, content, peer))
             self._ready_bytes += len(content)
-            if self._plan.is_done or (not was_worth_writing and self._is_worth_writing()):
-                self._changed.notify_all()
+            if self.plan.is_done or (not was_worth_writing and self._is_worth_writing()):
+                self.changed.notify_all()
         return True
 
     def _rest(self, seconds: float) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: self._stop.is_set() or self._plan.is_done, seconds)
-
-    # --- other leechers ------------------------------------------------------------------------------------
-
-    def _without_referred(self, peer: HostPort, taken: list[Oid]) -> list[Oid]:
-        """Asks a peer for referrals, and shortens the request. Returns the blobs to request from the peer itself."""
-        if (size := self._referrers.get(peer)) is None:
-            return taken
-        count = max(1, bisect_right(list(accumulate(map(self.sizes.__getitem__, taken))), size))
-        with self._changed:
-            oids = self._plan.unreferred(taken)
-            avoided = [str(each) for each in islice(self._avoided, AVOIDED_MAX)]
-        wanted = WantedReferrals([oid.raw for oid in oids], self.node.settings.share, count, avoided)
-        try:
-            call = self.node.calls.ask(peer, "referrals", wanted, Referrals)
-            found = wait_for_loop(self._loop, call, is_in_no_pool=True)
-            leechers = {each: HostPort.parse(each) for each in set(found.leechers) if each}
-        except (MegalfsError, RuntimeError, CancelledError) as error:  # an older peer, or ours is closing
-            log.info("%s makes no referrals: %s", peer, error)
-            self._referrers.pop(peer, None)
-            return taken
-        referred = set()
-        with self._changed:
-            now = time.monotonic()
-            for oid, address in zip(oids, found.leechers, strict=False):
-                if address and self._wake_leecher(leechers[address]):
-                    self._plan.refer(oid, leechers[address], now)
-                    referred.add(oid)
-            if found.is_public:
-                self._public |= referred
-            direct = [oid for oid in taken if oid not in referred][:count]
-            self._plan.unanswered(taken, besides=set(direct))
-            self._changed.notify_all()
-        return direct
-
-    def _wake_leecher(self, leecher: HostPort) -> bool:
-        """Wakes or starts the thread for a leecher. False if it gets none. The caller holds the lock."""
-        if leecher not in self._leechers:
-            if leecher in self._avoided or len(self._leechers) >= LEECHERS_MAX or self._stop.is_set():
-                return False
-            self._leechers[leecher] = threading.Event()
-            self._start(self._follow, leecher)
-        self._leechers[leecher].set()
-        return True
-
-    def _follow(self, leecher: HostPort, connection: BulkConnection) -> None:
-        """Requests the referred blobs until they have arrived. After any error, they are left to the peers."""
-        rest_s = REST_S_MIN
-        try:
-            self._introduce(leecher)
-            while oids := self._take_referred(leecher):
-                came = self._ask_leecher(leecher, connection, oids)
-                rest_s = REST_S_MIN if came else min(2 * rest_s, LEECHER_REST_S_MAX)
-                self._stop.wait(rest_s * (1 - came / len(oids)))
-        except MegalfsError as error:
-            is_wrong = isinstance(error, IntegrityError)
-            log.log(logging.WARNING if is_wrong else logging.INFO, "leecher %s: %s", leecher, error)
-            with self._changed:
-                if is_wrong:
-                    self.tally.refused(str(leecher))
-                self._avoided.add(leecher)
-                del self._leechers[leecher]
-                self._plan.leecher_gone(leecher)
-                self._changed.notify_all()
-
-    def _ask_leecher(self, leecher: HostPort, connection: BulkConnection, oids: list[Oid]) -> int:
-        """Sends one request. Returns how many blobs came."""
-        came = 0
-        try:
-            for oid, content in connection.ask(oids):
-                # A leecher must not be able to make our copy of a public blob private.
-                readers = () if oid in self._public else connection.readers
-                came += self._take_in(leecher, oid, content, readers)
-        finally:
-            with self._changed:
-                self._plan.not_yet(leecher, oids)
-        return came
-
-    def _take_referred(self, leecher: HostPort) -> list[Oid]:
-        """The blobs to request next from a leecher. Empty if its thread should end."""
-        referred, is_awaited = self._leechers[leecher], True
-        while True:
-            with self._changed:
-                referred.clear()
-                oids = [] if self._stop.is_set() else self._plan.take_referred(leecher)
-                if oids:
-                    return oids
-                if self._stop.is_set() or not is_awaited:
-                    del self._leechers[leecher]
-                    return []
-            is_awaited = referred.wait(LEECHER_IDLE_S)
+        with self.changed:
+            self.changed.wait_for(lambda: self.stop.is_set() or self.plan.is_done, seconds)
 
     # --- writing -------------------------------------------------------------------------------------------
 
@@ -433,15 +328,15 @@ class BulkPull:
 
     def _next_group(self) -> list[tuple[Oid, bytes, HostPort]]:
         """Waits until enough blobs are queued, and returns them. Empty if no more will arrive."""
-        with self._changed:
-            while not self._is_worth_writing() and not self._stop.is_set():
+        with self.changed:
+            while not self._is_worth_writing() and not self.stop.is_set():
                 left_s = GATHER_S - (time.monotonic() - self._ready_at if self._ready else 0.0)
-                if self._plan.is_done or left_s <= 0:
+                if self.plan.is_done or left_s <= 0:
                     break
-                self._changed.wait(left_s)
+                self.changed.wait(left_s)
             group, self._ready, self._ready_bytes = self._ready, [], 0
-            self._changed.notify_all()
-        return [] if self._stop.is_set() else group
+            self.changed.notify_all()
+        return [] if self.stop.is_set() else group
 
     def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[HashedFile]:
         files, targets = [], []
@@ -459,7 +354,7 @@ class BulkPull:
             target.done(name if why is None else why)
             if isinstance(why, SpaceError):
                 self._full = why
-                self._stop.set()
+                self.stop.set()
         return named
 
     def _record(self, named: list[HashedFile]) -> None:
@@ -472,7 +367,7 @@ class BulkPull:
         for targets in self.wanted.values():
             for target in targets:
                 target.done(error)
-        self._plan.leftover.clear()
+        self.plan.leftover.clear()
 
 
 def record_or_warn(node: PeerNode, named: Sequence[HashedFile], *, syncs: bool) -> None:

@@ -10,7 +10,6 @@ import logging
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,6 +20,7 @@ from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net import socks
+from megalfs.net.tasks import wait_at_most
 from megalfs.node.pull.bulk import CONNECTIONS_MAX, BulkPull, BulkTarget, record_or_warn
 from megalfs.node.pull.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
@@ -29,6 +29,8 @@ from megalfs.store.batches import batches
 from megalfs.store.write_group import NewFile, remove_left_behind, write_group
 
 if TYPE_CHECKING:
+    from random import Random
+
     from megalfs.core.sources import Sources
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.from_disk import FromDisk
@@ -39,7 +41,9 @@ log = logging.getLogger(__name__)
 
 # Other leechers would only delay a pull of two requests.
 REFERRED_FILES_MIN, REFERRED_BYTES_MIN = 2 * OIDS_MAX, 2 * ANSWER_BYTES_MAX
-HOLDERS_S = 2.0  # the wait for the offers of many peers
+HOLDER_S, MORE_HOLDERS_S = 2.0, 0.25  # the waits for the first offer among many peers, and for further ones
+_HOLDING = PeerAnswer.OFFERS, PeerAnswer.NOT_YET
+RUNS_MIN = 64
 # Trackers are asked about this many blobs. A peer with a directory's tree or some of its files likely has them all.
 ORACLES = 4
 BESIDE_ORIGIN_S = 0.5  # how long a lost peer is retried if an origin has the files too
@@ -167,6 +171,8 @@ class SmallJobs:
         sizes = {job.wanted.oid: job.wanted.size for job in jobs if job.wanted.size is not None}
         is_large = len(sizes) > REFERRED_FILES_MIN or sum(sizes.values()) > REFERRED_BYTES_MIN
         referrers = (peers if node.settings.discover else listed) if is_large and not socks.server() else []
+        if not referrers:
+            sizes = _shuffled(sizes, node.swarms.make_rng())
         has_origins = bool(request.sources.origins) or all(
             self._request_of(job).located.origins for job in jobs
         )
@@ -200,19 +206,29 @@ async def listed_peers(
 
 async def _holders_first(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> list[HostPort]:
     """Moves the peers that offer a blob to the front. A bulk pull uses only the first peers."""
-    changed = asyncio.Event()
+    changed, loop = asyncio.Event(), asyncio.get_running_loop()
+    # The bulk answers have the access lists too.
     offers = Offers(oid, node.calls, changed=changed.set, restricted=lambda *_: asyncio.sleep(0))
     offers.add(peers)
+    holders, until = set(), loop.time() + HOLDER_S
     try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HOLDERS_S):
-                while PeerAnswer.ASKING in offers.answers().values():
-                    await changed.wait()
-                    changed.clear()
+        while PeerAnswer.ASKING in offers.answers().values() and await wait_at_most(
+            until - loop.time(), changed
+        ):
+            changed.clear()
+            holders = {peer for peer, answer in offers.answers().items() if answer in _HOLDING}
+            until = min(until, loop.time() + MORE_HOLDERS_S) if holders else until
     finally:
         await offers.close()
-    answers, holding = offers.answers(), {PeerAnswer.OFFERS, PeerAnswer.NOT_YET}
-    return sorted(peers, key=lambda peer: answers.get(peer) not in holding)
+    return sorted(peers, key=lambda peer: peer not in holders)
+
+
+def _shuffled(sizes: Mapping[Oid, int], rng: Random) -> dict[Oid, int]:
+    """A different order for each node, so nodes can trade files without referrals. A run spans few directories."""
+    oids, step = list(sizes), min(OIDS_MAX, 1 + len(sizes) // RUNS_MIN)
+    runs = [oids[start : start + step] for start in range(0, len(oids), step)]
+    rng.shuffle(runs)
+    return {oid: sizes[oid] for run in runs for oid in run}
 
 
 def _done(job: Job, result: str | MegalfsError) -> None:

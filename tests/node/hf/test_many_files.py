@@ -442,7 +442,7 @@ def test_a_peer_without_the_files_does_not_delay_the_hub(tmp_path, monkeypatch, 
 
     was_done = []
     monkeypatch.setattr("megalfs.core.bulk.OIDS_MAX", 1)
-    monkeypatch.setattr(bulk.BulkPull, "_rest", lambda pull, _: was_done.append(pull._plan.is_done))
+    monkeypatch.setattr(bulk.BulkPull, "_rest", lambda pull, _: was_done.append(pull.plan.is_done))
     assert asyncio.run(scene()).tally.bytes_origin == COUNT * SIZE
     assert all(was_done)
 

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 from contextlib import AsyncExitStack
 from random import Random
 
 import pytest
 from nodes import place, running, until, url
 
+from megalfs.core.bulk import BulkPlan
 from megalfs.core.sources import Sources
 from megalfs.errors import NotFoundError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import no_neighbours
-from megalfs.node.pull import bulk, small
+from megalfs.node.pull import bulk, leechers, small
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.name_lookup import Names
 from megalfs.node.pull.request import PullOptions
@@ -71,9 +73,9 @@ class Scene:
 @pytest.fixture
 def play(tmp_path, monkeypatch):
     monkeypatch.setattr(small, "REFERRED_BYTES_MIN", TOTAL - 1)
-    monkeypatch.setattr(bulk, "PATIENCE_S_MIN", NEVER_S)
+    monkeypatch.setattr(leechers, "PATIENCE_S_MIN", NEVER_S)
     monkeypatch.setattr(bulk, "GATHER_S", 0.02)
-    monkeypatch.setattr(bulk, "REST_S_MIN", 0.02)
+    monkeypatch.setattr(leechers, "POLL_S_MIN", 0.02)
 
     def run(story, **settings):
         async def main():
@@ -128,7 +130,26 @@ def test_a_useless_leecher_only_delays_the_files(play, monkeypatch, fault):
             await scene.claim(await scene.node("useless", advertise=advertise))
             assert list((await scene.pull(await scene.node("puller"))).by_peer) == [str(place(scene.seeder))]
 
-    monkeypatch.setattr(bulk, "PATIENCE_S_MIN", 0.1)
+    monkeypatch.setattr(leechers, "PATIENCE_S_MIN", 0.1)
+    play(story)
+
+
+def test_a_leecher_outlasts_the_seeder(play, monkeypatch):
+    async def story(scene):
+        first = await scene.node("first")
+        await scene.pull(first)
+        read, may_send = first.store.read_bytes, threading.Event()
+        monkeypatch.setattr(
+            first.store, "read_bytes", lambda *args, **more: may_send.wait(60) and read(*args, **more)
+        )
+        referred, refer = [], BulkPlan.refer
+        monkeypatch.setattr(BulkPlan, "refer", lambda *args: referred.append(refer(*args)))
+        pulling = asyncio.create_task(scene.pull(await scene.node("second")))
+        await until(lambda: len(referred) == COUNT)
+        await scene.seeder.close()
+        may_send.set()
+        assert (await pulling).by_peer[str(place(first))] == TOTAL
+
     play(story)
 
 
@@ -199,5 +220,5 @@ def test_the_seeder_is_found_among_many_peers(play, monkeypatch):
 
     for module in (bulk, small):
         monkeypatch.setattr(module, "CONNECTIONS_MAX", 2)
-    monkeypatch.setattr(small, "HOLDERS_S", NEVER_S)
+    monkeypatch.setattr(small, "HOLDER_S", NEVER_S)
     play(story)
