@@ -422,7 +422,6 @@ class PeerHub:
         """Ends all sessions and waits for their readers."""
         self.is_closed = True
         self._stop_watching()
-        self._stop_watching = lambda: None  # a node may be closed twice
         await self.streams.close()
         await self.calls.close()
         for session in list(self.sessions.values()):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 import time
 from collections import Counter
@@ -157,15 +158,17 @@ class BulkPull:
                 self._asking[peer] += 1
                 self.start(self._ask_all, peer)
         named: list[HashedFile] = []
-        record_at = 0.0
+        record_at, wake_at = 0.0, math.inf
         try:
-            while group := self._next_group():
+            while (group := self._next_group(wake_at)) is not None:
                 named += self._write(group)
                 is_idle = not self._names_first and not self._is_worth_writing()
                 now = time.monotonic()
                 if (is_idle and now >= record_at) or len(named) >= RECORDED_LATE_MAX:
                     self._record(named)
                     record_at = now + (time.monotonic() - now) / RECORDING_SHARE
+                # Other leechers may wait for the written files, so those are recorded even if no more arrive.
+                wake_at = record_at if named and not self._names_first else math.inf
         finally:
             self._record(named)
             self._end()
@@ -326,17 +329,19 @@ class BulkPull:
     def _is_worth_writing(self) -> bool:
         return len(self._ready) >= self._files_min or self._ready_bytes >= GROUP_BYTES_MIN
 
-    def _next_group(self) -> list[tuple[Oid, bytes, HostPort]]:
-        """Waits until enough blobs are queued, and returns them. Empty if no more will arrive."""
+    def _next_group(self, until: float) -> list[tuple[Oid, bytes, HostPort]] | None:
+        """Waits until enough blobs are queued, and returns them. Empty at `until`, and None if no more will arrive."""
         with self.changed:
-            while not self._is_worth_writing() and not self.stop.is_set():
-                left_s = GATHER_S - (time.monotonic() - self._ready_at if self._ready else 0.0)
-                if self.plan.is_done or left_s <= 0:
+            while not (self._is_worth_writing() or self.stop.is_set() or self.plan.is_done):
+                left_s = (self._ready_at + GATHER_S if self._ready else until) - time.monotonic()
+                if left_s <= 0:
                     break
-                self.changed.wait(left_s)
+                self.changed.wait(min(left_s, GATHER_S))
+            if self.stop.is_set() or (self.plan.is_done and not self._ready):
+                return None
             group, self._ready, self._ready_bytes = self._ready, [], 0
             self.changed.notify_all()
-        return [] if self.stop.is_set() else group
+        return group
 
     def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[HashedFile]:
         files, targets = [], []

@@ -32,12 +32,14 @@ class Scene:
     """A seeder with a directory of small files, and the nodes that pull it."""
 
     def __init__(self, directory, stack) -> None:
-        self.directory, self.stack = directory, stack
+        self.directory, self.stack, self.stops = directory, stack, {}
         self.contents = {f"{number:02}": Random(number).randbytes(SIZE) for number in range(COUNT)}
 
     async def node(self, name, **settings):
         settings = {"discover": True, "durable": False} | settings
-        return await self.stack.enter_async_context(running(self.directory / name, **settings))
+        own = await self.stack.enter_async_context(AsyncExitStack())
+        self.stops[name] = own.aclose
+        return await own.enter_async_context(running(self.directory / name, **settings))
 
     async def seed(self, **settings):
         (data := self.directory / "data").mkdir()
@@ -98,6 +100,22 @@ def test_one_copy_leaves_the_seeder(play):
     play(story)
 
 
+def test_written_files_are_served_while_the_pull_waits_for_others(play, monkeypatch):
+    async def story(scene):
+        last, node = scene.oids[-1], await scene.node("puller")
+        wanted = WantedReferrals([last.raw], shares=True)
+        await (await scene.node("useless")).calls.ask(place(scene.seeder), "referrals", wanted, Referrals)
+        pulling = asyncio.create_task(scene.pull(node))
+        await until(lambda: node.store.index.unknown(scene.oids) == {last})
+        await scene.stops["useless"]()
+        await pulling
+
+    monkeypatch.setattr(bulk, "GATHER_S", 0.001)
+    monkeypatch.setattr(bulk, "RECORDING_SHARE", 0.01)
+    monkeypatch.setattr("megalfs.core.bulk.OIDS_MAX", 1)
+    play(story)
+
+
 def test_a_tracker_stands_in_for_discovery(play):
     async def story(scene):
         first, second = [await scene.node(name, discover=False) for name in "ab"]
@@ -146,7 +164,7 @@ def test_a_leecher_outlasts_the_seeder(play, monkeypatch):
         monkeypatch.setattr(BulkPlan, "refer", lambda *args: referred.append(refer(*args)))
         pulling = asyncio.create_task(scene.pull(await scene.node("second")))
         await until(lambda: len(referred) == COUNT)
-        await scene.seeder.close()
+        await scene.stops["seeder"]()
         may_send.set()
         assert (await pulling).by_peer[str(place(first))] == TOTAL
 
