@@ -229,6 +229,8 @@ class BulkPlan(Generic[Peer]):
             self._waiting.add(oid)
             for heap in self._heaps.values():
                 heappush(heap, self._rank[oid])
+                if len(heap) > 2 * len(self._ranked):  # an unreachable peer takes nothing out
+                    heap[:] = sorted(set(heap))
 
     def _is_hopeless(self, oid: Oid) -> bool:
         return self.peers.issubset(self._refused.get(oid, ()))

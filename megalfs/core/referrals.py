@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 from megalfs.core.topology import Tier
 
-BLOBS_MAX = 1 << 16  # some 7 MB; leechers that are further apart than half of this do not meet
+BLOBS_MAX = 1 << 16  # usually 7 MB; a leecher that lags by half of this may get no referrals
 LEECHERS_MAX = 128  # for one blob; the oldest are forgotten
 
 Leecher = TypeVar("Leecher", bound=Hashable)

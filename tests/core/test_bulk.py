@@ -146,6 +146,14 @@ def test_a_shortened_request_keeps_only_some_blobs() -> None:
     assert shown(plan.take("b")) == "13"
 
 
+def test_the_queue_of_a_peer_that_takes_nothing_is_bounded() -> None:
+    plan = plan_of("123", "ab")
+    for _ in range(100):
+        plan.unanswered(plan.take("a"))
+    assert len(plan._heaps["b"]) <= 12
+    assert shown(plan.take("b")) == "123"
+
+
 def referred(blobs: str, to_x: str) -> BulkPlan[str]:
     """A plan whose peer `a` has referred blobs to the leecher `x`. The time of a referral is the blob's digit."""
     plan = plan_of(blobs, "a")

@@ -78,9 +78,8 @@ class Serving:
             wanted = self._state.leechers >= GRANT_LEECHERS_MIN
             if wanted and not self.is_granting:
                 grants.refill()
-                for (
-                    runs
-                ) in self._requested.values():  # a leecher that was alone has not announced its last runs
+                # A leecher that was alone has not announced its last runs yet.
+                for runs in self._requested.values():
                     grants.leave_out(runs)
             if (wanted and (grants.has_pool or now < self._arrived_at())) != self.is_granting:
                 self._turn_granting()
@@ -172,12 +171,8 @@ class Serving:
             # The peers that may get a run change over time without any event. Peers cannot request runs during an
             # import.
             slow_at = min(slow_at or math.inf, now + IMPORT_TICK_S)
-        if (
-            self._grants is not None
-            and not self._grants.has_pool
-            and now < (arrived_at := self._arrived_at())
-        ):
-            slow_at = min(slow_at or math.inf, arrived_at)
+        if self._grants is not None and not self._grants.has_pool and now < self._arrived_at():
+            slow_at = min(slow_at or math.inf, self._arrived_at())
         oldest = self._grants.oldest_at() if self._grants is not None else None
         if oldest is None:
             return slow_at

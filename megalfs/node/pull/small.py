@@ -212,9 +212,8 @@ async def _holders_first(node: PeerNode, peers: Sequence[HostPort], oid: Oid) ->
     offers.add(peers)
     holders, until = set(), loop.time() + HOLDER_S
     try:
-        while PeerAnswer.ASKING in offers.answers().values() and await wait_at_most(
-            until - loop.time(), changed
-        ):
+        while PeerAnswer.ASKING in offers.answers().values() and loop.time() < until:
+            await wait_at_most(until - loop.time(), changed)
             changed.clear()
             holders = {peer for peer, answer in offers.answers().items() if answer in _HOLDING}
             until = min(until, loop.time() + MORE_HOLDERS_S) if holders else until
