@@ -204,7 +204,10 @@ class BulkPull:
                 try:
                     connection.open()  # connect first, so that an unreachable peer reserves no blobs
                     self.introduce(peer)
-                    has_progressed = bool(oids := self._take(peer)) and self._ask(peer, connection, oids)
+                    opened_at, oids = time.monotonic(), self._take(peer)
+                    if time.monotonic() - opened_at > REST_S_MIN:
+                        connection.close()  # the peer may have closed it, and a POST is not repeated
+                    has_progressed = bool(oids) and self._ask(peer, connection, oids)
                 except TemporaryError as error:
                     log.info("%s: %s", peer, error)
                     if time.monotonic() > max(patient_until_s, self._leechers.sent_at + self.wait_s):

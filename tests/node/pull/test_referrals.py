@@ -152,6 +152,20 @@ def test_a_useless_leecher_only_delays_the_files(play, monkeypatch, fault):
     play(story)
 
 
+def test_the_seeder_may_close_a_connection_while_the_pull_waits(play, monkeypatch):
+    async def story(scene):
+        await scene.claim(await scene.node("useless"))
+        await scene.pull(await scene.node("puller"))
+
+    def without_retries(node, peers, sizes, wanted, _wait_s, **more):
+        return bulk.BulkPull(node, peers, sizes, wanted, 0.0, **more)
+
+    monkeypatch.setattr(small, "BulkPull", without_retries)
+    monkeypatch.setattr("megalfs.node.front_door.FIRST_WORDS_S_MAX", 3.0)
+    monkeypatch.setattr(leechers, "PATIENCE_S_MIN", 4.0)
+    play(story)
+
+
 def test_a_leecher_outlasts_the_seeder(play, monkeypatch):
     async def story(scene):
         first = await scene.node("first")
@@ -171,7 +185,7 @@ def test_a_leecher_outlasts_the_seeder(play, monkeypatch):
     play(story)
 
 
-def test_a_referral_cannot_lead_to_another_program_of_this_machine(play):
+def test_a_referral_cannot_lead_to_another_program_of_this_machine(play, monkeypatch):
     async def story(scene):
         with socket.create_server(("127.0.0.1", 0)) as program:
             await scene.claim(await scene.node("stranger", advertise=HostPort(*program.getsockname())))
@@ -180,6 +194,8 @@ def test_a_referral_cannot_lead_to_another_program_of_this_machine(play):
             with pytest.raises(BlockingIOError):
                 program.accept()
 
+    for table in ("_named", "_led"):  # an earlier test may have named the port that the kernel assigns now
+        monkeypatch.setattr(f"megalfs.net.reach.{table}", set())
     play(story)
 
 
