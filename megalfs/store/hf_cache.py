@@ -242,14 +242,18 @@ class Unlinked(Struct, frozen=True):
     listed: HfFile | None
 
 
-def unlinked_in(folder: Path) -> Iterator[Unlinked]:
-    """The regular files in the snapshots of a repository's directory."""
+def unlinked_in(folder: Path, lists: HfCache | None = None) -> Iterator[Unlinked]:
+    """The regular files in the snapshots of a repository's directory.
+
+    Args:
+        lists: supplies the list of a commit if the directory has none.
+    """
+    folders = [folder] if lists is None else [folder, lists.directory / folder.name]
     with suppress(OSError):
         for snapshot in sorted((folder / "snapshots").iterdir()):
             if entries := list(_regular_files(snapshot)):
-                listed = {
-                    file.path: file for file in _read_tree(folder / "trees" / f"{snapshot.name}.json") or ()
-                }
+                trees = (_read_tree(each / "trees" / f"{snapshot.name}.json") for each in folders)
+                listed = {file.path: file for file in next(filter(None, trees), ())}
                 for entry in entries:
                     with suppress(OSError):
                         name = entry.path.removeprefix(f"{snapshot}/")

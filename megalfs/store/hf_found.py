@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from megalfs.core.hf import CachedCommit, HfFile, HfRepo, is_commit, merged
-from megalfs.errors import PolicyError, UsageError
+from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
@@ -113,6 +113,7 @@ class FoundModels:
         self._store = store
         self._places = tuple(dict.fromkeys(places))
         self._caches = [HfCache(each) for place in self._places for each in (place, place / "hub")]
+        self._lists = HfCache(store.root.host / "hub-lists")  # see `note_list`
         self._lock = threading.Lock()
         self._files: dict[Oid, list[FoundFile]] = {}
         self._located: dict[Oid, FoundFile] = {}  # by `look_for`
@@ -137,7 +138,7 @@ class FoundModels:
             files = {oid: [each] for oid, each in self._located.items()}
             candidates = _folders(self._places)
             for folder in candidates:
-                for oid, found in _large_files(folder):
+                for oid, found in _large_files(folder, self._lists):
                     files.setdefault(oid, []).append(found)
             # Tokenizers and the code of models have repositories without large files.
             folders = {each for each in candidates if _is_directory(each / "snapshots")}
@@ -164,6 +165,24 @@ class FoundModels:
                 with self._lock:
                     self._located[file.oid] = found = FoundFile(path, cache.directory / repo.folder)
                     self._files.setdefault(file.oid, []).append(found)
+
+    def note_list(self, repo: HfRepo, commit: str, files: Iterable[HfFile]) -> None:
+        """Keeps the list of a commit's large files, so that a scan recognises them in a snapshot without symlinks.
+
+        The list is kept in the root. In the cache, it would make offline clients refuse a partly downloaded model.
+        """
+        if large := [file for file in files if file.oid is not None]:
+            with suppress(MegalfsError, OSError):
+                self._lists.directory.mkdir(mode=0o700, exist_ok=True)
+                self._lists.set_files(repo, commit, large)
+
+    def drop_unused_lists(self) -> None:
+        """Removes the lists of commits that no cache has. No download may run, since it notes its list first."""
+        with suppress(OSError):
+            for path in self._lists.directory.glob("*/trees/*.json"):
+                snapshot = Path(path.parents[1].name, "snapshots", path.stem)
+                if not any(_is_directory(cache.directory / snapshot) for cache in self._caches):
+                    path.unlink()
 
     def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
         """A revision's commit in the first cache that has it, with the files of all caches but `besides`."""
@@ -437,8 +456,8 @@ def _warn_of_size(place: Path) -> None:
     log.warning("%s is too large to search for all models; name their directories in hub_caches", place)
 
 
-def _large_files(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
-    return _blobs(folder) if _FOLDER.match(folder.name) else _copied(folder)
+def _large_files(folder: Path, lists: HfCache | None = None) -> Iterator[tuple[Oid, FoundFile]]:
+    return _blobs(folder, lists) if _FOLDER.match(folder.name) else _copied(folder)
 
 
 def _small_files(folder: Path) -> Iterator[Path]:
@@ -451,13 +470,13 @@ def _small_files(folder: Path) -> Iterator[Path]:
         yield from (path for _, path in _noted(folder))
 
 
-def _blobs(folder: Path) -> Iterator[tuple[Oid, FoundFile]]:
+def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a repository in a cache. Without symlinks, clients move each blob into its snapshot."""
     with suppress(OSError), os.scandir(folder / "blobs") as entries:
         for entry in entries:
             if _SHA256.match(entry.name):
                 yield Oid.parse(entry.name), FoundFile(Path(entry.path), folder)
-    for each in unlinked_in(folder):
+    for each in unlinked_in(folder, lists):
         oid = each.listed.oid if each.listed is not None and each.listed.size == each.size else None
         if oid is not None and not os.path.lexists(folder / "blobs" / str(oid)):
             yield oid, FoundFile(each.path, folder)

@@ -483,16 +483,24 @@ class HubFiles:
             return
         shown = self._cache.snapshot(wanted.repo, wanted.commit.id) / wanted.file.path
         kept = KeptCopy(self._cache.blob(wanted.repo, wanted.file), shown)
-        if await asyncio.to_thread(kept.hold, fd):
+        if is_held := await asyncio.to_thread(kept.hold, fd):
             # While a download is open, other clients read its descriptor and need no name.
             if (download := self._coming.get(wanted.oid)) is not None:
                 download.kept.append(kept)
                 kept.free()
             self._tasks.start(kept.settle())
         try:
+            if is_held:
+                await asyncio.to_thread(self._show_early, wanted)
             yield
         finally:
             kept.is_sent.set()
+
+    def _show_early(self, wanted: WantedFile) -> None:
+        """Links a blob before its client tries to. If llama.cpp loses that race, it stops using symlinks. Blocks."""
+        with contextlib.suppress(MegalfsError, OSError):
+            if self._cache.blob(wanted.repo, wanted.file).exists():  # its name may be free
+                self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
 
 
 async def _first_of(*tasks: asyncio.Task[object]) -> None:

@@ -105,7 +105,7 @@ class HubGateway:
         self._files = HubFiles(node, cache, found, self._others)
         self._ranges = RangeReads(node, self._files)
         self._data_sets = DataSetFiles(node, cache, found)
-        self._lists = FileLists()
+        self._lists = FileLists(found)
         self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
         self._xet = XetReads(self._files, self._check_access, node.now)
         anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)

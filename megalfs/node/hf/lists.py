@@ -21,6 +21,7 @@ from megalfs.node.hf.xet import HTTP_BYTES_MAX
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfFile, HfRepo
     from megalfs.net.hf import Hub
+    from megalfs.store.hf_found import FoundModels
 
 LISTS_MAX = 64
 LONG_FILES_MIN = 3000
@@ -30,7 +31,8 @@ WAIT_S = 0.3  # enough for a long list whose pages a client has just read
 class FileLists:
     """One for each node. Thread-safe; methods block."""
 
-    def __init__(self) -> None:
+    def __init__(self, found: FoundModels) -> None:
+        self._found = found
         self._lists: OrderedDict[tuple[HfRepo, str], dict[str, HfFile]] = OrderedDict()
         # The thread that reads each long list, and the time until which requests wait for it.
         self._reading: dict[tuple[HfRepo, str], tuple[threading.Thread, float]] = {}
@@ -49,6 +51,7 @@ class FileLists:
         """Reads a list, and remembers it unless it is provisional."""
         files = {file.path: file for file in hub.files(repo, commit)}
         if not is_provisional(files.values()):
+            self._found.note_list(repo, commit, files.values())
             self._lists[repo, commit] = files
             if len(self._lists) > LISTS_MAX:
                 self._lists.popitem(last=False)

@@ -48,6 +48,7 @@ class LoadedModels:
 
     async def start(self) -> None:
         """Starts scanning the caches."""
+        await in_daemon_thread(self._found.drop_unused_lists)
         self._tasks.start(self._watch())
         if self._hub.url:
             self._tasks.start(self._keep_confirming())
@@ -121,6 +122,7 @@ class LoadedModels:
     def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> list[Oid]:
         """Shares the found files of a public commit. Returns the oids of all its large files. Blocks."""
         files = hub.files(repo, commit.id)
+        self._found.note_list(repo, commit.id, files)
         for file in files:
             self._found.look_for(repo, commit.id, file)
         self._node.give_out(oids := [file.oid for file in files if file.oid is not None])

@@ -89,9 +89,7 @@ def llama(request: pytest.FixtureRequest, tmp_path: Path) -> Llama:
         home = tmp_path / user
         own = {key: value for key, value in environment(home).items() if not key.startswith(("HF_", "XDG_"))}
         argv = [program, "-hf", f"acme/tiny:{tag}", "-p", "hi"]
-        done = subprocess.run(
-            argv, env=own | {"HF_ENDPOINT": endpoint}, capture_output=True, timeout=RUN_S_MAX, check=False
-        )
+        done = subprocess.run(argv, env=own | {"HF_ENDPOINT": endpoint}, timeout=RUN_S_MAX, check=False)
         if done.returncode:
             return None
         return [path.read_bytes() for path in home.glob(f".cache/**/*{tag}.gguf")]
