@@ -319,6 +319,29 @@ def sync(fd: int, *, is_directory: bool = False) -> None:
             raise
 
 
+def drop_cached(fd: int) -> None:
+    """Makes later reads of a file come from the disk. Call it after a failed sync.
+
+    Linux keeps the pages that it could not write, and marks them as clean. Hashes and later syncs would then succeed.
+    """
+    with contextlib.suppress(OSError):
+        sync(fd)  # only clean pages can be dropped
+    with contextlib.suppress(OSError):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def sync_or_remove(path: Path) -> None:
+    """Syncs a download that has its name already. If the disk has lost bytes, removes it and raises OSError."""
+    with path.open("rb") as file:
+        try:
+            sync(file.fileno())
+        except OSError:
+            with contextlib.suppress(OSError):
+                if os.path.samestat(path.lstat(), os.fstat(file.fileno())):
+                    path.unlink()
+            raise
+
+
 def fsync_dir(path: Path) -> None:
     """Makes a rename in `path` survive a power cut."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -391,13 +414,15 @@ def kind_of(mode: int) -> str:
 
 def is_network_file_system(path: Path) -> bool:
     """True when other machines may mount the same files (statfs f_type); False if statfs cannot tell."""
-    if not sys.platform.startswith("linux"):
-        return False
+    return file_system_of(path) in NETWORK_MAGIC
+
+
+def file_system_of(place: Path | int) -> int | None:
+    """The statfs f_type of a path or a descriptor, if the system tells it."""
     import ctypes
 
-    libc = ctypes.CDLL(None, use_errno=True)
     answer = ctypes.create_string_buffer(256)  # struct statfs is 120 bytes; f_type is its first word
-    if libc.statfs(os.fsencode(path), answer) != 0:
-        return False
-    f_type = int.from_bytes(answer.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder)
-    return f_type & 0xFFFFFFFF in NETWORK_MAGIC
+    name, subject = ("fstatfs", place) if isinstance(place, int) else ("statfs", os.fsencode(place))
+    if call_libc(name, subject, answer):
+        return None
+    return int.from_bytes(answer.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder) & 0xFFFFFFFF

@@ -8,6 +8,7 @@ a few MiB, so memory does not depend on the file's size.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 from mmap import PAGESIZE
@@ -57,14 +58,19 @@ class ChunkReader:
     def read(self, run: Run, *, offset: int | None = None) -> tuple[memoryview, list[int]]:
         """The bytes of one window, and the indices (from `run.first`) of chunks that do not match.
 
-        The view is overwritten by the next call. Chunks beyond the end of the file do not match.
+        The view is overwritten by the next call. Unreadable chunks, and those beyond the end, do not match.
 
         Args:
             offset: the run's position in the file, if it differs from the manifest's.
         """
         start, length = self._manifest.run_extent(*run)
         view = self._buffer[:length]
-        filled = pread_into(self._fd, view, start if offset is None else offset)
+        try:
+            filled = pread_into(self._fd, view, start if offset is None else offset)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            filled = 0
         if filled < length:
             view[filled:] = bytes(length - filled)
         chosen = slice(run.first, run.end)

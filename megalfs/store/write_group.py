@@ -21,6 +21,7 @@ from megalfs.store.claim import PART_SUFFIX, hide_from_git, is_own_file, silence
 from megalfs.store.files import (
     NO_SYNC,
     call_libc,
+    drop_cached,
     map_os_errors,
     mapped_error,
     nonce,
@@ -115,7 +116,13 @@ def record_group(store: Store, files: Sequence[HashedFile], *, syncs: bool = Fal
     """
     if syncs:
         with map_os_errors("cannot sync what was pulled"):
-            _sync((each.stamp.dev, each.path, None) for each in files)
+            try:
+                _sync((each.stamp.dev, each.path, None) for each in files)
+            except OSError:
+                for each in files:
+                    with suppress(OSError), Path(each.path).open("rb") as file:
+                        drop_cached(file.fileno())
+                raise
     store.adopt_small(files)
 
 

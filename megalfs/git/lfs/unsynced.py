@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import threading
 from collections import Counter
 from contextlib import suppress
@@ -18,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import UsageError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import fsync_dir, map_os_errors, write_atomic
+from megalfs.store.files import fsync_dir, map_os_errors, sync_or_remove, write_atomic
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
@@ -53,11 +52,7 @@ class Unsynced:
                 return
             path = Path(self._paths[str(oid)])
         with map_os_errors(f"cannot sync {str(path)!r}"), suppress(FileNotFoundError):
-            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+            sync_or_remove(path)
             fsync_dir(path.parent)
         with self._lock:
             if not self._pulls[oid]:

@@ -27,7 +27,7 @@ from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
 from megalfs.net.tasks import Tasks, wait_at_most
-from megalfs.store.files import call_libc, sync, write_all
+from megalfs.store.files import call_libc, sync_or_remove, write_all
 from megalfs.store.ingest import publish, publish_many
 from megalfs.store.stamp import ChangedError
 
@@ -215,13 +215,19 @@ class WholeDownloads:
 
 def _sync(paths: Sequence[Path]) -> None:
     synced: set[Path] = set()
+    is_together = len(paths) > SYNCED_SINGLY_MAX
     for path in paths:
         if path.parent not in synced:
-            with suppress(FileNotFoundError), path.open("rb") as file:
-                if len(paths) > SYNCED_SINGLY_MAX and call_libc("syncfs", file.fileno()) == 0:
-                    synced.add(path.parent)
-                else:
-                    sync(file.fileno())
+            try:
+                with suppress(FileNotFoundError), path.open("rb") as file:
+                    # After one error, the next syncfs would succeed.
+                    is_together = is_together and call_libc("syncfs", file.fileno()) == 0
+                    if is_together:
+                        synced.add(path.parent)
+                    else:
+                        sync_or_remove(path)
+            except OSError as error:
+                log.warning("cannot sync %s: %s", path, error)
 
 
 async def _save(wanted: _Wanted, response: ClientResponse) -> bytes:

@@ -41,7 +41,7 @@ from megalfs.node.http.sending import open_whole
 from megalfs.node.pull.reading import Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
-from megalfs.store.files import sync
+from megalfs.store.files import real_path, sync_or_remove
 from megalfs.store.hf_found import is_foreign, is_in_cache
 from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import note_writing
@@ -451,10 +451,13 @@ class HubFiles:
     def _finish(self, wanted: WantedFile) -> None:
         """Links a downloaded file into its snapshot, and flushes it now that no client waits. Blocks."""
         self.link_into_cache(wanted)
-        if self._node.settings.durable:
-            blob = self._cache.blob(wanted.repo, wanted.file)
-            with contextlib.suppress(OSError), blob.open("rb") as file:
-                sync(file.fileno())
+        blob = self._cache.blob(wanted.repo, wanted.file)
+        try:
+            if self._node.settings.durable and not is_foreign(self._node.store, real_path(blob)):
+                with contextlib.suppress(FileNotFoundError):
+                    sync_or_remove(blob)
+        except (MegalfsError, OSError) as error:
+            log.warning("cannot store %s, so it must be downloaded again: %s", wanted.file.path, error)
 
     def _begin(self, wanted: WantedFile, request: PullRequest) -> Coming:
         if self._others.are_there:
