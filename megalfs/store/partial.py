@@ -37,19 +37,21 @@ from megalfs.store.claim import (
     part_names,
     state_name_of,
 )
-from megalfs.store.files import fsync_dir, map_os_errors, mode_with_x, sync, write_all, write_atomic
+from megalfs.store.files import fsync_dir, map_os_errors, mode_with_x, write_all, write_atomic
 from megalfs.store.partial_state import (
     PartialState,
     append_records,
     decode_records,
     encode_record,
     overwrite,
+    read_state,
     save_bits,
     write_state,
 )
 from megalfs.store.stamp import Stamp
 from megalfs.store.target import check_target, give_name, held_path
 from megalfs.store.verify import ChunkReader
+from megalfs.store.write_behind import WriteBehind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -76,6 +78,7 @@ class Partial:
         self.fd = claim.fd
         self.have = Bitfield(state.chunks)
         self.candidates = Bitfield(state.chunks)  # claimed by an earlier pull, not hashed yet
+        self.will_sync = False  # set it before the first write of a file whose commit will be durable
         self._part_name = state.part
         self._state_name = state_name_of(state.part)
         self._state = replace(state, claimed=b"", records=b"")
@@ -84,6 +87,7 @@ class Partial:
         self._lock = threading.Lock()
         self._is_changed = False
         self._beat_due = 0.0
+        self._behind = WriteBehind(self.fd)
         self._begin(manifest)
 
     def _begin(self, manifest: Manifest | None) -> None:
@@ -284,7 +288,10 @@ class Partial:
         parts, proofs = self.manifest.parts, self._proofs_known()
         for stretch in (each for run in runs for each in parts.within_chunks(*run)):
             offset, length = parts.extent(stretch.first, stretch.count)
-            is_good = bool(proofs.verifies(stretch, memoryview(os.pread(self.fd, length, offset))))
+            try:
+                is_good = bool(proofs.verifies(stretch, memoryview(os.pread(self.fd, length, offset))))
+            except OSError:
+                is_good = False
             if not is_good:
                 with self._lock:
                     self._begun.remove(stretch.first, stretch.count)
@@ -297,13 +304,45 @@ class Partial:
             progress: called with bytes hashed; it may raise to stop the hashing.
         """
         hasher, offset = hashlib.sha256(), 0
-        while block := os.pread(self.fd, 1 << 20, offset):
+        while block := self._read_or_cut(1 << 20, offset):
             hasher.update(block)
             offset += len(block)
             self._beat()
             if progress is not None:
                 progress(len(block))
         return hasher, offset
+
+    def recheck_prefix(self, progress: Callable[[int], None]) -> tuple[hashlib._Hash, int]:
+        """As `rehash_prefix`, for a file that no oid will prove. Keeps the blocks that match their `note_block`."""
+        hasher, offset = hashlib.sha256(), 0
+        with map_os_errors(f"cannot continue with {str(self.path)!r}"):
+            state, size = read_state(self.target.parent / self._state_name), os.fstat(self.fd).st_size
+            for run, digest in decode_records(b"" if state is None else state.records):
+                longer = hasher.copy()
+                longer.update(block := self._read_or_cut(min(run.count, size - offset), offset))
+                if longer.digest() != digest:
+                    break
+                hasher, offset = longer, offset + len(block)
+                self._records_saved += len(encode_record(run, digest))
+                self._beat()
+                progress(len(block))
+            os.ftruncate(self.fd, offset)
+        return hasher, offset
+
+    def note_block(self, length: int, digest: bytes) -> None:
+        """Saves the length of the next appended block, and the SHA-256 of the file up to its end."""
+        record = encode_record(Run(0, length), digest)
+        with map_os_errors(f"cannot save the progress of {str(self.target)!r}"):
+            append_records(self._state_fd, 0, self._records_saved, record)
+        self._records_saved += len(record)
+
+    def _read_or_cut(self, length: int, offset: int) -> bytes:
+        """The next block of the appended bytes. The file ends before a block that the disk has lost."""
+        with suppress(OSError):
+            return os.pread(self.fd, length, offset)
+        with map_os_errors(f"cannot continue with {str(self.path)!r}"):
+            os.ftruncate(self.fd, offset)
+        return b""
 
     def rebase(self, manifest: Manifest, *, claimed: Bitfield | None = None) -> Bitfield:
         """Switches to another manifest of the same blob, and keeps the verified bytes.
@@ -373,6 +412,8 @@ class Partial:
             is_freed = isinstance(self.manifest, Growing) and is_hole(buffer)
             if not (is_freed and _fallocate(self.fd, offset, len(buffer), mode=_PUNCH_HOLE)):
                 write_all(self.fd, buffer, offset)
+                if self.will_sync:
+                    self._behind.wrote(offset, len(buffer))
         except OSError:  # the message is built only now: this runs a thousand times a second
             with map_os_errors(f"cannot write {str(self.path)!r}"):
                 raise
@@ -499,7 +540,7 @@ class Partial:
                 mode = stat.S_IMODE(os.fstat(self.fd).st_mode)
                 os.fchmod(self.fd, mode_with_x(mode, is_executable=True))
             if durable:
-                sync(self.fd)
+                self._behind.finish()
             give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd)
             if durable:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))
@@ -521,6 +562,7 @@ class Partial:
         """Saves the progress and closes the files. Any process may then resume, including this one."""
         if self.fd < 0:
             return
+        self._behind.close()
         with suppress(OSError):
             if self._is_ours():
                 no_owner = replace(self._state.owner, pid=0)

@@ -12,7 +12,8 @@ The layout is fixed. So saving progress is one pwrite of the changes, and a torn
 A record describes verified parts of an incomplete chunk. It has the first part, the part count and the proof's length
 in bytes (u32 each, little-endian), then the chunk's proof. The length is 0 if an earlier record has the proof. A
 growing blob has no manifest yet, so each of its records has a piece and its claim, or a run of deferred pieces
-and their checksums (the byte `S`, then u64 each, little-endian).
+and their checksums (the byte `S`, then u64 each, little-endian). An excerpt has neither a manifest nor a known oid.
+Each of its records has 0, the length of a block, and the SHA-256 of the file up to the block's end.
 
 The file's mtime is the heartbeat. It is compared with the mtime of a new file in the same directory. So both times come
 from the file server's clock, and no host's clock matters.

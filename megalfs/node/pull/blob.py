@@ -247,6 +247,9 @@ class Pull:
                 attempt.driver.proven(self._differing.pop(manifest.id, Counter()))
                 await self._commit(attempt)
             return outcome
+        except MegalfsError:
+            outcome = None  # after a failed sync, the proven bytes may be lost, and must not be served
+            raise
         finally:
             if outcome is not Outcome.PROVEN:
                 self._differing[manifest.id].update(attempt.driver.differing)

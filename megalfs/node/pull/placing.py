@@ -74,7 +74,7 @@ class Placement:
 
     def _open_partial(self, manifest: Manifest | None) -> Partial:
         request = self._request
-        return Partial.create_or_resume(
+        partial = Partial.create_or_resume(
             request.target,
             manifest,
             root=self._node.store.root,
@@ -82,6 +82,8 @@ class Placement:
             size=request.size,
             below=request.below,
         )
+        partial.will_sync = self._node.settings.durable and request.syncs
+        return partial
 
     def remember(self, manifest: Manifest, partial: Partial) -> None:
         """Records which chunks are verified under this manifest."""
@@ -153,11 +155,13 @@ class Placement:
 
     def _rename(self, partial: Partial) -> Stamp:
         request = self._request
-        durable = self._node.settings.durable and request.syncs
 
         def commit(*, replace: bool) -> Stamp:
             return partial.commit(
-                replace=replace, executable=request.is_executable, durable=durable, named=self._named
+                replace=replace,
+                executable=request.is_executable,
+                durable=partial.will_sync,
+                named=self._named,
             )
 
         try:
