@@ -106,12 +106,14 @@ class ExcerptPull:
         tally = self._ranges.tally  # the search for the header has read more than the new file gets of it
         tally.bytes_reused = min(tally.bytes_reused, len(excerpt.header))
         partial = Partial.create_or_resume(target, None, root=store.root, oid=name, size=excerpt.size)
+        partial.will_sync = self._node.settings.durable
         try:
-            hasher, self._written = partial.rehash_prefix(self._stop.go_on)
+            hasher, self._written = partial.recheck_prefix(self._stop.go_on)
             for block in self._blocks(self._written):
                 self._stop.go_on()
-                partial.write(self._written, block)
                 hasher.update(block)
+                partial.note_block(len(block), hasher.digest())
+                partial.write(self._written, block)
                 self._written += len(block)
             oid = Oid(hasher.digest())
             if self._is_private:

@@ -196,7 +196,8 @@ def test_wrong_bytes_from_a_peer_are_replaced_from_the_hub(
     check(machine.directory / "moe", layer)
 
 
-def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub) -> None:
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub, is_damaged: bool) -> None:
     hub.add("acme/one", {"model.safetensors": FILES["consolidated.safetensors"]})
     hub.limiter, argv = (
         RateLimiter(2e6),
@@ -210,10 +211,12 @@ def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub) -> None:
 
     wait_until(lambda: written() > size // 2, "half of the file has arrived")
     killed.kill()
+    if is_damaged:  # as by a power cut
+        flip(*(machine.directory / "one").glob(".*-part"), size // 3)
     hub.limiter = RateLimiter(None)
     before = hub.bytes_sent
     machine.ok(*argv)
-    assert hub.bytes_sent - before < 0.6 * size
+    assert hub.bytes_sent - before < (0.9 if is_damaged else 0.6) * size
     found = safetensors.numpy.load_file(machine.directory / "one/model.safetensors")
     assert found.keys() == TENSORS.keys()
     assert all((array == TENSORS[name]).all() for name, array in found.items())
