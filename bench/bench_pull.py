@@ -1,10 +1,11 @@
 """Pull of one file over loopback, verified, beside what a user would use instead, in one run.
 
-    .venv/bin/python bench/bench_pull.py [--size-mib 1024] [--rounds 5] [--congestion reno]
+    .venv/bin/python bench/bench_pull.py [--size-mib 1024] [--rounds 5] [--congestion reno] [--durable]
 
 Every round runs every contender once, interleaved, because the machine is noisy; medians and the best are
 printed, with ratios to plain `curl -o file` from nginx and to libtorrent's CPU seconds. Both ends are counted
 in CPU seconds per GiB. The page cache is warm on both ends and nothing is synced to disk, for any contender.
+With `--durable`, megalfs syncs its file as it does by default, and one fdatasync follows each rival.
 
 BBR paces loopback, so as root everything runs in a network namespace of its own with `--congestion`, for
 rivals and megalfs alike; without root the system's stays, for all of them too.
@@ -141,12 +142,12 @@ class Megalfs:
         self.directory = directory
         self.env = {
             **os.environ,
-            **environ,
             "PYTHONPATH": str(REPOSITORY),
             "PYTHONPYCACHEPREFIX": str(directory / "bytecode"),
             "MEGALFS_DURABLE": "false",
             "NO_PROXY": "*",
             "MEGALFS_DISCOVER": "false",
+            **environ,
         }
         self.env.pop("PYTHONDONTWRITEBYTECODE", None)
         self.processes: list[subprocess.Popen[str]] = []
@@ -215,6 +216,7 @@ def main() -> None:
     parser.add_argument("--size-mib", type=int, default=1024)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--congestion", default="reno", help="of everybody, as root; empty: the system's")
+    parser.add_argument("--durable", action="store_true", help="wait until each file is on the disk")
     args = parser.parse_args()
     if args.congestion:
         enter_namespace(args.congestion)
@@ -222,10 +224,14 @@ def main() -> None:
         directory = Path(name)
         model = make_model(directory / "served" / "model.safetensors", args.size_mib)
         small = make_small(directory / "served" / "small.bin")
-        ours = Megalfs(directory, model, small, seeders=3)
+        ours = Megalfs(
+            directory, model, small, seeders=3, environ={"MEGALFS_DURABLE": str(args.durable).lower()}
+        )
         others = list(rivals(directory, model))
         try:
-            contenders = [rival_contender(rival) for rival in others] + ours.contenders()
+            contenders = [
+                rival_contender(rival, durable=args.durable) for rival in others
+            ] + ours.contenders()
             run_rounds(contenders, directory / "out.bin", args.rounds, size=model.stat().st_size)
             waits = [ours.pull(directory / "out.bin", seeders=1, is_small=True) for _ in range(5)]
         finally:
@@ -260,11 +266,18 @@ def make_small(path: Path) -> Path:
     return path
 
 
-def rival_contender(rival: Rival) -> Contender:
+def rival_contender(rival: Rival, *, durable: bool) -> Contender:
     """A rival, timed as a whole process."""
 
     def run(out: Path) -> Timing:
-        return run_client(rival.argv(out), env=dict(os.environ), servers=rival.servers, out=out)[0]
+        timing = run_client(rival.argv(out), env=dict(os.environ), servers=rival.servers, out=out)[0]
+        if durable:
+            started, cpu_s = time.perf_counter(), time.thread_time()
+            with out.open("rb") as file:
+                os.fdatasync(file)
+            timing.seconds = timing.wall_s = timing.wall_s + time.perf_counter() - started
+            timing.cpu_s += time.thread_time() - cpu_s
+        return timing
 
     return Contender(rival.name, run)
 
