@@ -93,6 +93,8 @@ class WriteBehind:
                     _submit(fd, window)
             if self._size <= LAG_BYTES_MAX and not self._is_stopped:
                 self._sync(fd)
+        if self._error is not None:  # it may have come after `close`
+            drop_cached(fd)
         os.close(fd)
 
     def _take(self) -> list[int]:

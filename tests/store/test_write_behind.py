@@ -101,6 +101,16 @@ def test_an_error_that_the_last_sync_misses_keeps_the_file_from_its_name(partial
     assert not partial.target.exists()
 
 
+def test_an_error_after_an_interruption_drops_the_cached_pages(partial, disk, monkeypatch) -> None:
+    dropped = SimpleQueue()
+    monkeypatch.setattr(write_behind, "drop_cached", lambda fd: dropped.put(os.fstat(fd).st_ino))
+    partial.write(0, BATCH)
+    disk.expect(0, "sync")
+    partial.close()
+    disk.answers.put(OSError(errno.EIO, os.strerror(errno.EIO)))
+    assert dropped.get(timeout=60) == partial.path.stat().st_ino
+
+
 @pytest.mark.parametrize("reason", ["small", "not durable", "btrfs"])
 def test_other_pulls_start_no_thread(partial, monkeypatch, reason) -> None:
     partial.will_sync = reason != "not durable"
