@@ -40,9 +40,9 @@ class Relay:
     def events(self, **wanted: object) -> list[Any]:
         """The relay's events that match a filter, by kind."""
         answers = asyncio.run(self._ask(["REQ", "x", {"kinds": KINDS} | wanted]))
-        return sorted(
-            (answer[2] for answer in answers if answer[0] == "EVENT"), key=lambda each: each["kind"]
-        )
+        # An event that is published during the query can arrive twice: as new, and as stored.
+        by_id = {answer[2]["id"]: answer[2] for answer in answers if answer[0] == "EVENT"}
+        return sorted(by_id.values(), key=lambda each: each["kind"])
 
     def write(self, kind: int, content: str, *tags: list[str]) -> str:
         """Publishes an event as that client, and returns its id."""
