@@ -418,6 +418,29 @@ class ChainHasher:
         self._states += states
         return digests
 
+    @property
+    def is_scan_cheap(self) -> bool:
+        """Whether `scan` takes about as long as `update`. It does where SHA-NI runs two chains at full speed."""
+        return self.chunk_share == 1 and self.lanes == 2
+
+    def scan(
+        self, buffer: BufferLike, min: int, avg: int, max: int, *, normalization: int = 1, is_final: bool
+    ) -> tuple[bytes, bytes]:
+        """Cuts the next bytes as `megalfs_ext.scan` does, and hashes the decided chunks in the same loop.
+
+        Returns:
+            The ends of those chunks, and the SHA-256 of each.
+        """
+        cutting = buffer, min, avg, max, normalization, is_final
+        if _is_reference("sha256", self._kernel):
+            ends = reference.scan(*cutting)
+            return ends, self.update(view_of(buffer).cast("B")[: int.from_bytes(ends[-8:], "little")], ends)
+        step = _kernels.chain_scan(self._state, self._carry, self._total, *cutting, self._kernel)
+        self._state, self._carry, digests, states, ends = step
+        self._total += int.from_bytes(ends[-8:], "little")
+        self._states += states
+        return ends, digests
+
     def states(self) -> bytes:
         """The 32-byte state at every multiple of `SEGMENT_BYTES` so far, except at the start and at the end.
 

@@ -49,6 +49,19 @@ def chain_update(
     kernel: str | None,
     /,
 ) -> tuple[bytes, bytes, bytes, bytes]: ...
+def chain_scan(
+    state: BufferLike,
+    carry: BufferLike,
+    total: int,
+    buffer: BufferLike,
+    min_: int,
+    avg: int,
+    max_: int,
+    normalization: int,
+    is_final: bool,
+    kernel: str | None,
+    /,
+) -> tuple[bytes, bytes, bytes, bytes, bytes]: ...
 def chain_loop(kernel: str | None, /) -> tuple[float, int]: ...
 def encode_weights(
     buffer: BufferLike,

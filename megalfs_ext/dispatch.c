@@ -37,7 +37,8 @@ const sha256_kernel SHA256_KERNELS[] = {
      ON_X86(.one = sha256_one_avx512, .two = sha256_two_avx512, .sixteen = sha256_sixteen_avx512,
             .sixteen_min = 7, .can_run = sha256_avx512_can_run)},
     [SHANI] = {.name = "shani",
-     ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .can_run = sha256_shani_can_run)},
+     ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .searching = sha256_searching_shani,
+            .can_run = sha256_shani_can_run)},
     {.name = "shani+avx512",
      ON_X86(.one = sha256_one_shani, .two = sha256_two_shani, .sixteen = sha256_sixteen_avx512,
             .sixteen_min = 12, .beside = sha256_beside_avx512, .can_run = sha256_shani_avx512_can_run)},
@@ -144,6 +145,20 @@ static void answer_beside(const sha256_kernel *kernel, const uint8_t *sample, ui
     memcpy(answer + sizeof file, states, sizeof states);
 }
 
+/* Cuts and hashes a short file in one loop. Writes the chain's state and the digests, 288 bytes at most.  */
+static void answer_searching(const sha256_kernel *kernel, const uint8_t *sample, uint8_t *answer)
+{
+    enum { MIN = 256, CHUNKS_MAX = 8 };
+    uint8_t ends[CHUNKS_MAX * sizeof(uint64_t)];
+    sha256_chain chain = {0};
+    cdc_params params;
+    if (!cdc_params_init(&params, MIN, MIN + 130, 4 * MIN, 1)) {
+        slice file = {sample, CHUNKS_MAX * MIN - 1};
+        sha256_chain_scan(kernel, &chain, &params, file, true, ends, answer + SHA256_DIGEST, NULL);
+        sha256_store(answer, chain.state);
+    }
+}
+
 /* A kernel's results for the sample: cut points of small chunks; digests of one, two and sixteen messages, also
  * of odd sizes; chaining values of groups and their join; or a checksum of encoded and decoded weights.  */
 static void answer_of(stage which, size_t index, const uint8_t *sample, uint8_t answer[ANSWER_BYTES])
@@ -173,6 +188,7 @@ static void answer_of(stage which, size_t index, const uint8_t *sample, uint8_t 
         uint8_t *end = answer + (SHA256_LANES + 1) * SHA256_DIGEST;
         memcpy(end, states, sizeof states);
         answer_beside(&SHA256_KERNELS[index], sample, end + sizeof states);
+        answer_searching(&SHA256_KERNELS[index], sample, end + sizeof states + (SHA256_LANES + 1) * SHA256_DIGEST);
     } else if (which == STAGE_WEIGHTS) {
         uint8_t encoded[WEIGHTS_SAMPLE_MAX], decoded[WEIGHTS_SAMPLE] = {0};
         for (weights_element element = WEIGHTS_PLAIN; element < WEIGHTS_ELEMENTS; element++) {
@@ -321,6 +337,12 @@ static bool is_cheap(const sha256_kernel *kernel, chain_loop loop)
 {
     enum { UNKNOWN, NO, YES };
     static atomic_int answers[LOOPS];
+#if MEGALFS_X86
+    /* Pairs are cheap on Zen. On a busy host, the measurement sometimes denies that, for the life of the process.  */
+    if (loop == PAIR && __builtin_cpu_is("amd")) {
+        return true;
+    }
+#endif
     if (atomic_load(&answers[loop]) == UNKNOWN) {
         double best[2] = {1e9, 1e9};
         for (int turn = 0; turn < 4 * TRIALS; turn++) {

@@ -99,6 +99,12 @@ static inline cdc_plan cdc_plan_chunk(const cdc_params *params, size_t size)
     return (cdc_plan){params->min & ~(size_t)1, center & ~(size_t)1, end & ~(size_t)1, end};
 }
 
+/* The most chunks that `size` bytes can have. With an odd minimum, a chunk may be one byte shorter than it.  */
+static inline size_t cdc_chunks_max(const cdc_params *params, size_t size)
+{
+    return size / (params->min & ~(size_t)1) + 1;
+}
+
 /* The hash after bytes[from, to). Only the bits that a mask can test are exact.  */
 static inline uint64_t cdc_hash(const uint8_t *bytes, size_t from, size_t to)
 {
@@ -130,6 +136,17 @@ typedef void sha256_one_fn(uint32_t state[8], const uint8_t *blocks, size_t coun
 typedef void sha256_two_fn(uint32_t state_a[8], const uint8_t *blocks_a, uint32_t state_b[8],
                            const uint8_t *blocks_b, size_t count);
 
+/* A search for a cut point: the next byte, the Gear hash before it, and the mask.  */
+typedef struct {
+    const uint8_t *bytes;
+    uint64_t hash, mask;
+} cdc_search;
+
+/* As sha256_two_fn, and searches SHA256_BLOCK bytes with each block. Stops before the first block whose search finds a
+ * cut. Returns the number of blocks that each chain has advanced.  */
+typedef size_t sha256_searching_fn(uint32_t state_a[8], const uint8_t *blocks_a, uint32_t state_b[8],
+                                   const uint8_t *blocks_b, size_t count, cdc_search search);
+
 enum { SHA256_LANES = 16 };
 typedef void sha256_sixteen_fn(uint32_t *const states[SHA256_LANES], const uint8_t *const blocks[SHA256_LANES],
                                size_t count);
@@ -146,6 +163,7 @@ typedef struct {
     sha256_sixteen_fn *sixteen; /* sixteen such chains, or NULL */
     size_t sixteen_min;         /* with fewer chains than this, pairs are faster */
     sha256_beside_fn *beside;   /* hashes a file together with its chunks; NULL: `two` does that */
+    sha256_searching_fn *searching; /* NULL: the search for cuts has its own loop */
     bool (*can_run)(void);
 } sha256_kernel;
 
@@ -153,6 +171,7 @@ sha256_one_fn sha256_one_portable, sha256_one_avx2, sha256_one_avx512, sha256_on
 sha256_two_fn sha256_two_portable, sha256_two_avx2, sha256_two_avx512, sha256_two_shani;
 sha256_sixteen_fn sha256_sixteen_avx2, sha256_sixteen_avx512;
 sha256_beside_fn sha256_beside_avx512;
+sha256_searching_fn sha256_searching_shani;
 bool sha256_avx2_can_run(void), sha256_shani_can_run(void);
 bool sha256_avx512_can_run(void), sha256_shani_avx512_can_run(void);
 
@@ -185,6 +204,10 @@ typedef struct {
 size_t sha256_chain_states_count(uint64_t total, size_t size);
 void sha256_chain_update(const sha256_kernel *kernel, sha256_chain *chain, slice all, const slice *slices,
                          size_t count, uint8_t *digests, uint8_t *states);
+/* Cuts `region` as cdc_scan does, and hashes the decided chunks as sha256_chain_update does. Writes their ends as
+ * little-endian u64. Returns their number, which is at most cdc_chunks_max().  */
+size_t sha256_chain_scan(const sha256_kernel *kernel, sha256_chain *chain, const cdc_params *params, slice region,
+                         bool is_final, uint8_t *ends, uint8_t *digests, uint8_t *states);
 
 /* ---- blake3 -------------------------------------------------------------------------------------------- */
 

@@ -186,6 +186,18 @@ static PyObject *list_of_failed(const uint8_t *failed, size_t count)
     return list;
 }
 
+static int read_params(cdc_params *params, const Py_ssize_t sizes[3], int normalization)
+{
+    /* A negative size wraps to a huge one, which fails the limit check.  */
+    const char *wrong = cdc_params_init(params, (size_t)sizes[0], (size_t)sizes[1], (size_t)sizes[2],
+                                        (unsigned)normalization);
+    if (wrong) {
+        PyErr_Format(PyExc_ValueError, "%s: min=%zd avg=%zd max=%zd normalization=%d", wrong, sizes[0],
+                     sizes[1], sizes[2], normalization);
+    }
+    return wrong ? -1 : 0;
+}
+
 static PyObject *cdc_call(const Py_buffer *buffer, const Py_ssize_t sizes[3], int normalization,
                           bool is_final, unsigned threads, const char *name)
 {
@@ -195,15 +207,7 @@ static PyObject *cdc_call(const Py_buffer *buffer, const Py_ssize_t sizes[3], in
     size_t index;
     int error = 0;
     slice region = {buffer->buf, (size_t)buffer->len};
-    /* A negative size wraps to a huge one, which fails the limit check.  */
-    const char *wrong = cdc_params_init(&params, (size_t)sizes[0], (size_t)sizes[1], (size_t)sizes[2],
-                                        (unsigned)normalization);
-    if (wrong) {
-        PyErr_Format(PyExc_ValueError, "%s: min=%zd avg=%zd max=%zd normalization=%d", wrong, sizes[0],
-                     sizes[1], sizes[2], normalization);
-        goto exit;
-    }
-    if (find_kernel(STAGE_CDC, name, &index) < 0) {
+    if (read_params(&params, sizes, normalization) < 0 || find_kernel(STAGE_CDC, name, &index) < 0) {
         goto exit;
     }
     if (threads > 1) {
@@ -588,6 +592,26 @@ exit:
     return result;
 }
 
+/* Loads a chain that is about to advance by up to `size` bytes.  */
+static int read_chain(sha256_chain *chain, const Py_buffer *state, const Py_buffer *carry, long long total,
+                      Py_ssize_t size)
+{
+    if (need_size(state, SHA256_DIGEST, "state") < 0) {
+        return -1;
+    }
+    if (total < 0 || total >= SHA256_BYTES_END || size >= SHA256_BYTES_END - total) {
+        PyErr_SetString(PyExc_ValueError, "SHA-256 ends before 2**61 bytes");
+        return -1;
+    }
+    chain->total = (uint64_t)total;
+    if (need_size(carry, chain->total % SHA256_BLOCK, "carry") < 0) {
+        return -1;
+    }
+    sha256_load(chain->state, state->buf);
+    memcpy(chain->carry, carry->buf, (size_t)carry->len);
+    return 0;
+}
+
 static PyObject *py_chain_update(PyObject *module, PyObject *arguments)
 {
     (void)module;
@@ -603,15 +627,7 @@ static PyObject *py_chain_update(PyObject *module, PyObject *arguments)
                           &name)) {
         return NULL;
     }
-    if (find_chain_kernel(name, &index) < 0 || need_size(&state, SHA256_DIGEST, "state") < 0) {
-        goto exit;
-    }
-    if (total < 0 || total >= SHA256_BYTES_END || buffer.len >= SHA256_BYTES_END - total) {
-        PyErr_SetString(PyExc_ValueError, "SHA-256 ends before 2**61 bytes");
-        goto exit;
-    }
-    chain.total = (uint64_t)total;
-    if (need_size(&carry, chain.total % SHA256_BLOCK, "carry") < 0) {
+    if (find_chain_kernel(name, &index) < 0 || read_chain(&chain, &state, &carry, total, buffer.len) < 0) {
         goto exit;
     }
     slices = slices_from_ends(&buffer, &ends, &count);
@@ -623,8 +639,6 @@ static PyObject *py_chain_update(PyObject *module, PyObject *arguments)
     if (!digests || !states) {
         goto exit;
     }
-    sha256_load(chain.state, state.buf);
-    memcpy(chain.carry, carry.buf, (size_t)carry.len);
     slice all = {buffer.buf, (size_t)buffer.len};
     CALL_WITHOUT_GIL(buffer.len, sha256_chain_update(&SHA256_KERNELS[index], &chain, all, slices, count,
                                                      bytes_of(digests), bytes_of(states)));
@@ -636,6 +650,57 @@ exit:
     Py_XDECREF(digests);
     free(slices);
     PyBuffer_Release(&ends);
+    PyBuffer_Release(&buffer);
+    PyBuffer_Release(&carry);
+    PyBuffer_Release(&state);
+    return result;
+}
+
+static PyObject *chain_scan(const sha256_kernel *kernel, sha256_chain *chain, const cdc_params *params,
+                            slice region, bool is_final)
+{
+    uint64_t before = chain->total;
+    size_t count = cdc_chunks_max(params, region.size);
+    /* This cannot overflow, since a chunk is longer than its end and its digest.  */
+    uint8_t *ends = malloc(8 * count + SHA256_DIGEST * (count + sha256_chain_states_count(before, region.size)));
+    if (!ends) {
+        return PyErr_NoMemory();
+    }
+    uint8_t *digests = ends + 8 * count, *states = digests + SHA256_DIGEST * count, reached[SHA256_DIGEST];
+    CALL_WITHOUT_GIL(region.size,
+                     count = sha256_chain_scan(kernel, chain, params, region, is_final, ends, digests, states));
+    sha256_store(reached, chain->state);
+    size_t state_count = sha256_chain_states_count(before, (size_t)(chain->total - before));
+    PyObject *result = Py_BuildValue("y#y#y#y#y#", (char *)reached, (Py_ssize_t)sizeof reached,
+                                     (char *)chain->carry, (Py_ssize_t)(chain->total % SHA256_BLOCK),
+                                     (char *)digests, (Py_ssize_t)(SHA256_DIGEST * count),
+                                     (char *)states, (Py_ssize_t)(SHA256_DIGEST * state_count),
+                                     (char *)ends, (Py_ssize_t)(8 * count));
+    free(ends);
+    return result;
+}
+
+static PyObject *py_chain_scan(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    PyObject *result = NULL;
+    Py_buffer state = {0}, carry = {0}, buffer = {0};
+    sha256_chain chain = {0};
+    cdc_params params;
+    Py_ssize_t sizes[3];
+    long long total;
+    int normalization, is_final;
+    size_t index;
+    const char *name;
+    if (!PyArg_ParseTuple(arguments, "y*y*Ly*nnnipz:chain_scan", &state, &carry, &total, &buffer, &sizes[0],
+                          &sizes[1], &sizes[2], &normalization, &is_final, &name)) {
+        return NULL;
+    }
+    if (find_chain_kernel(name, &index) == 0 && read_params(&params, sizes, normalization) == 0 &&
+        read_chain(&chain, &state, &carry, total, buffer.len) == 0) {
+        slice region = {buffer.buf, (size_t)buffer.len};
+        result = chain_scan(&SHA256_KERNELS[index], &chain, &params, region, is_final);
+    }
     PyBuffer_Release(&buffer);
     PyBuffer_Release(&carry);
     PyBuffer_Release(&state);
@@ -771,6 +836,7 @@ static PyMethodDef METHODS[] = {
     {"verify_file_links", py_verify_file_links, METH_VARARGS, NULL},
     {"sha256_finish", py_sha256_finish, METH_VARARGS, NULL},
     {"chain_update", py_chain_update, METH_VARARGS, NULL},
+    {"chain_scan", py_chain_scan, METH_VARARGS, NULL},
     {"encode_weights", py_encode_weights, METH_VARARGS, NULL},
     {"decode_weights", py_decode_weights, METH_VARARGS, NULL},
     {"chain_loop", py_chain_loop, METH_VARARGS, NULL},

@@ -336,3 +336,95 @@ void sha256_chain_update(const sha256_kernel *kernel, sha256_chain *chain, slice
     memcpy(chain->state, file.state, sizeof file.state);
     free(queue.order);
 }
+
+/* ---- the chain of a file, one chunk, and the search for the end of that chunk ---- */
+
+/* The search starts at the minimum size, which is at least a block. So it stays ahead of both hashes, and they never
+ * pass the cut.  */
+typedef struct {
+    const sha256_kernel *kernel;
+    chain_feed *file; /* `left` starts at the next byte of the chain */
+    const uint8_t *bytes;
+    size_t origin; /* where the search started */
+    size_t hashed; /* bytes that have led to `state` */
+    uint32_t state[8];
+} open_chunk;
+
+/* Advances the chain over its next `size` bytes, together with `other` if that is not NULL.  */
+static void feed_chain(const sha256_kernel *kernel, chain_feed *feed, size_t size, lane *other)
+{
+    const uint8_t *end = feed->left.bytes + size;
+    feed->left.size = size;
+    lane file = {.next = chain_next, .owner = feed};
+    memcpy(file.state, feed->chain->state, sizeof file.state);
+    if (file.next(&file)) {
+        run_pair(kernel, &file, other);
+    } else if (other) {
+        run_pair(kernel, other, NULL);
+    }
+    memcpy(feed->chain->state, file.state, sizeof file.state);
+    feed->left.bytes = end;
+}
+
+/* As cdc_find_strips, and advances both hashes meanwhile. The chain must be at the start of a block.  */
+static size_t find_hashing(open_chunk *chunk, size_t at, size_t to, uint64_t mask)
+{
+    chain_feed *file = chunk->file;
+    sha256_chain *chain = file->chain;
+    while (chunk->kernel->searching && to - at >= SHA256_BLOCK) {
+        size_t to_border = SHA256_SEGMENT - chain->total % SHA256_SEGMENT;
+        size_t count = (to - at < to_border ? to - at : to_border) / SHA256_BLOCK;
+        cdc_search search = {chunk->bytes + at, cdc_hash(chunk->bytes, chunk->origin, at), mask};
+        size_t size = SHA256_BLOCK * chunk->kernel->searching(chain->state, file->left.bytes, chunk->state,
+                                                              chunk->bytes + chunk->hashed, count, search);
+        at += size;
+        chunk->hashed += size;
+        file->left.bytes += size;
+        chain->total += size;
+        if (size == to_border) {
+            sha256_store(file->states, chain->state);
+            file->states += SHA256_DIGEST;
+        }
+        if (size < count * SHA256_BLOCK) {
+            break;
+        }
+    }
+    return cdc_find_strips(chunk->bytes, chunk->origin, at, to, mask);
+}
+
+/* Cuts and hashes the first chunk of the file's next `size` bytes. Returns its size.  */
+static size_t hash_to_cut(const sha256_kernel *kernel, chain_feed *file, const cdc_params *params, size_t size,
+                          uint8_t *digest)
+{
+    cdc_plan plan = cdc_plan_chunk(params, size);
+    open_chunk chunk = {kernel, file, file->left.bytes, plan.from, 0, {0}};
+    memcpy(chunk.state, SHA256_INITIAL, sizeof chunk.state);
+    if (size > params->min) {
+        feed_chain(kernel, file, -file->chain->total % SHA256_BLOCK, NULL);
+        size_t cut = find_hashing(&chunk, plan.from, plan.center, params->mask_s);
+        if (cut == plan.center) {
+            cut = find_hashing(&chunk, plan.center, plan.to, params->mask_l);
+        }
+        size = cut < plan.to ? cut : plan.end;
+    }
+    slice_queue alone = {.count = 1, .taken = 1, .digests = digest};
+    lane rest = {.next = slice_next, .owner = &alone};
+    sha256_message_start(&rest, chunk.state, (slice){chunk.bytes + chunk.hashed, size - chunk.hashed}, size);
+    if (!rest.count) {
+        sha256_message_pad(&rest);
+    }
+    feed_chain(kernel, file, (size_t)(chunk.bytes + size - file->left.bytes), &rest);
+    return size;
+}
+
+size_t sha256_chain_scan(const sha256_kernel *kernel, sha256_chain *chain, const cdc_params *params, slice region,
+                         bool is_final, uint8_t *ends, uint8_t *digests, uint8_t *states)
+{
+    chain_feed file = {chain, region, states};
+    size_t count = 0;
+    for (size_t at = 0; is_final ? at < region.size : region.size - at >= params->max; count++) {
+        at += hash_to_cut(kernel, &file, params, region.size - at, digests + count * SHA256_DIGEST);
+        store_le64(ends + 8 * count, at);
+    }
+    return count;
+}

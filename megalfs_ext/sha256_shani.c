@@ -3,7 +3,9 @@
  * sha256rnds2 has a latency of 4 cycles, and each one depends on the one before. A single chain therefore uses
  * half of the unit: 32 x 4 cycles for 64 bytes, or 2.0 cycles per byte. Two interleaved chains fill the unit, and
  * take 1.05 cycles per byte (the limit is 1.0). The instructions take the state as (a b e f) and (c d g h), and
- * produce four message words at a time (Intel SHA Extensions, Gulley et al., 2013).  */
+ * produce four message words at a time (Intel SHA Extensions, Gulley et al., 2013).
+ *
+ * The integer units are idle meanwhile, so the loop of two chains can also search for a cut point.  */
 #include "kernels.h"
 
 #if MEGALFS_X86
@@ -96,16 +98,52 @@ TARGET void sha256_one_shani(uint32_t state[8], const uint8_t *blocks, size_t co
     unpack(state, s);
 }
 
-TARGET void sha256_two_shani(uint32_t state_a[8], const uint8_t *blocks_a, uint32_t state_b[8],
-                             const uint8_t *blocks_b, size_t count)
+/* Table i has the Gear values shifted left by i bits. With them, the hash is shifted once for four bytes, which shortens
+ * its dependency chain. The masks are shifted alike; they have no bits above 47, so they lose none.  */
+static uint64_t shifted_gear[4][256];
+
+__attribute__((constructor)) static void make_tables(void)
+{
+    for (int shift = 0; shift < 4; shift++) {
+        for (int byte = 0; byte < 256; byte++) {
+            shifted_gear[shift][byte] = CDC_GEAR[byte] << shift;
+        }
+    }
+}
+
+/* Searches the next four bytes.  */
+static inline __attribute__((always_inline)) bool finds_cut(cdc_search *search)
+{
+    search->hash <<= 4;
+#pragma GCC unroll 4
+    for (int shift = 3; shift >= 0; shift--) {
+        search->hash += shifted_gear[shift][*search->bytes++];
+        if (__builtin_expect(!(search->hash & search->mask << shift), 0)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* See sha256_searching_fn. Without a search, it hashes all blocks.  */
+TARGET static inline __attribute__((always_inline)) size_t two_chains(uint32_t state_a[8], const uint8_t *blocks_a,
+                                                                      uint32_t state_b[8], const uint8_t *blocks_b,
+                                                                      size_t count, cdc_search *search)
 {
     packed a = pack(state_a), b = pack(state_b);
-    for (; count; count--, blocks_a += SHA256_BLOCK, blocks_b += SHA256_BLOCK) {
+    size_t done = 0;
+    for (; done < count; done++, blocks_a += SHA256_BLOCK, blocks_b += SHA256_BLOCK) {
         packed a_before = a, b_before = b;
         __m128i a0 = LOAD(blocks_a, 0), a1 = LOAD(blocks_a, 1), a2 = LOAD(blocks_a, 2);
         __m128i b0 = LOAD(blocks_b, 0), b1 = LOAD(blocks_b, 1), b2 = LOAD(blocks_b, 2);
         __m128i a3 = LOAD(blocks_a, 3), b3 = LOAD(blocks_b, 3);
-#define BOTH(i, m) ROUNDS(a, i, a##m) ROUNDS(b, i, b##m)
+#define BOTH(i, m) \
+    ROUNDS(a, i, a##m) ROUNDS(b, i, b##m) \
+    if (search && finds_cut(search)) { \
+        a = a_before; \
+        b = b_before; \
+        break; \
+    }
 #define STEP(i, m0, m1, m2) \
     EXTEND(a##m0, a##m1, a##m2) EXTEND(b##m0, b##m1, b##m2) PREPARE(a##m0, a##m1) PREPARE(b##m0, b##m1) \
     BOTH(i, m1)
@@ -134,5 +172,18 @@ TARGET void sha256_two_shani(uint32_t state_a[8], const uint8_t *blocks_a, uint3
     }
     unpack(state_a, a);
     unpack(state_b, b);
+    return done;
+}
+
+TARGET void sha256_two_shani(uint32_t state_a[8], const uint8_t *blocks_a, uint32_t state_b[8],
+                             const uint8_t *blocks_b, size_t count)
+{
+    two_chains(state_a, blocks_a, state_b, blocks_b, count, NULL);
+}
+
+TARGET size_t sha256_searching_shani(uint32_t state_a[8], const uint8_t *blocks_a, uint32_t state_b[8],
+                                     const uint8_t *blocks_b, size_t count, cdc_search search)
+{
+    return two_chains(state_a, blocks_a, state_b, blocks_b, count, &search);
 }
 #endif
