@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
     from numpy.typing import NDArray
 
+    from megalfs_ext import ChainHasher
+
 
 def plan_layout(prefix: bytes | memoryview, size: int, profile: Profile) -> Reading:
     """Decides from a blob's `prefix` whether to cut it by tensors or plainly, or asks for a longer prefix.
@@ -39,7 +41,7 @@ class RegionChunker:
     This class avoids numpy, because hashing starts before numpy is imported. A window has only tens of chunks.
     """
 
-    __slots__ = ("_profile", "_region", "_region_ends", "position")
+    __slots__ = ("_profile", "_region", "_region_ends", "position", "sha256")
 
     def __init__(self, region_ends: Sequence[int], profile: Profile) -> None:
         """
@@ -50,45 +52,49 @@ class RegionChunker:
         self._profile = profile
         self._region = 0  # the first region that does not end before `position`
         self.position = 0
+        self.sha256: list[bytes] = []
 
     @property
     def size(self) -> int:
         """Bytes of the blob."""
         return self._region_ends[-1] if len(self._region_ends) else 0
 
-    def push(self, window: ReadableBuffer, base_offset: int, *, is_final: bool) -> array[int]:
+    def push(
+        self, window: ReadableBuffer, base_offset: int, *, is_final: bool, hasher: ChainHasher | None = None
+    ) -> array[int]:
         """Ends of the chunks that `window` decides, in bytes from the start of the blob, ascending.
 
         Args:
             base_offset: where in the blob the window starts: always `position`.
             is_final: the window reaches the end of the blob, so every chunk in it is decided.
+            hasher: hashes the chunks while they are cut. `sha256` then has their digests, until the next call.
         """
         view = memoryview(window).cast("B")
         limit, start = base_offset + view.nbytes, base_offset
         assert base_offset == self.position
         assert is_final == (limit == self.size)
-        ends = array("Q")
+        ends, self.sha256 = array("Q"), []
         while self._region < len(self._region_ends) and (end := self._region_ends[self._region]) <= limit:
-            if end - start <= self._profile.min:
+            if end - start <= self._profile.min and hasher is None:
                 ends.append(end)  # one chunk needs no scan; a file may have 200,000 tiny tensors
             else:
-                self._scan(view[start - base_offset : end - base_offset], start, ends, is_final=True)
+                self._scan(view[start - base_offset : end - base_offset], start, ends, hasher, is_final=True)
             self._region, start = self._region + 1, end
         if start < limit:
-            self._scan(view[start - base_offset :], start, ends, is_final=False)
+            self._scan(view[start - base_offset :], start, ends, hasher, is_final=False)
         self.position = ends[-1] if ends else base_offset
         return ends
 
-    def _scan(self, piece: memoryview, offset: int, ends: array[int], *, is_final: bool) -> None:
+    def _scan(
+        self, piece: memoryview, offset: int, ends: array[int], hasher: ChainHasher | None, *, is_final: bool
+    ) -> None:
         profile = self._profile
-        raw = megalfs_ext.scan(
-            piece,
-            profile.min,
-            profile.avg,
-            profile.max,
-            normalization=profile.normalization,
-            is_final=is_final,
-        )
+        sizes, normalization = (profile.min, profile.avg, profile.max), profile.normalization
+        if hasher is None:
+            raw = megalfs_ext.scan(piece, *sizes, normalization=normalization, is_final=is_final)
+        else:
+            raw, digests = hasher.scan(piece, *sizes, normalization=normalization, is_final=is_final)
+            self.sha256.append(digests)
         for start in range(0, len(raw), 8):
             ends.append(offset + int.from_bytes(raw[start : start + 8], "little"))
 

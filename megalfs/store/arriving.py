@@ -10,6 +10,9 @@ from megalfs.store.ingest import hash_file
 if TYPE_CHECKING:
     from megalfs.formats.manifest_fields import EncodedManifest
 
+# With more unhashed bytes, hashing takes a second thread. Parallel ranges arrive in bursts of about half this size.
+BACKLOG_BYTES_MAX = 128 << 20
+
 
 class ArrivingFile:
     """Thread-safe. `arrived` is the number of bytes that are written, from the start and without a gap."""
@@ -36,7 +39,10 @@ class ArrivingFile:
 
     def hash(self, fd: int) -> EncodedManifest:
         """Blocks until the whole file has arrived and is hashed."""
-        return hash_file(fd, self._size, arrived=self._wait_for)
+        return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._keeps_up)
+
+    def _keeps_up(self) -> bool:
+        return self.arrived - self._awaited <= BACKLOG_BYTES_MAX
 
     def _wait_for(self, offset: int) -> None:
         with self._moved:

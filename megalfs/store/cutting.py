@@ -35,6 +35,7 @@ class Window(Struct, frozen=True):
     ends: array[int]  # bytes from the start of the view
     base: int  # where the view starts in the file
     slot: memoryview
+    sha256: bytes = b""  # the chunks' digests, if a hasher has cut them
 
     def lengths(self) -> list[int]:
         """The chunks' lengths in bytes."""
@@ -81,6 +82,7 @@ def cut_windows(
     profile: Profile,
     take_slot: Callable[[], memoryview],
     arrived: Callable[[int], None] = lambda _: None,
+    hasher: Callable[[], megalfs_ext.ChainHasher | None] = lambda: None,
 ) -> Iterator[Window]:
     """Reads `size` bytes once, in order. Windows grow up to the slot size, so the consumer starts early.
 
@@ -88,6 +90,7 @@ def cut_windows(
         take_slot: returns a free buffer, and may block. The buffer has `slot_bytes`, or `size` bytes if `size` is at
             most `SLOT_BYTES`.
         arrived: for a file that is still being written; blocks until it has the given number of bytes.
+        hasher: called for each window. It may return a hasher, which then hashes the window while cutting it.
 
     Raises:
         ChangedError: the file is shorter than `size`.
@@ -108,7 +111,8 @@ def cut_windows(
         if not filled or (not head and filled < size):
             raise ChangedError(f"the file shrank to {offset} bytes while it was read")
         window = slot[start : head + filled]
-        ends = array("Q", [end - base for end in chunker.push(window, base, is_final=offset == size)])
+        cuts = chunker.push(window, base, is_final=offset == size, hasher=hasher())
+        ends = array("Q", [end - base for end in cuts])
         decided = chunker.position - base
         rest = window[decided:]
-        yield Window(window[:decided], ends, base, slot)
+        yield Window(window[:decided], ends, base, slot, b"".join(chunker.sha256))

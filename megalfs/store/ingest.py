@@ -5,6 +5,9 @@ raises SIGBUS and mapped pages count as memory. The chain thread computes the fi
 
 The thread with spare time hashes the chunks; `ChainThread.put` decides that for each window. Memory use is the ring
 plus 72 bytes per chunk.
+
+Some processors find cut points within the SHA-256 loop at almost no cost. There the reader thread can do all the work
+alone, with less CPU time and one slot. It does so for a file of one window, and while it keeps up with a download.
 """
 
 from __future__ import annotations
@@ -295,11 +298,13 @@ def hash_file(
     profile: Profile | None = None,
     progress: Callable[[int], None] | None = None,
     arrived: Callable[[int], None] = lambda _: None,
+    keeps_up: Callable[[], bool] = lambda: False,
 ) -> EncodedManifest:
     """The manifest of an open file, from one read. Avoids importing numpy, which takes 100 ms.
 
     Args:
         arrived: for a file that is still being written; blocks until it has the given number of bytes, or raises.
+        keeps_up: whether hashing keeps up with the writer of such a file.
 
     Raises:
         ChangedError: the file has fewer than `size` bytes.
@@ -311,8 +316,8 @@ def hash_file(
     profile = profile or DEFAULT_PROFILE
     layout = read_file_layout(fd, size, profile, arrived)
     lengths = array("I")
-    with ChainThread(size, profile) as chain:
-        for window in cut_windows(fd, size, layout, profile, chain.take_slot, arrived):
+    with ChainThread(size, profile, keeps_up) as chain:
+        for window in cut_windows(fd, size, layout, profile, chain.take_slot, arrived, chain.lend_hasher):
             chain.put(window)
             lengths.extend(window.lengths())
             if progress is not None:
@@ -354,11 +359,13 @@ class ChainThread:
     A small file is one window, which the reader thread hashes itself. `digests` is complete after `finish`.
     """
 
-    def __init__(self, size: int, profile: Profile) -> None:
+    def __init__(self, size: int, profile: Profile, keeps_up: Callable[[], bool]) -> None:
         from megalfs.store.cutting import SLOT_BYTES, slot_bytes
 
         self.hasher = megalfs_ext.ChainHasher()
         self.digests: list[_Digests] = []
+        self._keeps_up = keeps_up
+        self._is_lent = self.hasher.is_scan_cheap
         # The last freed slot is used first, so a file that arrives slowly takes the memory of only two.
         self._free: queue.LifoQueue[memoryview | BaseException] = queue.LifoQueue()
         self._full: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # at most one per slot
@@ -374,7 +381,7 @@ class ChainThread:
             for _ in range(slots):
                 self._free.put(read_buffer(slot_bytes(profile, min(window, size))))
         self._thread = None
-        if size > INLINE_BYTES:
+        if size > (SLOT_BYTES if self._is_lent else INLINE_BYTES):
             self._thread = threading.Thread(target=self._run, name="megalfs-sha256", daemon=True)
 
     def __enter__(self) -> ChainThread:
@@ -399,12 +406,21 @@ class ChainThread:
             raise slot
         return slot
 
+    def lend_hasher(self) -> megalfs_ext.ChainHasher | None:
+        """The hasher, if the reader thread should hash the next window alone. The chain thread never gives it back."""
+        self._is_lent = self._is_lent and (self._thread is None or self._keeps_up())
+        return self.hasher if self._is_lent else None
+
     def put(self, window: Window) -> None:
         """Queues a window, and computes the digests that the chain thread has no time for.
 
         The chain thread takes the SHA-256 of the first chunks, up to `chunk_share` of the bytes. A share of 1 costs it
         nothing. It takes no smaller share while it is behind. It also takes BLAKE3 if it would soon be idle otherwise.
         """
+        if self._is_lent:
+            self.digests.append(_Digests(window.blake3(), window.sha256))
+            self._free.put(window.slot)
+            return
         is_behind = self._free.empty() and self.hasher.chunk_share < 1
         is_ahead = self._full.empty() and len(self.digests) >= SLOTS  # the ring needs time to fill
         count = 0 if is_behind else bisect_right(window.ends, self.hasher.chunk_share * len(window.view))
