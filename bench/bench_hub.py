@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -215,12 +216,14 @@ def single(model: Path, options: argparse.Namespace) -> str:
             for _ in range(options.rounds)
         ]
         best = {route: min(each[route] for each in rounds) for route in rounds[0]}
-        for route, (seconds, sent, cpu) in best.items():
+        for route, (seconds, sent, _) in best.items():
             worst = max(each[route][0] / each["plain"][0] for each in rounds)
-            figures = seconds, seconds / best["plain"][0], worst, sent / size, cpu * 2**30 / size
-            rows.append([client, route, *(f"{each:.2f}" for each in figures)])
+            figures = seconds, seconds / best["plain"][0], worst, sent / size
+            cpu = [each[route][2] * 2**30 / size for each in rounds]
+            spread = f"{statistics.median(cpu):.2f} ({min(cpu):.2f} to {max(cpu):.2f})"
+            rows.append([client, route, *(f"{each:.2f}" for each in figures), spread])
     head = ["client", "route", "seconds", "x plain", "in the worst round", "copies from the Hub"]
-    return table([*head, "node's CPU s/GiB (plain: client's)"], rows)
+    return table([*head, "node's CPU s/GiB (plain: client's), median and range"], rows)
 
 
 def many(model: Path, options: argparse.Namespace) -> str:

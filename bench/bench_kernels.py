@@ -156,6 +156,23 @@ def sha256_rows(buffer: bytes, rounds: int) -> list[Row]:
     return measure("sha256", contenders, rounds=rounds)
 
 
+def scan_rows(buffer: bytes, rounds: int) -> list[Row]:
+    """Cut points with the SHA-256 of the file and its chunks: in two loops, and in one."""
+    sizes = 64 * KIB, 256 * KIB, 1024 * KIB
+
+    def apart() -> bytes:
+        return megalfs_ext.ChainHasher().update(buffer, megalfs_ext.scan(buffer, *sizes, is_final=True))
+
+    def together() -> bytes:
+        return megalfs_ext.ChainHasher().scan(buffer, *sizes, is_final=True)[1]
+
+    contenders = [
+        Contender("scan, then ChainHasher.update", "default", len(buffer), apart),
+        Contender("ChainHasher.scan", "default", len(buffer), together),
+    ]
+    return measure("cdc + sha256", contenders, rounds=rounds)
+
+
 def blake3_rows(buffer: bytes, rounds: int, skipped: list[str]) -> list[Row]:
     ends = chunk_ends(buffer)
     view = memoryview(buffer)
@@ -218,6 +235,7 @@ def main() -> None:
     skipped: list[str] = []
     rows = cut_rows(buffer, arguments.rounds, skipped)
     rows += sha256_rows(buffer, arguments.rounds)
+    rows += scan_rows(buffer, arguments.rounds)
     rows += blake3_rows(buffer, arguments.rounds, skipped)
     if arguments.json:
         print(
