@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
 # With more unhashed bytes, hashing takes a second thread. Parallel ranges arrive in bursts of about half this size.
 BACKLOG_BYTES_MAX = 128 << 20
+BACKLOG_SHARE_MAX = 1 / 8  # of the file, so that a short file on a fast link gets the second thread too
 
 
 class ArrivingFile:
@@ -42,7 +43,7 @@ class ArrivingFile:
         return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._keeps_up)
 
     def _keeps_up(self) -> bool:
-        return self.arrived - self._awaited <= BACKLOG_BYTES_MAX
+        return self.arrived - self._awaited <= min(BACKLOG_BYTES_MAX, BACKLOG_SHARE_MAX * self._size)
 
     def _wait_for(self, offset: int) -> None:
         with self._moved:

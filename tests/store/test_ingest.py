@@ -110,11 +110,13 @@ def test_the_reader_hashes_alone_until_it_falls_behind(tmp_path, cheap_scan, cou
     assert manifest.oid.raw == hashlib.sha256(content).digest()
 
 
-@pytest.mark.parametrize(("backlog_max", "is_alone"), [(LARGE, True), (MIB, False)])
-def test_a_download_with_a_backlog_gets_both_threads(
-    tmp_path, monkeypatch, cheap_scan, backlog_max, is_alone
-):
-    monkeypatch.setattr("megalfs.store.arriving.BACKLOG_BYTES_MAX", backlog_max)
+@pytest.mark.parametrize(
+    ("limits", "is_alone"),
+    [({"SHARE_MAX": 1}, True), ({"SHARE_MAX": 1, "BYTES_MAX": MIB}, False), ({}, False)],
+)
+def test_a_download_with_a_backlog_gets_both_threads(tmp_path, monkeypatch, cheap_scan, limits, is_alone):
+    for name, value in limits.items():
+        monkeypatch.setattr(f"megalfs.store.arriving.BACKLOG_{name}", value)
     (tmp_path / "file").write_bytes(content := random_bytes(LARGE))
     (arriving := ArrivingFile(LARGE)).advance(LARGE)
     with (tmp_path / "file").open("rb") as file:
