@@ -141,7 +141,7 @@ class FoundModels:
                 for oid, found in _large_files(folder, self._lists):
                     files.setdefault(oid, []).append(found)
             # Tokenizers and the code of models have repositories without large files.
-            folders = {each for each in candidates if _is_directory(each / "snapshots")}
+            folders = {each for each in candidates if is_folder(each / "snapshots")}
             folders |= {found.model for each in files.values() for found in each}
             ids = {cached_id(folder.name) for folder in folders}
             self._shared |= self._read_shared()
@@ -181,7 +181,7 @@ class FoundModels:
         with suppress(OSError):
             for path in self._lists.directory.glob("*/trees/*.json"):
                 snapshot = Path(path.parents[1].name, "snapshots", path.stem)
-                if not any(_is_directory(cache.directory / snapshot) for cache in self._caches):
+                if not any(is_folder(cache.directory / snapshot) for cache in self._caches):
                     path.unlink()
 
     def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
@@ -245,7 +245,7 @@ class FoundModels:
 
     def has_model(self, repo: HfRepo) -> bool:
         """Whether a cache has a directory for the repository."""
-        return any(_is_directory(cache.directory / repo.folder) for cache in self._caches)
+        return any(is_folder(cache.directory / repo.folder) for cache in self._caches)
 
     def has(self, oid: Oid) -> bool:
         """Whether a file from the last scan may hold the blob."""
@@ -430,7 +430,7 @@ def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]
         directory, depth = waiting.popleft()
         if directory.name.startswith(".") or _FOLDER.match(directory.name):
             continue
-        if depth > 1 and _is_directory(directory / _NOTES):
+        if depth > 1 and is_folder(directory / _NOTES):
             yield directory
         if depth == SEARCH_DEPTH_MAX:
             continue
@@ -520,7 +520,8 @@ def _directories_among(entries: Iterable[os.DirEntry[str]]) -> list[Path]:
     return sorted(found)
 
 
-def _is_directory(path: Path) -> bool:
+def is_folder(path: Path) -> bool:
+    """Whether a path leads to a directory that this user can reach."""
     return os.path.isdir(path)  # noqa: PTH112 - `Path.is_dir` raises without permission
 
 

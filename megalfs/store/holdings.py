@@ -15,9 +15,10 @@ from megalfs.core.tree import TREE_BYTES_MAX, Tree, listed_files
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
-from megalfs.store.files import map_os_errors
+from megalfs.store.files import map_os_errors, real_path
 from megalfs.store.gc import GcReport, half_done
-from megalfs.store.hf_found import check_ours, how_to_remove, repo_of
+from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, is_in_cache, repo_of
+from megalfs.store.hf_links import links_to, repo_folder
 from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     """Removes a published or pulled file or directory, or the remains of its pull, and stops serving it.
 
     In a directory, only the files that were published or pulled with it are removed; the report's `places` lists them.
-    A directory that merely contains published files, such as a home directory, is refused.
+    A directory that merely contains published files, such as a home directory, is refused. In the Hub's cache, a blob
+    is removed with its last link, and links are removed with their blob.
 
     Args:
         is_forced: also remove changed files, and every copy if an oid has several.
@@ -126,7 +128,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
 
     Raises:
         NotFoundError: the path or oid is unknown.
-        PolicyError: a file changed since it was published or pulled; nothing was removed.
+        PolicyError: a file has changed, or belongs to the Hub's clients; nothing was removed.
         UsageError: several paths have this oid, or the directory merely contains published files.
         BusyError: it is being pulled.
     """
@@ -144,8 +146,11 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
         if each.oid == what or any(each.target.is_relative_to(target) for target in targets)
     ]
     check_ours(store.root, [path for path, _ in chosen])
-    if isinstance(what, Path) and _belongs_to_cache(store, targets[0], is_known=bool(chosen or partials)):
-        raise PolicyError(f"{str(what)!r} belongs to the Hugging Face cache", hint=how_to_remove(targets[0]))
+    for target in targets:
+        if _belongs_to_cache(store, target, is_known=bool(chosen or partials)):
+            raise PolicyError(
+                f"{str(target)!r} belongs to the Hugging Face cache", hint=how_to_remove(target)
+            )
     if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
@@ -164,7 +169,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
             hint="--force removes it anyway",
         )
     with map_os_errors("cannot remove everything"):
-        for batch in batches(chosen, lambda file: file[1]):
+        for batch in batches(_remove_cache_links(chosen, set(targets), report), lambda file: file[1]):
             with nullcontext() if is_dry else store.index.change():
                 for path, oid in batch:
                     _remove_file(store, path, oid, report)
@@ -180,9 +185,38 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
 
 
 def _belongs_to_cache(store: Store, path: Path, *, is_known: bool) -> bool:
-    """Whether a path is a repository's directory in a cache, or something in it that megalfs has never read."""
+    """Whether a path is a repository's directory in a cache, or something in it that is unknown or was published."""
+    is_cached = is_in_cache(path) or repo_folder(path) is not None
+    if is_cached and any(is_published_here(store, oid) for _, oid in _files_at(store, path)):
+        return True
     folders = [path] if is_known or not os.path.lexists(path) else [path, *path.parents]
-    return any(repo_of(each.name) is not None for each in folders) and not _is_in_tree(store, path)
+    return any(repo_of(each.name) and is_folder(each) for each in folders) and not _is_in_tree(store, path)
+
+
+def is_published_here(store: Store, oid: Oid) -> bool:
+    """Whether this root's key has signed a manifest of the blob."""
+    signers = {by.key for each in store.manifests(oid) for by in store.signatures(each, oid)}
+    return bool(signers) and (key := store.root.load_key()) is not None and key.public in signers
+
+
+def _remove_cache_links(
+    files: Iterable[tuple[Path, Oid]], targets: set[Path], report: GcReport
+) -> list[tuple[Path, Oid]]:
+    """Removes the links of the targets that are files in the Hub's cache. Returns the files that are left to remove."""
+    left = []
+    for path, oid in files:
+        folder = repo_folder(path) if path in targets else None
+        if folder is None or (blob := real_path(path)).parent != real_path(folder / "blobs"):
+            left.append((path, oid))
+            continue
+        links = list(links_to(blob, folder))
+        doomed = [path] if path.is_symlink() else links
+        for link in doomed:
+            report.places.append(link)
+            report.remove(link)
+        if doomed == links:
+            left.append((blob, oid))
+    return left
 
 
 def _places_of(store: Store, oid: Oid) -> list[Path]:

@@ -12,7 +12,7 @@ from msgspec import Struct
 from megalfs.errors import NotFoundError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
-from megalfs.store.holdings import tree_of
+from megalfs.store.holdings import is_published_here, tree_of
 from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 
 if TYPE_CHECKING:
@@ -162,7 +162,6 @@ def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
 
 def first_original(store: Store, paths: Iterable[Path]) -> Path | None:
     """The first of these files that was published here and was not pulled."""
-    key = store.root.load_key()
 
     @cache
     def pulled_into(directory: Path) -> dict[Path, Oid]:
@@ -170,7 +169,7 @@ def first_original(store: Store, paths: Iterable[Path]) -> Path | None:
 
     for path in paths:
         found = store.index.place_at(path)
-        if key is None or found is None or not path.exists():
+        if found is None or not path.exists():
             continue
         oid = found[0]
         if (
@@ -178,6 +177,6 @@ def first_original(store: Store, paths: Iterable[Path]) -> Path | None:
             or pulled_at(store.root, path) == oid
         ):
             continue
-        if any(by.key == key.public for each in store.manifests(oid) for by in store.signatures(each, oid)):
+        if is_published_here(store, oid):
             return path
     return None

@@ -194,7 +194,7 @@ def test_a_lost_model_leaves_the_cache(tmp_path, monkeypatch, caplog) -> None:
                 )
                 await get(node, "/acme/tiny/resolve/main/model.bin")
                 await until(lambda: "must be downloaded again" in caplog.text)
-            assert not any(path.exists() for path in tmp_path.glob("hub/*/snapshots/*/*"))
+            assert not list(tmp_path.glob("hub/*/snapshots/*/*"))
             assert oid_of((await get(node, "/acme/tiny/resolve/main/model.bin")).body) == oid_of(CONTENT)
 
     with StandInHub().running() as hub:

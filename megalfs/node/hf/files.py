@@ -43,6 +43,7 @@ from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import real_path, sync_or_remove
 from megalfs.store.hf_found import is_foreign, is_in_cache
+from megalfs.store.hf_links import drop_broken_links
 from megalfs.store.link_file import link_file
 from megalfs.store.path_marks import note_writing
 from megalfs.store.stamp import Stamp
@@ -457,6 +458,7 @@ class HubFiles:
                 with contextlib.suppress(FileNotFoundError):
                     sync_or_remove(blob)
         except (MegalfsError, OSError) as error:
+            drop_broken_links(blob)
             log.warning("cannot store %s, so it must be downloaded again: %s", wanted.file.path, error)
 
     def _begin(self, wanted: WantedFile, request: PullRequest) -> Coming:

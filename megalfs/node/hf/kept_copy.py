@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.store.files import exchange
 from megalfs.store.hf_found import KEPT_SUFFIX
+from megalfs.store.hf_links import links_to
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,7 +63,7 @@ class KeptCopy:
             with suppress(OSError):
                 copies = self._blob.parent.glob(f"{self._blob.name}*.incomplete")
                 self._has_client = any(each.stat().st_size >= size_min for each in copies)
-        self._is_linked = self._has_client and _is_linked(self._blob)
+        self._is_linked = self._has_client and any(links_to(self._blob, self._blob.parents[1]))
         return True
 
     def free(self) -> None:
@@ -119,13 +120,3 @@ class KeptCopy:
                 if self._shown.is_symlink() or not self._shown.exists():
                     os.link(self._kept, self._blob)
         self.is_named.set()
-
-
-def _is_linked(blob: Path) -> bool:
-    """Whether any snapshot of a repository has a symlink to a blob. Blocks."""
-    for folder, _, names in os.walk(blob.parents[1] / "snapshots"):
-        for name in names:
-            with suppress(OSError):
-                if os.readlink(f"{folder}/{name}").endswith(blob.name):  # noqa: PTH115 - datasets have many files
-                    return True
-    return False

@@ -207,6 +207,7 @@ def find_blob(store: Store, text: str) -> Blob:
     Raises:
         NotFoundError: this root has no such blob.
     """
+    _check_not_of_hub(text)
     path = one_spelling(Path(text))
     tree = store.index.directory_at(path)
     blob = (store.at(path) or store.at(Path(os.path.realpath(path)))) if tree is None else store.find(tree)
@@ -217,6 +218,15 @@ def find_blob(store: Store, text: str) -> Blob:
         _check_digits(store, text)
         raise NotFoundError(f"no such file was published or pulled here: {text!r}", hint=_near(store, text))
     return blob
+
+
+def _check_not_of_hub(text: str) -> None:
+    """Raises NotFoundError for a model's name. `ls` shows such names, but the root knows only the files."""
+    if text.startswith(HF_SCHEME):
+        raise NotFoundError(
+            f"this command takes no hf:// names: {text!r}",
+            hint="name the path of a file; hf cache ls, verify and rm work on whole models",
+        )
 
 
 def _check_digits(store: Store, text: str) -> None:
@@ -269,6 +279,7 @@ def find_short(store: Store, text: str) -> Wanted | None:
 
 def to_remove(store: Store, text: str) -> Oid | Path:
     """The target of `megalfs rm`: a path that exists or is indexed, else the blob of an oid, link or name."""
+    _check_not_of_hub(text)
     path = one_spelling(Path(text))
     if os.path.lexists(path) or store.index.place_at(path) is not None:
         return path

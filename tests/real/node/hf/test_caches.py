@@ -99,6 +99,19 @@ def test_rm_refuses_a_local_dir_of_an_old_client(tmp_path: Path, upstream: Stand
         assert [ann.run("rm", f"minilm/{name}").code for name in FILES] == [10, 10]
 
 
+@pytest.mark.parametrize("by", ["link", "blob"])
+def test_clients_manage_a_model_after_rm_of_a_file(tmp_path: Path, upstream: StandInHub, by: str) -> None:
+    client = hf_client(tmp_path / "ann", upstream.url)
+    settings = {"MEGALFS_HUB_UPSTREAM": upstream.url, "HF_ENDPOINT": upstream.url}
+    with closing(Megalfs(client.home, environ=settings)) as ann:
+        ann.ok("pull", "hf://acme/minilm", "--no-discover")
+        (link,) = client.cache.rglob("model.safetensors")
+        assert "freed 2.0 MiB" in ann.ok("rm", link if by == "link" else link.resolve()).err
+    assert "acme/minilm" in client.ok("hf", "cache", "ls")
+    client.ok("hf", "cache", "rm", "model/acme/minilm", "--yes")
+    assert not list(client.cache.glob("models--*"))
+
+
 def test_a_kept_model_survives_the_cache(tmp_path: Path, upstream: StandInHub) -> None:
     """One copy on the disk, and the mode of the user's file stays."""
     home, models = tmp_path / "ann", tmp_path / "models"
