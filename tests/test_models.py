@@ -151,6 +151,15 @@ def test_patterns_may_select_no_file(hub: StandInHub, patterns: list[str] | str)
     place = megalfs.snapshot_download("acme/minilm", allow_patterns=patterns)
     assert (Path(place).name, hub.bytes_sent) == (hub.repositories["models/acme/minilm"].commit, 0)
     assert megalfs.snapshot_download("acme/minilm", allow_patterns=patterns, dry_run=True) == []
+    assert not Path(place).parents[1].exists()
+
+
+def test_a_ref_moves_only_to_a_commit_with_a_snapshot(hub: StandInHub) -> None:
+    """Otherwise `hf cache ls` skips the repository, and offline programs lose the earlier commit."""
+    place = Path(megalfs.snapshot_download("acme/minilm"))
+    hub.add("acme/minilm", FILES | {"config.json": b"[]"})
+    assert megalfs.snapshot_download("acme/minilm", allow_patterns="*.gguf") != str(place)
+    assert (place.parents[1] / "refs/main").read_text() == place.name
 
 
 def test_arguments_mean_what_they_mean_to_the_hubs_functions(hub: StandInHub, tmp_path: Path) -> None:

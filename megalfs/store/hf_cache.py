@@ -123,6 +123,8 @@ class HfCache(Struct, frozen=True):
         Raises:
             MegalfsError: the directory is not writable.
         """
+        with suppress(MegalfsError):
+            self._make(repo, "snapshots")  # `hf cache ls` reports a repository without it as corrupt
         blob = make_parent(self._make(repo, "blobs"), file.etag)
         if blob.is_symlink() and not blob.exists():
             drop_link(blob)

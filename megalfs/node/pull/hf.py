@@ -35,7 +35,7 @@ from megalfs.store.claim import remove_overtaken
 from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory
-from megalfs.store.hf_found import is_foreign, is_in_cache, is_local_download
+from megalfs.store.hf_found import is_folder, is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
 from megalfs.store.stamp import ChangedError
@@ -125,7 +125,7 @@ class HfPull:
         read = dict(zip(missing, jobs, strict=True))
         self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
         # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
-        if self._directory is None and [file.path for file in files] != [self._target.pattern]:
+        if self._directory is None and [file.path for file in files] not in ([], [self._target.pattern]):
             with suppress(MegalfsError):  # a read-only cache works without it
                 self._access.cache.set_files(self._target.repo, commit.id, listing.all_files)
         if not commit.is_restricted and self._may_give_out:
@@ -167,6 +167,8 @@ class HfPull:
             elif (goal := self._blob_links.get(job.target)) is not None:
                 with suppress(OSError):  # the job may have removed the symlink to make room
                     job.target.symlink_to(goal)
+        if not is_folder(cache.snapshot(repo, commit.id)):
+            return  # `hf cache ls` skips a repository whose ref has no snapshot
         try:
             if not is_commit(self._target.revision) and (self._listing.is_of_url or self._is_newest(commit)):
                 cache.set_ref(repo, self._target.revision, commit.id)

@@ -229,6 +229,7 @@ def test_a_local_dir_below_its_owners_name_is_used(tmp_path: Path, upstream: Sta
 
     asyncio.run(run())
     assert upstream.bytes_sent == 0
+    assert (tmp_path / "hub/models--acme--minilm/snapshots").is_dir(), "hf cache ls requires it"
 
 
 def test_local_dirs_are_found_four_levels_down(tmp_path: Path) -> None:
