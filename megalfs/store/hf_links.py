@@ -30,9 +30,8 @@ def repo_folder(path: Path) -> Path | None:
 def links_to(blob: Path, folder: Path) -> Iterator[Path]:
     """The symlinks to a blob in all snapshots of a repository. The blob need not exist."""
     for directory, _, names in os.walk(folder / "snapshots"):
-        for link in (
-            f"{directory}/{name}" for name in names
-        ):  # pathlib is slow, and data sets have many files
+        for name in names:
+            link = f"{directory}/{name}"  # pathlib is slow, and data sets have many files
             with suppress(OSError):
                 if os.readlink(link).endswith(blob.name) and real_path(link) == real_path(blob):  # noqa: PTH115
                     yield Path(link)
