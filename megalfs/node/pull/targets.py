@@ -202,22 +202,33 @@ def files_below(directory: Path) -> Iterator[Path]:
 
 
 def find_blob(store: Store, text: str) -> Blob:
-    """The blob of this root that a TARGET means.
+    """The blob of this root that a TARGET means. A changed or missing file means the blob that it held.
 
     Raises:
         NotFoundError: this root has no such blob.
     """
     _check_not_of_hub(text)
-    path = one_spelling(Path(text))
-    tree = store.index.directory_at(path)
-    blob = (store.at(path) or store.at(Path(os.path.realpath(path)))) if tree is None else store.find(tree)
-    if blob is None:
-        with suppress(OSError):  # the text is not a valid file name
-            blob = _blob_of(store, read_target(text, cwd=Path()))
+    blob = current_blob(store, text) or _recorded_blob(store, Path(text))
     if blob is None:
         _check_digits(store, text)
         raise NotFoundError(f"no such file was published or pulled here: {text!r}", hint=_near(store, text))
     return blob
+
+
+def current_blob(store: Store, text: str) -> Blob | None:
+    """As `find_blob`, but None for a changed or missing file, and for an unknown TARGET."""
+    path, real = one_spelling(Path(text)), Path(os.path.realpath(text))
+    tree = store.index.directory_at(path) or store.index.directory_at(real)
+    blob = (store.at(path) or store.at(real)) if tree is None else store.find(tree)
+    if blob is None:
+        with suppress(OSError, NotFoundError):  # the text is not a valid file name, or the file is gone
+            blob = _blob_of(store, read_target(text, cwd=Path()))
+    return blob
+
+
+def _recorded_blob(store: Store, path: Path) -> Blob | None:
+    known = store.index.place_at(one_spelling(path)) or store.index.place_at(Path(os.path.realpath(path)))
+    return None if known is None else store.find(known[0])
 
 
 def _check_not_of_hub(text: str) -> None:
@@ -225,7 +236,7 @@ def _check_not_of_hub(text: str) -> None:
     if text.startswith(HF_SCHEME):
         raise NotFoundError(
             f"this command takes no hf:// names: {text!r}",
-            hint="name the path of a file; hf cache ls, verify and rm work on whole models",
+            hint="name the path of a file; megalfs keep holds a whole model, and hf cache rm removes one",
         )
 
 
