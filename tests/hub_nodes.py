@@ -102,8 +102,9 @@ def fill_cache(cache: Path, name: str, repository: Repository, *, is_shared: boo
 def fill_directory(directory: Path, repository: Repository) -> None:
     """Writes a model as `hf download --local-dir` does."""
     notes = directory / ".cache/huggingface/download"
-    notes.mkdir(parents=True)
     for path, file in repository.files.items():
+        for top in (directory, notes):
+            (top / path).parent.mkdir(parents=True, exist_ok=True)
         (directory / path).write_bytes(file.content)
         (notes / f"{path}.metadata").write_text(f"{repository.commit}\n{file.etag}\n1.0\n")
 

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command
 from megalfs.cli.ui import age_text, count_text, share_text, size_text
-from megalfs.errors import IntegrityError, NotFoundError, PolicyError
+from megalfs.errors import NotFoundError, PolicyError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterator
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
-    from megalfs.cli.progress import HashProgress
+    from megalfs.cli.hf_models import Selection
     from megalfs.core.manifest import Manifest
     from megalfs.formats.ids import Oid
     from megalfs.store.blobs import Store
@@ -27,16 +27,20 @@ if TYPE_CHECKING:
     from megalfs.store.index import Blob
 
 TARGET_HELP = "a file or directory, a published name, a link, or the first digits of a SHA-256"
+MODEL_HELP = f"{TARGET_HELP}; or a cached model as hf://org/name"
 
 
 def add_commands(commands: Commands) -> None:
     """Adds the commands of this family."""
     add_command(commands, "ls", _ls, "list what was published and pulled here", aliases=["list"])
     info = add_command(commands, "info", _info, "show details of one file or directory")
-    info.add_argument("target", metavar="TARGET", help=TARGET_HELP)
+    info.add_argument("target", metavar="TARGET", help=MODEL_HELP)
     verify = add_command(commands, "verify", _verify, "hash files again and compare; exit 4 when one differs")
     verify.add_argument(
-        "targets", nargs="*", metavar="TARGET", help=f"{TARGET_HELP}; everything when none is given"
+        "targets",
+        nargs="*",
+        metavar="TARGET",
+        help=f"{MODEL_HELP}; default: everything but the small files that Hub clients wrote",
     )
     repair = add_command(
         commands, "repair", _repair, "rebuild the list of files, and hash again what changed"
@@ -78,11 +82,13 @@ def _ls(context: Context) -> int:
         if not models or context.ui.is_json:
             raise
         for model in models:  # a user without a root can still have cached models
-            context.ui.result(_model_line(model, is_served=False))
+            context.ui.result(_model_line(model, "here"))
         return 0
     with context.store(create=False) as store, _readers(store) as readers_of:
         if context.ui.is_json:
             names = _names_by_oid(store)
+            for name, oid in dict.fromkeys((model.name, oid) for model in models for oid in model.files):
+                names.setdefault(str(oid), []).append(name)
             for blob in store.blobs():
                 context.ui.record(_row(blob, names.get(str(blob.oid), []), readers_of(blob.oid)))
             for model in models:
@@ -92,7 +98,8 @@ def _ls(context: Context) -> int:
         else:
             names, is_served = _names_by_oid(store), store.root.read_node() is not None
             for model in models:
-                context.ui.result(_model_line(model, is_served=is_served))
+                state = "changed" if _has_changed(store, model) else "served" if is_served else "here"
+                context.ui.result(_model_line(model, state))
             for held in _without_model_files(store, holdings(store), models):
                 tags = [f"named {name}" for name in names.get(str(held.oid), [])]
                 tags += ["private"] if readers_of(held.oid) else []
@@ -175,10 +182,22 @@ def _row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, object]:
     }
 
 
-def _model_line(model: Model, *, is_served: bool) -> str:
+def _has_changed(store: Store, model: Model) -> bool:
+    """Whether the index knows that a large file of a model has other bytes now."""
+    from megalfs.store.files import real_path
+    from megalfs.store.state import FileState, place_state
+
+    return any(
+        place_state(place, blob.size) is FileState.CHANGED
+        and real_path(place.path) == real_path(model.files[blob.oid])
+        for blob in store.blobs(model.files)
+        for place in blob.places
+    )
+
+
+def _model_line(model: Model, state: str) -> str:
     from megalfs.store.state import FileState
 
-    state = "served" if is_served else "here"
     if any(map(_is_closed, model.files.values())):
         state = FileState.UNREADABLE.value
     return _columns("-", model.size, model.at_s, state, f"{model.name} ({model.path})")
@@ -234,40 +253,70 @@ def _columns(oid: Oid | str, size: int, at_s: int, state: str, where: str) -> st
 
 
 def _info(context: Context) -> int:
+    from megalfs.cli.hf_models import Targets, optional_store
+
+    ui = context.ui
+    with optional_store(context) as store:
+        blobs, found = Targets(context, store).find(context.args.target)
+        if found:
+            facts = _model_facts(found, is_json=ui.is_json)
+        else:
+            assert store is not None
+            facts = _blob_facts(store, blobs[0], is_json=ui.is_json)
+    if ui.is_json:
+        ui.record(facts)
+        return 0
+    for name, value in facts.items():
+        for text in _texts(value):
+            ui.result(f"{name.replace('_', ' '):<14} {text}")
+    return 0
+
+
+def _model_facts(found: list[Selection], *, is_json: bool) -> dict[str, object]:
+    """A file that several commits share counts once."""
+    from megalfs.cli.hf_models import hub_name
+
+    every = [file for each in found for file in each.files]
+    files = {file.real: file for file in every}.values()
+    size, oids = sum(file.size() for file in files), {file.oid for file in files}
+    return {
+        **({"oid": str(*oids)} if len(oids) == 1 and None not in oids else {}),
+        "names": sorted({name for each in found if (name := hub_name(each.folder))}),
+        "size": size if is_json else f"{size} ({size_text(size)})",
+        "files": len(files),
+        "commits": sorted({file.commit for file in every} - {""}),
+        "directories": [str(each.folder) for each in found],
+    }
+
+
+def _blob_facts(store: Store, blob: Blob, *, is_json: bool) -> dict[str, object]:
     from datetime import UTC, datetime
 
-    from megalfs.node.pull.targets import find_blob, link_of
+    from megalfs.node.pull.targets import link_of
     from megalfs.store.holdings import tree_of
 
-    with context.store(create=False) as store, _readers(store) as readers_of:
-        blob = find_blob(store, context.args.target)
-        manifest = _manifest(store, blob)
-        facts: dict[str, object] = _row(
-            blob, _names_by_oid(store).get(str(blob.oid), []), readers_of(blob.oid)
-        )
-        facts["link"] = str(link_of(store, blob))
-        tree = tree_of(store, blob)
-        if tree is not None:
-            facts |= {
-                "files": len(tree.entries),
-                "bytes": tree.total_size,
-                "directories": list(map(str, blob.directories)),
-            }
-        if manifest is not None:
-            facts |= _manifest_facts(store, manifest)
-    if context.ui.is_json:
-        context.ui.record(facts)
-        return 0
+    with _readers(store) as readers_of:
+        facts = _row(blob, _names_by_oid(store).get(str(blob.oid), []), readers_of(blob.oid))
+    manifest = _manifest(store, blob)
+    facts["link"] = str(link_of(store, blob))
+    tree = tree_of(store, blob)
+    if tree is not None:
+        facts |= {
+            "files": len(tree.entries),
+            "bytes": tree.total_size,
+            "directories": list(map(str, blob.directories)),
+        }
+    if manifest is not None:
+        facts |= _manifest_facts(store, manifest)
+    if is_json:
+        return facts
     size = tree.total_size if tree is not None else blob.size
     facts["size"] = f"{size} ({size_text(size)})"
     if tree is not None:  # the path of the tree blob is internal
         facts["paths"] = [f"{path}/" for path in blob.directories]
         del facts["directories"], facts["bytes"]
     facts["added"] = datetime.fromtimestamp(blob.added_s, UTC).isoformat(sep=" ", timespec="seconds")
-    for name, value in facts.items():
-        for text in _texts(value):
-            context.ui.result(f"{name.replace('_', ' '):<14} {text}")
-    return 0
+    return facts
 
 
 def _texts(value: object) -> list[str]:
@@ -302,78 +351,22 @@ def _manifest_facts(store: Store, manifest: Manifest) -> dict[str, object]:
     }
 
 
-def _chosen(store: Store, targets: Iterable[str]) -> tuple[list[Blob], list[tuple[Oid, Path]]]:
-    """The blobs that the TARGETs name, and the files that are missing from their directories."""
-    from megalfs.node.pull.targets import find_blob
-    from megalfs.store.holdings import tree_of
-
-    chosen: dict[Oid, Blob] = {}
-    lost: list[tuple[Oid, Path]] = []
-    for blob in [find_blob(store, target) for target in targets]:
-        tree = tree_of(store, blob)
-        if tree is None:
-            chosen[blob.oid] = blob
-            continue
-        for entry in tree.entries:
-            held = chosen.get(entry.oid) or store.find(entry.oid)
-            lost += [
-                (entry.oid, path)
-                for path in (directory / entry.path for directory in blob.directories)
-                if not any(store.index.place_of(entry.oid, each) for each in (path, path.resolve()))
-            ]
-            if held is not None:
-                chosen[entry.oid] = held
-    return list(chosen.values()), lost
-
-
 def _verify(context: Context) -> int:
-    from megalfs.cli.progress import HashProgress
+    from megalfs.cli.verify import run_verify
 
-    bad: list[str] = []
-    with context.store(create=False) as store:
-        targets = context.args.targets
-        blobs, lost = _chosen(store, targets) if targets else (store.blobs(), [])
-        with HashProgress(
-            context.ui, "verify", total=sum(blob.size * len(blob.places) for blob in blobs)
-        ) as progress:
-            for oid, path, is_good in store.verify_all(_named(blobs, progress), progress=progress.add):
-                _report(context, oid, str(path), is_good=is_good)
-                bad += [] if is_good else [str(path)]
-            for oid, path in lost:
-                _report(context, oid, str(path), is_good=False)
-                bad.append(str(path))
-    if bad:
-        more = f", nor do {len(bad) - 1} others" if len(bad) > 1 else ""
-        raise IntegrityError(
-            f"{bad[0]!r} no longer holds what was published{more}",
-            hint="they are not served; pull fetches the blob again, publish offers the new bytes",
-        )
-    return 0
-
-
-def _named(blobs: Iterable[Blob], progress: HashProgress) -> Iterator[Blob]:
-    """Yields the blobs, and shows the file name of each while it is hashed."""
-    for blob in blobs:
-        progress.set_name(next((place.path.name for place in blob.places), ""))
-        yield blob
-
-
-def _report(context: Context, oid: Oid, path: str, *, is_good: bool) -> None:
-    context.ui.answer(
-        {"oid": str(oid), "path": path, "ok": is_good},
-        f"{'ok ' if is_good else 'bad'} {oid} {path}",
-    )
+    return run_verify(context)
 
 
 def _repair(context: Context) -> int:
     from megalfs.cli.progress import HashProgress
+    from megalfs.cli.verify import with_names
     from megalfs.store.path_marks import unpack_found_log
 
     with context.store(create=False) as store:
         count = store.repair()
         suspects = [blob for blob in store.blobs() if any(place.is_suspect for place in blob.places)]
         with HashProgress(context.ui, "repair", total=sum(blob.size for blob in suspects)) as progress:
-            store.recheck_all(_named(suspects, progress), progress=progress.add)
+            store.recheck_all(with_names(suspects, progress), progress=progress.add)
         restored = sum(store.holds(blob.oid) for blob in suspects)
         if context.args.downgrade:
             store.write_all_sidecars()

@@ -254,7 +254,7 @@ def unlinked_in(folder: Path, lists: HfCache | None = None) -> Iterator[Unlinked
     with suppress(OSError):
         for snapshot in sorted((folder / "snapshots").iterdir()):
             if entries := list(_regular_files(snapshot)):
-                trees = (_read_tree(each / "trees" / f"{snapshot.name}.json") for each in folders)
+                trees = (stored_files(each, snapshot.name) for each in folders)
                 listed = {file.path: file for file in next(filter(None, trees), ())}
                 for entry in entries:
                     with suppress(OSError):
@@ -280,6 +280,11 @@ def _regular_files(directory: Path) -> Iterator[os.DirEntry[str]]:
                 yield from _regular_files(Path(entry.path))
             elif entry.is_file(follow_symlinks=False):
                 yield entry
+
+
+def stored_files(folder: Path, commit: str) -> list[HfFile] | None:
+    """The list of a commit in a repository's directory; None if there is none."""
+    return _read_tree(folder / "trees" / f"{commit}.json")
 
 
 def local_files(directory: Path, commit: str) -> list[HfFile] | None:

@@ -51,24 +51,24 @@ class HfDirectory:
 
     def has_note(self, file: HfFile) -> bool:
         """Whether a pull has written these bytes at this path, or is about to."""
-        return any(each.etag == file.etag for _, each in self._notes(file.path))
+        return any(each.etag == file.etag for _, each in _notes(self._path, file.path))
 
     def is_outdated(self, file: HfFile) -> bool:
         """Whether the path has another version that a pull wrote. An unknown file is hashed."""
-        return any(each.etag != file.etag and self._is_there(each) for _, each in self._notes(file.path))
+        return any(
+            each.etag != file.etag and self._is_there(each) for _, each in _notes(self._path, file.path)
+        )
 
     def forget_others(self, file: HfFile) -> None:
         """Removes the notes of other versions, once a file is in place."""
-        for name, each in self._notes(file.path):
+        for name, each in _notes(self._path, file.path):
             if each.etag != file.etag:
                 self._remove_empty(f"{NOTES}/{file.path}/{name}")
 
     def remove_dropped(self, paths: Collection[str]) -> None:
         """Removes the unedited files that this selection wrote, unless the new version has their paths."""
-        top = self._path / NOTES
-        noted = {Path(folder).relative_to(top).as_posix() for folder, names, _ in os.walk(top) if names}
-        for path in sorted(noted.difference(paths)):
-            for name, file in self._notes(path):
+        for path in sorted(_noted_paths(self._path).difference(paths)):
+            for name, file in _notes(self._path, path):
                 with suppress(OSError, MegalfsError):
                     if name.endswith(self._suffix):
                         self._remove(file)
@@ -90,13 +90,6 @@ class HfDirectory:
             for each in sorted(filter(None, {folder, *parents_of(folder)}), reverse=True):
                 directory.remove(self._path / each, os.rmdir)
 
-    def _notes(self, path: str) -> Iterator[tuple[str, HfFile]]:
-        """The name and the file of each note for a path."""
-        with suppress(OSError):
-            for found in filter(None, (_NOTE.match(e.name) for e in (self._path / NOTES / path).iterdir())):
-                oid = None if is_commit(found[2]) else Oid.parse(found[2])
-                yield found[0], HfFile(path, int(found[1]), found[2], oid)
-
     def _is_there(self, file: HfFile) -> bool:
         """Whether the path has the noted bytes, and `hf download --local-dir` has not taken it over."""
         place = self._path / file.path
@@ -107,3 +100,21 @@ class HfDirectory:
                 return self._store.oid_among(place, {file.oid: file.size}) is not None
             return place.stat().st_size == file.size and file.has_content(place.read_bytes())
         return False
+
+
+def pulled_files(directory: Path) -> Iterator[HfFile]:
+    """The files that pulls have written in a directory, or were about to write."""
+    return (file for path in sorted(_noted_paths(directory)) for _, file in _notes(directory, path))
+
+
+def _noted_paths(directory: Path) -> set[str]:
+    top = directory / NOTES
+    return {Path(folder).relative_to(top).as_posix() for folder, names, _ in os.walk(top) if names}
+
+
+def _notes(directory: Path, path: str) -> Iterator[tuple[str, HfFile]]:
+    """The name and the file of each note for a path."""
+    with suppress(OSError):
+        for found in filter(None, (_NOTE.match(e.name) for e in (directory / NOTES / path).iterdir())):
+            oid = None if is_commit(found[2]) else Oid.parse(found[2])
+            yield found[0], HfFile(path, int(found[1]), found[2], oid)

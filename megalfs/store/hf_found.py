@@ -46,7 +46,8 @@ SEARCH_DEPTH_MAX = 4  # levels below a place; `ORG/NAME` is two
 SEARCH_ENTRIES_MAX = 10_000  # for one place
 DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
-_NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
+CLIENT_NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
+LISTS_NAME = "hub-lists"  # in the root; see `note_list`
 SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared_blobs.py
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
@@ -76,7 +77,7 @@ class Model(Struct, frozen=True):
 def models_in(places: Iterable[Path]) -> list[Model]:
     """The models in these directories, the oldest first."""
     models = []
-    for path, name in _folders(places).items():
+    for path, name in model_folders(places).items():
         files = {oid: file.path for oid, file in _large_files(path)}
         # Without symlinks and without a list, only the Hub knows a file's SHA-256.
         unnamed = [
@@ -113,7 +114,7 @@ class FoundModels:
         self._store = store
         self._places = tuple(dict.fromkeys(places))
         self._caches = [HfCache(each) for place in self._places for each in (place, place / "hub")]
-        self._lists = HfCache(store.root.host / "hub-lists")  # see `note_list`
+        self._lists = HfCache(store.root.host / LISTS_NAME)
         self._lock = threading.Lock()
         self._files: dict[Oid, list[FoundFile]] = {}
         self._located: dict[Oid, FoundFile] = {}  # by `look_for`
@@ -136,7 +137,7 @@ class FoundModels:
                 oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
             }
             files = {oid: [each] for oid, each in self._located.items()}
-            candidates = _folders(self._places)
+            candidates = model_folders(self._places)
             for folder in candidates:
                 for oid, found in _large_files(folder, self._lists):
                     files.setdefault(oid, []).append(found)
@@ -410,7 +411,7 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
 # --- scanning -------------------------------------------------------------------------------------------------------
 
 
-def _folders(places: Iterable[Path]) -> dict[Path, str]:
+def model_folders(places: Iterable[Path]) -> dict[Path, str]:
     """The directories that may hold one model each, with their names."""
     found: dict[Path, str] = {}
     for place in places:
@@ -430,7 +431,7 @@ def _downloads_below(place: Path, directories: Iterable[Path]) -> Iterator[Path]
         directory, depth = waiting.popleft()
         if directory.name.startswith(".") or _FOLDER.match(directory.name):
             continue
-        if depth > 1 and is_folder(directory / _NOTES):
+        if depth > 1 and is_folder(directory / CLIENT_NOTES):
             yield directory
         if depth == SEARCH_DEPTH_MAX:
             continue
@@ -467,7 +468,7 @@ def _small_files(folder: Path) -> Iterator[Path]:
             yield from (path for path in (folder / "blobs").iterdir() if is_commit(path.name))
         yield from (each.path for each in unlinked_in(folder))
     else:
-        yield from (path for _, path in _noted(folder))
+        yield from (path for _, path in noted_files(folder))
 
 
 def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile]]:
@@ -484,14 +485,14 @@ def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile
 
 def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
     """The large files of a `--local-dir` download."""
-    for etag, path in _noted(directory):
+    for etag, path in noted_files(directory):
         if _SHA256.match(etag):
             yield Oid.parse(etag), FoundFile(path, directory)
 
 
-def _noted(directory: Path) -> Iterator[tuple[str, Path]]:
+def noted_files(directory: Path) -> Iterator[tuple[str, Path]]:
     """The ETag and path of each file of a `--local-dir` download. Clients record its commit, ETag and date."""
-    notes = directory / _NOTES
+    notes = directory / CLIENT_NOTES
     for folder, _, names in os.walk(notes):
         for name in names:
             if not name.endswith(".metadata"):
@@ -576,7 +577,7 @@ def is_foreign(store: Store, path: Path) -> bool:
 
 def is_local_download(directory: Path, path: str) -> bool:
     """Whether `hf download --local-dir` has written this file of a directory."""
-    return os.path.lexists(directory / _NOTES / f"{path}.metadata")
+    return os.path.lexists(directory / CLIENT_NOTES / f"{path}.metadata")
 
 
 def is_of_client(path: Path) -> bool:
@@ -588,7 +589,7 @@ def is_of_client(path: Path) -> bool:
 def _has_note(path: str) -> bool:
     """Avoids pathlib, since this runs for each of many files."""
     starts = (at for at, letter in enumerate(path) if letter == "/")
-    return any(os.access(f"{path[:at]}/{_NOTES}{path[at:]}.metadata", os.F_OK) for at in starts)
+    return any(os.access(f"{path[:at]}/{CLIENT_NOTES}{path[at:]}.metadata", os.F_OK) for at in starts)
 
 
 def check_ours(root: Root, paths: Iterable[Path]) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.store.files import real_path
-from megalfs.store.hf_found import is_folder, repo_of
+from megalfs.store.hf_found import is_folder, is_in_cache, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,6 +25,11 @@ def repo_folder(path: Path) -> Path | None:
         if repo_of(folder.name) or all(is_folder(folder / name) for name in ("blobs", "snapshots", "refs")):
             return folder
     return None
+
+
+def is_cached(path: Path) -> bool:
+    """Whether a path is among the blobs or snapshots of a cache. It need not exist."""
+    return is_in_cache(path) or repo_folder(path) is not None
 
 
 def links_to(blob: Path, folder: Path) -> Iterator[Path]:

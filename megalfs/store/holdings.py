@@ -17,8 +17,8 @@ from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.files import map_os_errors, real_path
 from megalfs.store.gc import GcReport, half_done
-from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, is_in_cache, repo_of
-from megalfs.store.hf_links import links_to, repo_folder
+from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, repo_of
+from megalfs.store.hf_links import is_cached, links_to, repo_folder
 from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
@@ -186,8 +186,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
 
 def _belongs_to_cache(store: Store, path: Path, *, is_known: bool) -> bool:
     """Whether a path is a repository's directory in a cache, or something in it that is unknown or was published."""
-    is_cached = is_in_cache(path) or repo_folder(path) is not None
-    if is_cached and any(is_published_here(store, oid) for _, oid in _files_at(store, path)):
+    if is_cached(path) and any(is_published_here(store, oid) for _, oid in _files_at(store, path)):
         return True
     folders = [path] if is_known or not os.path.lexists(path) else [path, *path.parents]
     return any(repo_of(each.name) and is_folder(each) for each in folders) and not _is_in_tree(store, path)

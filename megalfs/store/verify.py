@@ -117,14 +117,21 @@ def sample_runs(manifest: Manifest) -> list[Run]:
 
 def sha256_of_fd(fd: int, *, progress: Callable[[int], None] | None = None) -> tuple[bytes, int]:
     """SHA-256 and size of everything in a file, serially: for blobs without a manifest."""
-    hasher, offset = hashlib.sha256(), 0
+    hasher = hashlib.sha256()
+    size = hash_fd(fd, hasher.update, progress)
+    return hasher.digest(), size
+
+
+def hash_fd(fd: int, update: Callable[[memoryview], None], progress: Callable[[int], None] | None) -> int:
+    """Passes a whole file to the `update` of a hash. Returns its size."""
+    offset = 0
     buffer = read_buffer(min(WINDOW_BYTES, max(os.fstat(fd).st_size, PAGESIZE)))
     while filled := pread_into(fd, buffer, offset):
-        hasher.update(buffer[:filled])
+        update(buffer[:filled])
         offset += filled
         if progress is not None:
             progress(filled)
-    return hasher.digest(), offset
+    return offset
 
 
 def stamp_holding(

@@ -71,3 +71,18 @@ def test_a_pull_does_not_call_an_unreadable_file_different(tmp_path: Path, bob: 
     assert done.code == 10
     assert "is not readable" in done.err
     assert "differs" not in done.err
+
+
+@pytest.mark.parametrize("closed", ["file", "shared directory", "snapshot"])
+def test_verify_calls_an_unreadable_file_neither_good_nor_bad(
+    tmp_path: Path, bob: Megalfs, closed: str
+) -> None:
+    repository = StandInHub().add("acme/minilm", FILES)
+    snapshot = fill_cache(tmp_path / "srv", "acme/minilm", repository, is_shared=True)
+    place = {"file": snapshot / "model.safetensors", "snapshot": snapshot}.get(closed, tmp_path / "srv/blobs")
+    place.chmod(0)
+    named, everything = bob.run("verify", "hf://acme/minilm"), bob.run("verify")
+    place.chmod(0o755)
+    assert (named.code, everything.code) == (3, 0)
+    assert "may not read" in named.err
+    assert "may not read" in everything.err or closed == "snapshot"

@@ -60,6 +60,7 @@ def test_models_that_clients_downloaded_are_found(tmp_path: Path, upstream: Stan
         same = {path: each for path, each in state_of(client.cache).items() if path in state}
         assert same == state
 
+        assert len(made[1].ok("verify", "hf://acme/minilm", "--json").records) == len(FILES)
         newest = hf_client(home, upstream.url)
         assert "2 file(s)" in newest.ok("hf", "cache", "verify", "acme/minilm")
         assert "acme/minilm" in newest.ok("hf", "cache", "ls")
@@ -67,6 +68,7 @@ def test_models_that_clients_downloaded_are_found(tmp_path: Path, upstream: Stan
         assert not list(client.cache.rglob("model.safetensors"))
         large = [path for path in client.cache.rglob("*") if path.is_file() and path.stat().st_size > 1000]
         assert not large
+        assert made[1].ok("verify").out == ""
         bobs = hf_client(tmp_path / "bob", upstream.url)  # whose files megalfs wrote
         assert "2 file(s)" in bobs.ok("hf", "cache", "verify", "acme/minilm")
         assert "acme/minilm" in bobs.ok("hf", "cache", "ls")
@@ -156,3 +158,24 @@ def test_a_local_dir_is_kept_without_a_download(tmp_path: Path, upstream: StandI
         assert machine.run("rm", copied / "model.safetensors").code == 10
     assert upstream.bytes_sent - sent < 1000
     assert state_of(copied) == state
+
+
+@pytest.mark.parametrize(
+    ("version", "target"),
+    [*((each, "hf://acme/minilm") for each in ("2.x", "0.36", "0.20")), ("2.x", "out"), ("0.36", "out")],
+)
+def test_verify_checks_what_clients_wrote(
+    tmp_path: Path, upstream: StandInHub, version: str, target: str
+) -> None:
+    client = hf_client(tmp_path / "ann", upstream.url, version)
+    client.ok(
+        "hf", "download", "acme/minilm", *["--local-dir", target] * (target == "out"), HF_HUB_DISABLE_XET="1"
+    )
+    with closing(Megalfs(client.home)) as ann:
+        rows = ann.ok("verify", target, "--json").records
+        assert [Path(row["path"]).name for row in rows] == list(FILES)
+        for row in rows:
+            Path(row["path"]).chmod(0o644)
+            Path(row["path"]).write_bytes(Path(row["path"]).read_bytes()[::-1])
+        done = ann.run("verify", target)
+        assert (done.code, "2 files are bad" in done.err) == (4, True)

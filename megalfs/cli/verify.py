@@ -1,0 +1,202 @@
+"""`megalfs verify`: hashes the root's files and the cached Hub models again."""
+
+from __future__ import annotations
+
+import glob
+import os
+import shlex
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from megalfs.cli.hf_models import Targets, hub_name, optional_store
+from megalfs.cli.progress import HashProgress
+from megalfs.cli.ui import count_text
+from megalfs.core.hf import is_commit
+from megalfs.errors import IntegrityError, NotFoundError
+from megalfs.store.files import real_path
+from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
+from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
+from megalfs.store.hf_found import how_to_remove, is_local_download, model_folders
+from megalfs.store.hf_links import is_cached
+from megalfs.store.holdings import is_published_here, tree_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from pathlib import Path
+
+    from megalfs.cli.context import Context
+    from megalfs.cli.ui import Ui
+    from megalfs.formats.ids import Oid
+    from megalfs.store.blobs import Store
+    from megalfs.store.index import Blob
+
+
+class _Work(NamedTuple):
+    blobs: list[Blob]  # checked against the index
+    lost: list[tuple[Oid, Path]]  # files of directories that the index no longer has
+    files: list[ModelFile]  # checked against their ETags
+
+
+def run_verify(context: Context) -> int:
+    """Checks the TARGETs, or everything.
+
+    Raises:
+        IntegrityError: a file is missing or has other bytes.
+        NotFoundError: a TARGET is unknown, or has a file that cannot be checked.
+    """
+    ui, targets = context.ui, context.args.targets
+    with optional_store(context) as store:
+        blobs, lost, files = _named(context, store) if targets else _everything(context, store)
+        total = sum(blob.size * len(blob.places) for blob in blobs)
+        total += sum({file.real: file.size() for file in files if file.etags}.values())
+        with HashProgress(ui, "verify", total=total) as progress:
+            changed = [] if store is None else _check_blobs(ui, store, blobs, lost, progress)
+            damaged, unchecked = _check_models(ui, files, progress)
+            if damaged and store is not None:
+                record_damage(store, damaged)
+    if unchecked and (changed or damaged or not targets):
+        ui.warn(_unchecked_text(unchecked))
+    if changed:
+        others = len(changed) + len(damaged) - 1
+        raise IntegrityError(
+            f"{str(changed[0])!r} no longer holds what was published{f', nor do {others} others' if others else ''}",
+            hint="they are not served; pull fetches the blob again, publish offers the new bytes",
+        )
+    if damaged:
+        fault = "differs from its stored hash" if os.path.lexists(damaged[0].real) else "is missing"
+        more = f"; {len(damaged)} files are bad" if len(damaged) > 1 else ""
+        raise IntegrityError(f"{str(damaged[0].path)!r} {fault}{more}", hint=_remedy(context, damaged[0]))
+    if unchecked and targets:
+        hint = (
+            "hf cache verify asks the Hub for the hashes" if os.access(unchecked[0].path, os.R_OK) else None
+        )
+        raise NotFoundError(_unchecked_text(unchecked), hint=hint)
+    return 0
+
+
+def _named(context: Context, store: Store | None) -> _Work:
+    """The files of the TARGETs. A blob is checked at all its paths."""
+    found = list(map(Targets(context, store).find, context.args.targets))
+    files = [file for _, selections in found for each in selections for file in each.files]
+    if store is None:
+        return _Work([], [], files)
+    chosen: dict[Oid, Blob] = {}
+    lost: list[tuple[Oid, Path]] = []
+    for blob in (blob for blobs, _ in found for blob in blobs):
+        if (tree := tree_of(store, blob)) is None:
+            left = _without_evicted(store, blob)
+            chosen[blob.oid] = left if left.places else blob
+            continue
+        held = [_without_evicted(store, each) for each in store.blobs({entry.oid for entry in tree.entries})]
+        by_oid = {each.oid: each for each in held}
+        known = {(each.oid, place.path) for each in held for place in each.places}
+        for entry in tree.entries:
+            lost += [
+                (entry.oid, path)
+                for path in (directory / entry.path for directory in blob.directories)
+                if (entry.oid, path) not in known and (entry.oid, real_path(path)) not in known
+            ]
+            if entry.oid in by_oid:
+                chosen.setdefault(entry.oid, by_oid[entry.oid])
+    of_models = {file.real for file in files if file.etags}
+    return _Work([_without(blob, of_models.__contains__) for blob in chosen.values()], lost, files)
+
+
+def _everything(context: Context, store: Store | None) -> _Work:
+    """The root's files, and the other large files and broken links of models. People edit small files on purpose."""
+    folders = [each for each in model_folders(context.hub_caches()) if model_folder(each) == each]
+    if store is None and not folders:
+        context.root(create=False)  # raises
+    blobs = [] if store is None else [_without_evicted(store, blob) for blob in store.blobs()]
+    files = [file for folder in folders for file in files_of(folder, store) if _is_large_or_broken(file)]
+    known = {real_path(place.path) for blob in blobs for place in blob.places} if files else set()
+    return _Work(blobs, [], [file for file in files if file.real not in known])
+
+
+def _is_large_or_broken(file: ModelFile) -> bool:
+    if not os.path.lexists(file.real):
+        return os.path.lexists(file.path)
+    return file.oid is not None or file.size() > SMALL_BYTES_MAX
+
+
+def _without_evicted(store: Store, blob: Blob) -> Blob:
+    """Leaves out the files that are gone from the Hub's cache, since `hf cache rm` does not tell the index."""
+    left = _without(blob, lambda path: not os.path.lexists(path) and is_cached(path))
+    return blob if left.places == blob.places or is_published_here(store, blob.oid) else left
+
+
+def _without(blob: Blob, is_left_out: Callable[[Path], bool]) -> Blob:
+    return replace(blob, places=tuple(place for place in blob.places if not is_left_out(place.path)))
+
+
+def _check_blobs(
+    ui: Ui, store: Store, blobs: list[Blob], lost: list[tuple[Oid, Path]], progress: HashProgress
+) -> list[Path]:
+    """Reports each file, and returns the bad ones."""
+    bad = []
+    for oid, path, is_good in store.verify_all(with_names(blobs, progress), progress=progress.add):
+        _report(ui, str(oid), path, is_good=is_good)
+        bad += [] if is_good else [path]
+    for oid, path in lost:
+        _report(ui, str(oid), path, is_good=False)
+        bad.append(path)
+    return bad
+
+
+def _check_models(
+    ui: Ui, files: list[ModelFile], progress: HashProgress
+) -> tuple[list[ModelFile], list[ModelFile]]:
+    """Reports each file. Returns the bad ones, and those that cannot be checked."""
+    bad = []
+    unchecked = [file for file in files if not file.etags]
+    hashed: dict[tuple[Path, tuple[str, ...]], str | None] = {}  # commits share most of their blobs
+    for file in dict.fromkeys(file for file in files if file.etags):
+        if (key := (file.real, file.etags)) not in hashed:
+            progress.set_name(file.path.name)
+            try:
+                hashed[key] = actual_etag(file, progress.add)
+            except PermissionError:
+                unchecked.append(file)
+                continue
+        _report(ui, hashed[key] or file.etags[0], file.path, is_good=hashed[key] is not None)
+        bad += [] if hashed[key] else [file]
+    return bad, unchecked
+
+
+def _unchecked_text(files: list[ModelFile]) -> str:
+    cause = (
+        "this disk has no hash of it" if os.access(files[0].path, os.R_OK) else "this user may not read it"
+    )
+    more = f" ({count_text(len(files), 'file')} in all)" if len(files) > 1 else ""
+    return f"{str(files[0].path)!r} is not checked: {cause}{more}"
+
+
+def _remedy(context: Context, file: ModelFile) -> str:
+    """The command that replaces a bad file."""
+    folder = model_folder(file.path) or file.path.parent
+    if not file.name:
+        return f"no snapshot uses it; {how_to_remove(file.path)}"
+    if not file.commit and not is_local_download(folder, file.name):  # that pull may have had `--layers`
+        return "to replace it, repeat its pull with --force"
+    name = hub_name(folder) or "hf://ORG/NAME"
+    target = shlex.quote(f"{name}@{file.commit or 'REVISION'}/{glob.escape(file.name)}")
+    command = f"megalfs pull --force {target}"
+    if not file.commit:
+        command += f" -o {shlex.quote(f'{folder}/')}"
+    elif hub_name(folder) and real_path(folder.parent) != real_path(HfCache.of(context.environ).directory):
+        command = f"HF_HUB_CACHE={shlex.quote(str(folder.parent))} {command}"
+    return f"to replace it, type: {command}"
+
+
+def with_names(blobs: Iterable[Blob], progress: HashProgress) -> Iterator[Blob]:
+    """Yields the blobs, and shows the file name of each while it is hashed."""
+    for blob in blobs:
+        progress.set_name(next((place.path.name for place in blob.places), ""))
+        yield blob
+
+
+def _report(ui: Ui, etag: str, path: Path, *, is_good: bool) -> None:
+    """A small file of a model has a git id in place of an oid."""
+    ids = {"oid": None, "git_id": etag} if is_commit(etag) else {"oid": etag}
+    ui.answer({**ids, "path": str(path), "ok": is_good}, f"{'ok ' if is_good else 'bad'} {etag:64} {path}")
