@@ -22,7 +22,7 @@ from megalfs.store.hf_links import is_cached
 from megalfs.store.holdings import is_published_here, tree_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Container, Iterable, Iterator
     from pathlib import Path
 
     from megalfs.cli.context import Context
@@ -81,11 +81,12 @@ def _named(context: Context, store: Store | None) -> _Work:
     files = [file for _, selections in found for each in selections for file in each.files]
     if store is None:
         return _Work([], [], files)
+    paths = set(map(real_path, context.args.targets))
     chosen: dict[Oid, Blob] = {}
     lost: list[tuple[Oid, Path]] = []
     for blob in (blob for blobs, _ in found for blob in blobs):
         if (tree := tree_of(store, blob)) is None:
-            left = _without_evicted(store, blob)
+            left = _without_evicted(store, blob, named=paths)
             chosen[blob.oid] = left if left.places else blob
             continue
         held = [_without_evicted(store, each) for each in store.blobs({entry.oid for entry in tree.entries})]
@@ -120,9 +121,9 @@ def _is_large_or_broken(file: ModelFile) -> bool:
     return file.oid is not None or file.size() > SMALL_BYTES_MAX
 
 
-def _without_evicted(store: Store, blob: Blob) -> Blob:
+def _without_evicted(store: Store, blob: Blob, *, named: Container[Path] = ()) -> Blob:
     """Leaves out the files that are gone from the Hub's cache, since `hf cache rm` does not tell the index."""
-    left = _without(blob, lambda path: not os.path.lexists(path) and is_cached(path))
+    left = _without(blob, lambda path: not os.path.lexists(path) and is_cached(path) and path not in named)
     return blob if left.places == blob.places or is_published_here(store, blob.oid) else left
 
 

@@ -206,7 +206,9 @@ def test_a_kept_model_is_checked_by_name_and_by_path(ann, download):
     kept = link.resolve()
     code, checked = results(ann.run("verify", MODEL, "--json"))
     assert (code, checked.keys() >= {top / name for top in (shown, kept) for name in FILES}) == (0, True)
+    blob = (shown / LARGE).resolve()
     shutil.rmtree(shown.parents[1])  # as `hf cache rm` does
+    assert ann.run("verify", blob).code == 4
     for target in ([], [link], [link / LARGE]):
         assert str(kept / LARGE) in ann.ok("verify", *target).out
     assert ann.ok("info", MODEL, "--json").records[0]["directories"] == [str(kept)]
