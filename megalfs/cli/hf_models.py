@@ -18,7 +18,7 @@ from megalfs.node.pull.targets import current_blob, find_blob
 from megalfs.store.files import one_spelling, real_path
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_contents import ModelFile, files_of, model_folder
-from megalfs.store.hf_found import is_folder, model_folders, models_in, repo_of
+from megalfs.store.hf_found import candidate_folders, is_folder, models_in, repo_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -79,7 +79,7 @@ class Targets:
         """A name without a revision means every commit, since `ls` counts them all."""
         named = HfTarget.parse(text)
         targets = {each.repo.folder: each for each in (named, named.shorter()) if each is not None}
-        for folder in model_folders(self._places()):
+        for folder in candidate_folders(self._places()):
             if (target := targets.get(folder.name)) is not None:
                 files = [file for file in self._files(folder) if target.names(file.name)]
                 if f"{named.repo.name}@" in text:
@@ -95,7 +95,7 @@ class Targets:
             if (folder := model_folder(spelled)) is not None:
                 yield Selection(folder, self._at(folder, spelled))
         is_place = real in map(real_path, self._places())
-        for folder in model_folders([typed]):
+        for folder in candidate_folders([typed]):
             if repo_of(folder.name) or (is_place and model_folder(folder) == folder):
                 yield Selection(folder, self._files(folder))
 
@@ -141,9 +141,3 @@ def _distinct(selections: Iterable[Selection]) -> list[Selection]:
         if each.files:
             found.setdefault(real_path(each.folder), each)
     return list(found.values())
-
-
-def hub_name(folder: Path) -> str | None:
-    """`hf://org/name` for a repository's directory. A download directory does not record its model."""
-    repo = repo_of(folder.name)
-    return None if repo is None else f"{HF_SCHEME}{repo.path}"

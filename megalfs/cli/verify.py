@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from megalfs.cli.hf_models import Targets, hub_name, optional_store
+from megalfs.cli.hf_models import Targets, optional_store
 from megalfs.cli.progress import HashProgress
 from megalfs.cli.ui import count_text
 from megalfs.core.hf import is_commit
@@ -17,7 +17,7 @@ from megalfs.errors import IntegrityError, NotFoundError
 from megalfs.store.files import real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
 from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
-from megalfs.store.hf_found import how_to_remove, is_local_download, model_folders
+from megalfs.store.hf_found import candidate_folders, how_to_remove, hub_name, is_local_download
 from megalfs.store.hf_links import is_cached
 from megalfs.store.holdings import is_published_here, tree_of
 
@@ -106,7 +106,7 @@ def _named(context: Context, store: Store | None) -> _Work:
 
 def _everything(context: Context, store: Store | None) -> _Work:
     """The root's files, and the other large files and broken links of models. People edit small files on purpose."""
-    folders = [each for each in model_folders(context.hub_caches()) if model_folder(each) == each]
+    folders = [each for each in candidate_folders(context.hub_caches()) if model_folder(each) == each]
     if store is None and not folders:
         context.root(create=False)  # raises
     blobs = [] if store is None else [_without_evicted(store, blob) for blob in store.blobs()]

@@ -42,7 +42,7 @@ class ModelFile(Struct, frozen=True):
     path: Path
     real: Path  # the path without symlinks
     name: str  # its path in the repository; "" for a blob that no snapshot shows
-    etags: tuple[str, ...]  # empty if unknown; several if notes and the index differ, and then each is right
+    etags: tuple[str, ...]  # the file is good if it has any of them; empty if none is known
     commit: str = ""
 
     @property
@@ -152,7 +152,7 @@ def actual_etag(file: ModelFile, progress: Callable[[int], None]) -> str | None:
 
 
 def record_damage(store: Store, files: Iterable[ModelFile]) -> None:
-    """Has the index check its own records of bad files. Nodes then stop serving them, and a pull replaces them."""
+    """Marks the bad files that the index knows. Nodes then stop serving them, and a pull replaces them."""
     bad = {file.real for file in files}
     names = {path.name for path in bad}
 

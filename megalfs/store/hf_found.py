@@ -77,7 +77,7 @@ class Model(Struct, frozen=True):
 def models_in(places: Iterable[Path]) -> list[Model]:
     """The models in these directories, the oldest first."""
     models = []
-    for path, name in model_folders(places).items():
+    for path, name in candidate_folders(places).items():
         files = {oid: file.path for oid, file in _large_files(path)}
         # Without symlinks and without a list, only the Hub knows a file's SHA-256.
         unnamed = [
@@ -85,8 +85,7 @@ def models_in(places: Iterable[Path]) -> list[Model]:
         ]
         if stats := _stats([*files.values(), *unnamed]) or _stats(_small_files(path)):
             size, at_s = sum(each.st_size for each in stats), max(int(each.st_mtime) for each in stats)
-            repo = repo_of(path.name)
-            models.append(Model(name if repo is None else f"hf://{repo.path}", path, size, files, at_s))
+            models.append(Model(hub_name(path) or name, path, size, files, at_s))
     return sorted(models, key=lambda model: model.at_s)
 
 
@@ -137,7 +136,7 @@ class FoundModels:
                 oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
             }
             files = {oid: [each] for oid, each in self._located.items()}
-            candidates = model_folders(self._places)
+            candidates = candidate_folders(self._places)
             for folder in candidates:
                 for oid, found in _large_files(folder, self._lists):
                     files.setdefault(oid, []).append(found)
@@ -411,7 +410,7 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
 # --- scanning -------------------------------------------------------------------------------------------------------
 
 
-def model_folders(places: Iterable[Path]) -> dict[Path, str]:
+def candidate_folders(places: Iterable[Path]) -> dict[Path, str]:
     """The directories that may hold one model each, with their names."""
     found: dict[Path, str] = {}
     for place in places:
@@ -532,6 +531,12 @@ def repo_of(folder: str) -> HfRepo | None:
         with suppress(UsageError):
             return HfRepo.parse(f"{found[1]}/{found[2].replace('--', '/')}")
     return None
+
+
+def hub_name(folder: Path) -> str | None:
+    """`hf://org/name` for a repository's directory. A download directory does not record its model."""
+    repo = repo_of(folder.name)
+    return None if repo is None else f"hf://{repo.path}"
 
 
 def left_in(place: Path) -> Iterator[Path]:
