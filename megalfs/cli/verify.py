@@ -5,11 +5,12 @@ from __future__ import annotations
 import glob
 import os
 import shlex
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from megalfs.cli.hf_models import Targets, optional_store
+from megalfs.cli.hf_models import Selection, Targets, optional_store
 from megalfs.cli.progress import HashProgress
 from megalfs.cli.ui import count_text
 from megalfs.core.hf import is_commit
@@ -20,10 +21,10 @@ from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_fo
 from megalfs.store.hf_found import candidate_folders, how_to_remove, hub_name, is_local_download
 from megalfs.store.hf_links import is_cached
 from megalfs.store.holdings import is_published_here, tree_of
+from megalfs.store.moves import trees_around
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator
-    from pathlib import Path
 
     from megalfs.cli.context import Context
     from megalfs.cli.ui import Ui
@@ -77,22 +78,24 @@ def run_verify(context: Context) -> int:
 
 def _named(context: Context, store: Store | None) -> _Work:
     """The files of the TARGETs. A blob is checked at all its paths."""
-    found = list(map(Targets(context, store).find, context.args.targets))
-    files = [file for _, selections in found for each in selections for file in each.files]
+    targets = Targets(context, store)
+    found = [_find(targets, store, text) for text in context.args.targets]
+    files = [file for _, _, selections in found for each in selections for file in each.files]
     if store is None:
         return _Work([], [], files)
     paths = set(map(real_path, context.args.targets))
     chosen: dict[Oid, Blob] = {}
     lost: list[tuple[Oid, Path]] = []
-    for blob in (blob for blobs, _ in found for blob in blobs):
+    for blob, prefix in ((blob, prefix) for blobs, prefix, _ in found for blob in blobs):
         if (tree := tree_of(store, blob)) is None:
             left = _without_evicted(store, blob, named=paths)
             chosen[blob.oid] = left if left.places else blob
             continue
-        held = [_without_evicted(store, each) for each in store.blobs({entry.oid for entry in tree.entries})]
+        entries = [entry for entry in tree.entries if entry.path.startswith(prefix)]
+        held = [_without_evicted(store, each) for each in store.blobs({entry.oid for entry in entries})]
         by_oid = {each.oid: each for each in held}
         known = {(each.oid, place.path) for each in held for place in each.places}
-        for entry in tree.entries:
+        for entry in entries:
             lost += [
                 (entry.oid, path)
                 for path in (directory / entry.path for directory in blob.directories)
@@ -102,6 +105,22 @@ def _named(context: Context, store: Store | None) -> _Work:
                 chosen.setdefault(entry.oid, by_oid[entry.oid])
     of_models = {file.real for file in files if file.etags}
     return _Work([_without(blob, of_models.__contains__) for blob in chosen.values()], lost, files)
+
+
+def _find(targets: Targets, store: Store | None, text: str) -> tuple[list[Blob], str, list[Selection]]:
+    """As `Targets.find`. A subdirectory of a tree gives that tree, and the prefix of its files' paths."""
+    try:
+        blobs, selections = targets.find(text)
+    except NotFoundError:
+        if store is None:
+            raise
+        for directory, oid in trees_around(store, Path(text)).items():
+            prefix, blobs = f"{real_path(text).relative_to(directory)}/", store.blobs([oid])
+            tree = tree_of(store, blobs[0]) if blobs else None
+            if tree is not None and any(entry.path.startswith(prefix) for entry in tree.entries):
+                return blobs, prefix, []
+        raise
+    return blobs, "", selections
 
 
 def _everything(context: Context, store: Store | None) -> _Work:

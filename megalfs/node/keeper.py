@@ -56,7 +56,7 @@ from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.name_lookup import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.troubles import Troubles
-from megalfs.store.files import map_os_errors
+from megalfs.store.files import map_os_errors, real_path
 from megalfs.store.versions import (
     Hook,
     KeepRecords,
@@ -64,6 +64,7 @@ from megalfs.store.versions import (
     changed_links,
     disk_of,
     free_space,
+    indexed_path,
     is_open,
     is_whole,
     lead_to,
@@ -557,7 +558,7 @@ class Keeper:
         contents: dict[Oid, bytes] = {}
         options = PullOptions(
             dest=Path(version.path),
-            unedited=directory / ".versions",
+            unedited=real_path(directory / ".versions"),
             admit=partial(self._make_room, version),
             located=self._hub.located,
             contents=contents,
@@ -686,7 +687,7 @@ class Keeper:
             return False  # the next pass switches the link
         others = [each for each in self._notes.versions if each.path != version.path]
         own = await asyncio.to_thread(own_files, version, others)
-        self._node.swarms.let_go_below(Path(version.path), own)
+        self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
         if version.is_whole and await asyncio.to_thread(is_open, version, others):
             return False
         # Save this first, so that a half-removed version does not count as complete after a crash.

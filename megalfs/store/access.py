@@ -13,6 +13,7 @@ may push to a repository. `invitations` holds the tokens that add a reader. `Acc
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
@@ -26,6 +27,7 @@ ROWS_MAX = 20_000  # in one transaction; requests of peers wait meanwhile
 INVITATIONS_MAX = 256  # open at one time, for one repository
 # An expired invitation is kept this long, so that a late guest learns the reason.
 INVITATION_KEPT_S = 30 * 86400
+_ESCAPED_BYTE = re.compile(r"\\u(dc[89a-f][0-9a-f])")  # see `_name`
 
 Subject = RepoId | RepoUrl | Oid | Path
 
@@ -117,6 +119,11 @@ class AccessRules:
         rows = self._db.rows("SELECT key FROM readers WHERE subject = ? ORDER BY key", _name(subject))
         return tuple(NodeKey.parse(str(row[0])) for row in rows)
 
+    def private_paths(self) -> list[Path]:
+        """The paths that have readers."""
+        rows = self._db.rows("SELECT DISTINCT subject FROM readers WHERE subject >= '/' AND subject < '0'")
+        return [Path(_ESCAPED_BYTE.sub(lambda found: chr(int(found[1], 16)), str(row[0]))) for row in rows]
+
     def set_writers(self, repo: RepoId, keys: Iterable[NodeKey]) -> None:
         """Replaces the keys that may push, besides the creator."""
         with self._db.writing() as db:
@@ -177,6 +184,11 @@ class AccessRules:
         """Admits a repository's readers to a private blob, after a node that has the blob uploaded it there."""
         if self._db.rows("SELECT 1 FROM restricted WHERE oid = ? LIMIT 1", str(oid)):
             self.restrict(repo, [oid])
+
+    def blobs_of(self, subject: Subject) -> list[Oid]:
+        """The blobs that belong to a subject."""
+        rows = self._db.rows("SELECT oid FROM restricted WHERE subject = ?", _name(subject))
+        return [Oid.parse(str(row[0])) for row in rows]
 
     def is_restricted_to(self, subject: Subject, oid: Oid) -> bool:
         """Whether a blob belongs to a subject."""

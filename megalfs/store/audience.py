@@ -1,7 +1,7 @@
 """The readers of a published path: all nodes, or listed keys.
 
 The keys are recorded before the first file is served. They belong to the path, so they also apply to later publications
-there, until the user changes them.
+there, until the user changes them. If the path leads through a symlink, they also apply to its real path.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from megalfs.formats.ids import Oid
-from megalfs.store.files import exists, one_spelling
+from megalfs.store.files import exists, one_spelling, real_path
 from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ class Audience(Struct):
     Attributes:
         readers: the keys that may read it, including ours; empty for a public path.
         still_open: files that stay public, because they are also published elsewhere.
+        other_links: symlinks to the path that keep their own readers, since these guard other files too.
     """
 
     store: Store
@@ -37,6 +38,7 @@ class Audience(Struct):
     readers: tuple[NodeKey, ...] = ()
     is_opened: bool = False
     still_open: list[Path] = field(default_factory=list)
+    other_links: list[Path] = field(default_factory=list)
 
     @classmethod
     def of(cls, store: Store, path: Path, readers: Iterable[NodeKey] | None = None) -> Audience:
@@ -46,20 +48,26 @@ class Audience(Struct):
             readers: the new readers; empty makes the path public. None keeps the readers of the path or of a parent.
         """
         typed, path = path.absolute(), one_spelling(path)
-        real = Path(os.path.realpath(path))
+        real = real_path(path)
         if not readers and not exists(store.root.host / REPOS_NAME):
             return cls(store, path)
         from megalfs.store.repos import Repos  # a public root needs none of its many modules
 
         repos = Repos(store.root)
+        linked = {old: new for old in repos.access.private_paths() if (new := real_path(old)) != old}
         if readers is None:
+            for old, new in linked.items():
+                if real.is_relative_to(new) and not repos.access.readers(new):
+                    repos.access.set_readers(new, repos.access.readers(old))
             places = [place for start in (typed, path, real) for place in (start, *start.parents)]
             found = next((place for place in places if repos.access.readers(place)), path)
             return cls(store, found, repos, repos.access.readers(found))
         listed = {store.root.public_key(), *readers} if readers else ()
-        for place in {typed, path, real}:
+        links = {old for old, new in linked.items() if new == real} - {typed, path}
+        others = sorted(link for link in links if _is_retargeted(store, repos, link))
+        for place in {typed, path, real, *links.difference(others)}:
             repos.access.set_readers(place, listed)
-        return cls(store, path, repos, repos.access.readers(path), is_opened=not readers)
+        return cls(store, path, repos, repos.access.readers(path), is_opened=not readers, other_links=others)
 
     def coming(self, oids: Iterable[Oid]) -> None:
         """Applies the access list to blobs that are about to be served."""
@@ -85,9 +93,7 @@ class Audience(Struct):
         ):
             return False
         own = self.store.root.blob_path(oid)
-        places = [
-            each.path for each in blob.places if each.path != own and not each.path.is_relative_to(self.path)
-        ]
+        places = [each.path for each in blob.places if each.path != own and not _is_in(each.path, self.path)]
         self.still_open += places[:1]
         return bool(places)
 
@@ -99,3 +105,19 @@ class Audience(Struct):
         """Closes the tables."""
         if self.repos is not None:
             self.repos.close()
+
+
+def _is_in(file: Path, path: Path) -> bool:
+    return file.is_relative_to(path) or real_path(file).is_relative_to(real_path(path))
+
+
+def _is_retargeted(store: Store, repos: Repos, link: Path) -> bool:
+    """Whether a symlink's readers also guard the files of an earlier target, as after `current` went from v1 to v2."""
+    if not link.is_symlink():
+        return False
+    for blob in store.blobs(repos.access.blobs_of(link)):
+        own = store.root.blob_path(blob.oid)
+        files = [each.path for each in blob.places if each.path != own and os.path.lexists(each.path)]
+        if files and not any(_is_in(file, link) for file in files):
+            return True
+    return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from binascii import hexlify, unhexlify
 from collections import Counter
 from contextlib import nullcontext, suppress
@@ -11,14 +12,15 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.tree import TREE_BYTES_MAX, Tree, listed_files
+from megalfs.core.tree import TREE_BYTES_MAX, Tree, TreeEntry, listed_files
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
-from megalfs.store.files import map_os_errors, real_path
+from megalfs.store.files import map_os_errors, one_spelling, real_path
 from megalfs.store.gc import GcReport, half_done
 from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, repo_of
 from megalfs.store.hf_links import is_cached, links_to, repo_folder
+from megalfs.store.moves import moved_files, trees_around, trees_at
 from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
@@ -75,7 +77,7 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
             files, blob = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)), store.find(oid)
             if files and blob is not None:
                 trees.append((blob, files))
-                for directory in map(os.fsencode, blob.directories):
+                for directory in map(os.fsencode, _directories_of(blob)):
                     covered.update(directory + b"/" + path for _, _, path in files)
     repos = os.fsencode(store.root.host / "repos") + b"/"
     loose = [
@@ -84,7 +86,7 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
         if path not in covered and not (path or b"").startswith(repos)
     ]
     in_trees = {oid for _, files in trees for oid, _, _ in files}
-    directories = tuple(os.fsencode(path) + b"/" for blob, _ in trees for path in blob.directories)
+    directories = tuple(os.fsencode(path) + b"/" for blob, _ in trees for path in _directories_of(blob))
 
     def is_outdated(oid: bytes, path: bytes | None) -> bool:
         if path is not None:
@@ -94,6 +96,11 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
 
     others = {oid for oid, path, is_pinned in loose if is_pinned or not is_outdated(oid, path)}
     return trees, [Oid(oid) for oid in sorted(others - {blob.oid.raw for blob, _ in trees})]
+
+
+def _directories_of(tree: Blob) -> set[Path]:
+    """A directory may be recorded as a symlink, and its files by their real paths."""
+    return {*tree.directories, *map(real_path, tree.directories)}
 
 
 def _holding(
@@ -139,11 +146,13 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
         raise UsageError(
             f"{what} is stored at {len(targets)} paths: {listed}", hint="name one, or --force for all"
         )
+    for target in targets:
+        _check_link(store, target)
     chosen = [(path, oid) for target in targets for path, oid in _files_at(store, target)]
     partials = [
         each
         for each in half_done(store.root)
-        if each.oid == what or any(each.target.is_relative_to(target) for target in targets)
+        if each.oid == what or any(_is_below(each.target, target) for target in targets)
     ]
     check_ours(store.root, [path for path, _ in chosen])
     for target in targets:
@@ -154,7 +163,8 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
-    if isinstance(what, Path) and paths and paths != set(targets) and not _is_in_tree(store, targets[0]):
+    is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
+    if is_directory and not _is_in_tree(store, targets[0]):
         raise UsageError(
             f"{str(what)!r} itself was not published or pulled, only files in it",
             hint="name them: megalfs ls",
@@ -182,6 +192,27 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     if isinstance(what, Oid):
         _forget_if_gone(store, what, report)
     return report
+
+
+def _is_below(file: Path, path: Path) -> bool:
+    return file.is_relative_to(path) or one_spelling(file).is_relative_to(real_path(path))
+
+
+def _check_link(store: Store, path: Path) -> None:
+    """Refuses a symlink to a directory, unless its present files were published or pulled under the symlink's name."""
+    if not (os.path.islink(path) and is_folder(path)) or store.index.has_below(path):  # noqa: PTH114 - never raises
+        return
+    real, tree = real_path(path), store.index.directory_at(path)
+    files = set(_files_at(store, real))
+    if tree is not None and set(trees_at(store, real).values()) == {tree}:
+        is_named = not files or any((real / each.path, each.oid) in files for each in _entries(store, tree))
+    else:
+        is_named = not files or repo_of(path.name) is not None  # the cache has its own refusal
+    if not is_named:
+        raise NotFoundError(
+            f"{str(path)!r} is only a symlink, and was not published or pulled",
+            hint=f"to delete the files, type: megalfs rm {shlex.quote(str(real))}",
+        )
 
 
 def _belongs_to_cache(store: Store, path: Path, *, is_known: bool) -> bool:
@@ -233,19 +264,26 @@ def _files_at(store: Store, target: Path) -> Iterator[tuple[Path, Oid]]:
     if (found := store.index.place_at(target) or store.index.place_at(target.resolve())) is not None:
         yield target, found[0]
         return
-    below = dict(store.index.below(target))
+    if target.is_symlink() and not is_folder(target):
+        return  # the file that it leads to must stay
+    below = moved_files(store, target)
+    for directory in {target, real_path(target)}:
+        below.update(store.index.below(directory))
     yield from below.items()
-    tree = store.index.directory_at(target)
-    if tree is not None:
-        for entry in Tree.decode(store.read_bytes(tree, bytes_max=TREE_BYTES_MAX)).entries:
-            path = target / entry.path
-            if path not in below and path.is_symlink():
-                yield path, entry.oid
+    tree = store.index.directory_at(target) or next(iter(trees_at(store, target).values()), None)
+    for entry in () if tree is None else _entries(store, tree):
+        path = target / entry.path
+        if path not in below and path.is_symlink():
+            yield path, entry.oid
+
+
+def _entries(store: Store, tree: Oid) -> Iterable[TreeEntry]:
+    return Tree.decode(store.read_bytes(tree, bytes_max=TREE_BYTES_MAX)).entries
 
 
 def _is_in_tree(store: Store, path: Path) -> bool:
     """Whether a directory or one of its parents was published or pulled as a tree."""
-    return any(store.index.directory_at(each) is not None for each in (path, *path.parents))
+    return any(map(store.index.directory_at, (path, *path.parents))) or bool(trees_around(store, path))
 
 
 def _is_as_it_was(store: Store, path: Path, oid: Oid) -> bool:
@@ -280,15 +318,13 @@ def _remove_directories(store: Store, target: Path, paths: Iterable[Path], repor
     """Removes the directories of removed files that are empty now, and forgets the trees that were there."""
     if report.is_dry:
         return
-    directories = {
-        each
-        for parent in {path.parent for path in paths}
-        for each in (parent, *parent.parents)
-        if each.is_relative_to(target)
-    }
-    for directory in sorted(directories, reverse=True):
-        with suppress(OSError):  # the directory is not empty
-            directory.rmdir()
-        if (tree := store.index.directory_at(directory)) is not None:
+    top, parents = real_path(target), {path.parent for path in paths}
+    above = {each for parent in (*parents, *map(real_path, parents)) for each in (parent, *parent.parents)}
+    directories = {each for each in map(real_path, above) if each.is_relative_to(top)}
+    for directory, tree in store.index.directories().items() if directories else ():
+        if real_path(directory) in directories:
             store.drop_directory(tree, directory)
             _forget_if_gone(store, tree, report)
+    for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):
+        with suppress(OSError):  # the directory is not empty
+            directory.rmdir()

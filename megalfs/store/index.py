@@ -311,6 +311,22 @@ class Index:
         rows = self._ask(query, (start, start[:-1] + b"0"))  # "0" follows "/" in ASCII
         return [(Path(os.fsdecode(path)), Oid(oid)) for path, oid in rows]
 
+    def has_below(self, directory: Path) -> bool:
+        """Whether `below` would find a file."""
+        start = os.fsencode(directory) + b"/"
+        query = "SELECT 1 FROM places WHERE path > ? AND path < ? LIMIT 1"
+        return bool(self._ask(query, (start, start[:-1] + b"0")))
+
+    def ending_with(self, suffix: str) -> list[tuple[Any, ...]]:
+        """The path and oid, as bytes, of each file whose path has a suffix."""
+        query = "SELECT path, oid FROM places WHERE substr(path, -length(?1), length(?1)) = ?1"
+        return self._ask(query, (os.fsencode(suffix),))
+
+    def directories(self) -> dict[Path, Oid]:
+        """Every recorded directory, with its tree."""
+        rows = self._ask("SELECT path, oid FROM directories ORDER BY path", ())
+        return {Path(os.fsdecode(path)): Oid(oid) for path, oid in rows}
+
     def directory_at(self, path: Path) -> Oid | None:
         """The tree whose files a directory was recorded to hold."""
         rows = self._ask("SELECT oid FROM directories WHERE path = ?", (os.fsencode(path),))

@@ -47,19 +47,25 @@ def mark_unpublished(root: Root, path: Path) -> None:
 
 def clear_unpublished(root: Root, path: Path) -> None:
     """Undoes `mark_unpublished`. Marks below the path stay."""
-    for each in spellings(path):
-        if (mark := _mark(root, _UNPUBLISHED, each)).exists():
-            mark.unlink(missing_ok=True)
+    names = spellings(path)
+    for each in map(Path, unpublished_paths(root)):
+        if one_spelling(each) in names:
+            _mark(root, _UNPUBLISHED, each).unlink(missing_ok=True)
 
 
 def unpublished_paths(root: Root) -> frozenset[str]:
-    """All marked paths. An unreadable mark is an error, because ignoring it would publish the file."""
+    """All marked paths, and the new paths of those whose directories were moved and linked back.
+
+    An unreadable mark is an error, because ignoring it would publish the file.
+    """
     paths = set()
     with map_os_errors("cannot read the list of unpublished files"):
         for mark in (root.host / _UNPUBLISHED).glob("[!.]*"):
             with suppress(FileNotFoundError):
                 paths.add(os.fsdecode(mark.read_bytes()))
-    return frozenset(paths)
+    resolved = cache(os.path.realpath)
+    moved = (f"{resolved(folder).rstrip('/')}/{name}" for folder, name in map(os.path.split, paths))
+    return frozenset(paths).union(moved)
 
 
 def mark_pulled(root: Root, path: Path, oid: Oid) -> None:
@@ -87,6 +93,32 @@ def sweep_pulled(root: Root) -> None:
     for mark in (root.host / _PULLED).glob("[!.]*"):
         if not os.path.lexists(str((read_json(mark) or {}).get("path", ""))):
             mark.unlink(missing_ok=True)
+
+
+def versions_note(root: Root, directory: Path) -> Path:
+    """The file that lists the versions which were pulled into a directory."""
+    return root.host / "trees" / f"{_mark_name(directory)[:16]}.json"
+
+
+def move_marks(root: Root, old: Path, new: Path) -> None:
+    """Gives the marks of a pulled or found path to the real path that it leads to."""
+    if (oid := pulled_at(root, old)) is not None and pulled_at(root, new) is None:
+        mark_pulled(root, new, oid)
+        unmark_pulled(root, old)
+    move_found(root, old)
+    if new.is_dir() and not versions_note(root, new).exists():
+        with suppress(OSError):
+            versions_note(root, old).rename(versions_note(root, new))
+
+
+def move_found(root: Root, path: Path) -> None:
+    """Moves the note of a path that leads through a symlink to its real path."""
+    if (name := _mark_name(path)) in _notes_of(root, path) and (real := real_path(path)) != path:
+        if was_found := is_found(root, path):
+            note_found(root, real)
+        if is_found(root, real) == was_found:  # else the new note could not be written
+            with suppress(MegalfsError, OSError):
+                _replace_note(root, name, "")
 
 
 def note_found(root: Root, path: Path) -> None:

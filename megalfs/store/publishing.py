@@ -23,6 +23,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.files import exists
 from megalfs.store.ignore import exclude_rules, is_ignored
 from megalfs.store.ingest import Published, publish
+from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import clear_unpublished, spellings, unpublished_paths
 from megalfs.store.root import is_root
 from megalfs.store.scan import EXCLUDED, Scan, scan
@@ -150,6 +151,7 @@ def publish_path(
     # A path that is refused keeps its readers.
     unpublished = unpublished_paths(store.root)
     found = _settled_files(path, exclude, unpublished)
+    follow_move(store, path)
     with closing(Audience.of(store, path, readers)) as audience, _obeying_unpublish(store, unpublished):
         try:
             if found is not None:
@@ -202,6 +204,8 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
 
 
 def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
+    for link in audience.other_links:
+        yield f"the symlink {str(link)!r} leads here and keeps its readers; publish it with --reader to change them"
     """Warnings about access rules that the publisher may not expect."""
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all makes it public"

@@ -6,7 +6,6 @@ remove the files that only earlier versions had.
 
 from __future__ import annotations
 
-import hashlib
 import os
 from bisect import bisect_left
 from contextlib import suppress
@@ -20,10 +19,11 @@ from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file, remove_overtaken
-from megalfs.store.files import map_os_errors, read_json, write_json
+from megalfs.store.files import map_os_errors, read_json, real_path, write_json
 from megalfs.store.hf_found import is_of_client
 from megalfs.store.link_file import is_own_link
-from megalfs.store.path_marks import is_found
+from megalfs.store.moves import follow_move
+from megalfs.store.path_marks import is_found, move_found, versions_note
 from megalfs.store.target import Directory, make_parent
 
 if TYPE_CHECKING:
@@ -45,7 +45,8 @@ class TreeDirectory:
         Args:
             name: the tree's name. Only trees of the same name count as versions of each other.
         """
-        self.path = path.absolute()
+        self.path = real_path(path)
+        self._typed = path.absolute()
         self.tree = tree
         self._store = store
         self._name = name
@@ -53,7 +54,7 @@ class TreeDirectory:
         self.directory: Directory | None = None  # held open from `begin` to `close`
         self._files = {entry.path: entry for entry in tree.entries}
         self._paths = sorted(self._files)
-        self._note = _note_of(store.root, self.path)
+        self._note = versions_note(store.root, self.path)
 
     def begin(self, *, may_mix: bool, found: FoundModels | None) -> None:
         """Creates the directory, or checks that it holds no unrelated files.
@@ -66,6 +67,9 @@ class TreeDirectory:
             PolicyError: the directory holds files that are not in this tree.
             SpaceError: the files do not fit on the disk.
         """
+        follow_move(self._store, self._typed)
+        for path in self._paths if self._typed != self.path else ():
+            move_found(self._store.root, self._typed / path)  # also of files that the index lacks
         earlier = self._earlier()
         other = None if earlier or may_mix else next(self._others(), None)
         if other is not None:
@@ -225,9 +229,4 @@ class TreeDirectory:
 
 def forget_directory(root: Root, path: Path) -> None:
     """Forgets which versions were begun in a directory that is gone for good."""
-    _note_of(root, path).unlink(missing_ok=True)
-
-
-def _note_of(root: Root, path: Path) -> Path:
-    key = hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
-    return root.host / "trees" / f"{key}.json"
+    versions_note(root, path).unlink(missing_ok=True)

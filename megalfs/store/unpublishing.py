@@ -12,7 +12,9 @@ from msgspec import Struct
 from megalfs.errors import NotFoundError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
+from megalfs.store.files import one_spelling, real_path
 from megalfs.store.holdings import is_published_here, tree_of
+from megalfs.store.moves import files_behind_symlinks
 from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 
 if TYPE_CHECKING:
@@ -49,7 +51,9 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
         files.update(store.index.below(name))
         if (found := store.index.place_at(name)) is not None:
             files[name] = found[0]
-    trees, parents, inside, directories = {}, [], set(files), _directories(store)
+    moved = files_behind_symlinks(store, path)
+    files = {one_spelling(file) if file in moved else file: oid for file, oid in (moved | files).items()}
+    trees, parents, inside, directories = {}, [], set(files), store.index.directories()
     for directory, oid in directories.items():
         real = Path(os.path.realpath(directory))
         if any(each.is_relative_to(name) for name in names for each in (directory, real)):
@@ -58,8 +62,12 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
             parents.append(directory)
         else:
             continue
-        listed = [each for each in _files_of(store, oid, real) if each not in files]
-        files |= _link_targets(store, (each for each in listed if any(map(each.is_relative_to, names))))
+        listed = {
+            file: blob
+            for file, blob in _files_of(store, oid, real).items()
+            if file not in files and any(map(file.is_relative_to, names))
+        }
+        files |= _link_targets(store, listed)
     others = {directory: oid for directory, oid in directories.items() if directory not in trees}
     users = list(_users_of(store, others, files, names))
     kept = {target for _, _, target in users} - inside  # another directory needs these link targets
@@ -68,17 +76,18 @@ def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
     is_known = files or trees or (parents and os.path.lexists(path))
     if not is_known and str(path) not in unpublished_paths(store.root):
         raise NotFoundError(f"nothing at {str(path)!r} was published or pulled", hint="megalfs ls")
-    copies = {
-        place.path
-        for oid in set(files.values())
-        for place in store.index.places(oid)
-        if place.path not in files and place.stamp.size and store.holds(oid, at=place.path)
-    }
+    copies = set()
+    for oid in set(files.values()):
+        for place in (each for each in store.index.places(oid) if each.path not in files):
+            if real_path(place.path) in files:  # a symlink may have replaced the file itself
+                moved[place.path] = oid
+            elif place.stamp.size and store.holds(oid, at=place.path):
+                copies.add(place.path)
     copies = copies - kept | {link for _, link, target in users if target in kept}
     if not is_dry:
         mark_unpublished(store.root, path)
-        earlier = _earlier_versions(store, list(trees), files) if trees else []
-        forget_files(store, files)
+        earlier = _earlier_versions(store, list(map(real_path, trees)), files) if trees else []
+        forget_files(store, moved | files)
         for directory, oid in trees.items():
             store.drop_directory(oid, directory)
         with store.index.change():
@@ -98,11 +107,6 @@ def forget_files(store: Store, files: Mapping[Path, Oid]) -> None:
                     store.forget(oid)
 
 
-def _directories(store: Store) -> dict[Path, Oid]:
-    blobs = filter(None, map(store.find, store.trees()))
-    return {directory: blob.oid for blob in blobs for directory in blob.directories}
-
-
 def _files_of(store: Store, oid: Oid | None, directory: Path) -> dict[Path, Oid]:
     """The files that a tree puts into a directory; empty for any other blob."""
     blob = None if oid is None else store.find(oid)
@@ -110,10 +114,16 @@ def _files_of(store: Store, oid: Oid | None, directory: Path) -> dict[Path, Oid]
     return {} if tree is None else {directory / entry.path: entry.oid for entry in tree.entries}
 
 
-def _link_targets(store: Store, paths: Iterable[Path]) -> dict[Path, Oid]:
+def _link_targets(store: Store, links: Mapping[Path, Oid]) -> dict[Path, Oid]:
     """The index knows a symlinked file by its target, which may be outside of the directory."""
-    found = (store.index.place_at(Path(os.path.realpath(path))) for path in paths)
-    return {place.path: oid for oid, place in filter(None, found)}
+    places = cache(lambda oid: {real_path(place.path) for place in store.index.places(oid)})
+    found = {}
+    for link, oid in links.items():
+        if (known := store.index.place_at(target := real_path(link))) is not None:
+            found[target] = known[0]
+        elif target in places(oid):
+            found[target] = oid
+    return found
 
 
 def _users_of(
@@ -146,8 +156,9 @@ def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path
 def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
     """The directories and single files that a node of this root serves outside of `paths`."""
     own = tuple(f"{name}/" for path in paths for name in spellings(path))
-    directories = {f"{each}/": oid for each, oid in _directories(store).items() if each.is_dir()}
-    covered = (*own, *directories, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
+    directories = {f"{each}/": oid for each, oid in store.index.directories().items() if each.is_dir()}
+    real = (f"{real_path(each)}/" for each in directories)
+    covered = (*own, *directories, *real, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
     files = {
         Path(each)
         for _, _, held in store.index.paths()

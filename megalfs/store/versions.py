@@ -28,8 +28,9 @@ from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
-from megalfs.store.files import map_os_errors, nonce, write_atomic
+from megalfs.store.files import map_os_errors, nonce, one_spelling, real_path, write_atomic
 from megalfs.store.holdings import remove
+from megalfs.store.moves import follow_move
 from megalfs.store.state import FileState, place_state
 from megalfs.store.tree_directory import forget_directory
 
@@ -185,15 +186,22 @@ def _leads_to(location: Location) -> str | None:
 # The files of a version.
 
 
+def indexed_path(version: Version) -> Path:
+    """The path by which the index knows a version. The directory of models may be behind a symlink."""
+    return one_spelling(Path(version.path))
+
+
 def is_whole(store: Store, version: Version) -> bool:
     """Whether every file of a version exists and is unchanged since it was verified."""
     with suppress(MegalfsError):
+        if indexed_path(version) != Path(version.path):
+            follow_move(store, indexed_path(version))
         return all(store.holds(oid, at=path) for path, oid in _files(store, version))
     return False
 
 
 def _files(store: Store, version: Version) -> Iterator[tuple[Path, Oid]]:
-    path, oid = Path(version.path), Oid.parse(version.oid)
+    path, oid = indexed_path(version), Oid.parse(version.oid)
     if version.kind == "blob":
         yield path, oid
         return
@@ -277,8 +285,8 @@ def remove_version(store: Store, version: Version) -> None:
         for each in [each for each in below if is_own_file(each.name)]:
             each.unlink(missing_ok=True)
     with suppress(NotFoundError):
-        remove(store, path, is_forced=True)
-    forget_directory(store.root, path)
+        remove(store, indexed_path(version), is_forced=True)
+    forget_directory(store.root, indexed_path(version))
     with map_os_errors(f"cannot remove {str(path)!r}"):
         if path.is_dir():
             shutil.rmtree(path)
@@ -349,7 +357,7 @@ def free_space(disk: Disk, *, quota: int | None) -> Room:
 
 def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> int:
     """The disk space that a version still needs, without files of other versions and data already pulled."""
-    versions = Path(version.directory, VERSIONS)
+    versions = real_path(Path(version.directory, VERSIONS))
     missing = 0
     for oid, size in sizes.items():
         blob = store.find(oid)
@@ -359,7 +367,7 @@ def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> i
             for place in places
         ):
             missing += size
-    path = Path(version.path)
+    path = indexed_path(version)
     begun = (
         [each for each, _ in _stats(path)]
         if version.kind == "tree"

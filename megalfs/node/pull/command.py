@@ -31,6 +31,7 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.files import map_os_errors, one_spelling
 from megalfs.store.ingest import publish_bytes
+from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import mark_pulled
 from megalfs.store.publish_tree import shard_notes
 from megalfs.store.tree_directory import TreeDirectory
@@ -193,17 +194,29 @@ class PullSet:
                 except MegalfsError as error:
                     self._unknown.append((each.name, error))
                 continue
-            target = self._target(each, dest, is_directory=is_directory)
+            target = typed = self._target(each, dest, is_directory=is_directory)
+            if is_directory:
+                target = one_spelling(typed)
             if not target.parent.is_dir():
                 with map_os_errors(f"cannot make the directory {str(target.parent)!r}"):
                     target.parent.mkdir(parents=True, exist_ok=True)
+            if each.target is None and os.path.lexists(target):
+                await asyncio.to_thread(follow_move, self._node.store, target)
             is_named = each.target is None or len(wanted) == 1  # not each of a thousand pointer files
             if is_named and not self._node.store.holds(each.oid, at=target):
                 mark_pulled(self._node.store.root, target, each.oid)
             # A killed pull must not leave an executable pointer's file without its mode.
             is_executable = (target == each.target and os.access(target, os.X_OK)) or None
             self._jobs.extend(
-                [Job(each, target, is_pointer=each.target is not None, is_executable=is_executable)]
+                [
+                    Job(
+                        each,
+                        target,
+                        is_pointer=each.target is not None,
+                        is_executable=is_executable,
+                        typed=typed,
+                    )
+                ]
             )
 
     def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
@@ -250,7 +263,7 @@ class PullSet:
         holder = TreeDirectory(store, directory, wanted.name, wanted.oid, tree)
         await asyncio.to_thread(holder.begin, may_mix=self._options.force, found=self._node.found)
         sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
-        jobs = []
+        jobs, is_link = [], holder.path != directory
         for entry, target in zip(tree.entries, await asyncio.to_thread(holder.make_targets), strict=True):
             each = Wanted(
                 oid=entry.oid,
@@ -266,10 +279,11 @@ class PullSet:
                     is_executable=entry.is_executable,
                     tree=wanted.oid,
                     below=holder.directory,
+                    typed=directory / entry.path if is_link else None,
                 )
             )
         if store.index.directory_at(directory) != wanted.oid:
-            mark_pulled(store.root, directory, wanted.oid)
+            mark_pulled(store.root, holder.path, wanted.oid)
         await asyncio.to_thread(store.record_directory, wanted.oid, directory)
         self._jobs.extend(jobs)  # all of them or none
         self._trees.append(holder)

@@ -37,6 +37,7 @@ from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory
 from megalfs.store.hf_found import is_folder, is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many, take_up
+from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
 from megalfs.store.stamp import ChangedError
 from megalfs.store.target import TRIES_MAX, make_parent
@@ -65,6 +66,7 @@ class HfPull:
             directory: the destination, or None for the cache.
         """
         assert options.hf is not None
+        self._typed, directory = directory, None if directory is None else real_path(directory)
         self._node = node
         self._options = options
         self._found = found_models(node, options.hf.cache)
@@ -113,6 +115,8 @@ class HfPull:
             self._others.note(self._access.hub, self._target.repo, commit)
         for file in files:
             self._found.look_for(self._target.repo, commit.id, file)
+        if self._typed is not None:
+            follow_move(self._node.store, self._typed, is_download=is_folder(self._typed / NOTES))
         made: list[Job] = []
         if self._options.share:
             assert self._directory is not None
@@ -136,6 +140,9 @@ class HfPull:
             commit, {job.wanted.oid for job in jobs + made if job.error is None and job.pull is None}
         )
         self._record([job for job in jobs + made if job.final is not None])
+        if self._typed is not None and self._directory is not None and self._typed != self._directory:
+            for job in (each for each in jobs + made if each.error is None):
+                job.typed = self._typed / job.target.relative_to(self._directory)
         return jobs + made
 
     def _record(self, jobs: list[Job]) -> None:

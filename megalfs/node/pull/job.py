@@ -54,7 +54,7 @@ class Job(Struct, eq=False):
     is_executable: bool | None = None  # None: not specified
     tree: Oid | None = None  # the tree that lists this file
     below: Directory | None = None  # that tree's directory
-    shown: Path | None = None  # the path shown to the user, if it is not the target
+    shown: Path | None = None  # its path in a snapshot of the Hub's cache
     found: Path | None = None  # a local file that may be this blob
     refusal: MegalfsError | None = None  # raised unless `found` is this blob: the target is the user's
     on_write: Callable[[], None] | None = None  # called before the target is created or replaced
@@ -63,11 +63,12 @@ class Job(Struct, eq=False):
     error: MegalfsError | None = None
     size: int = 0
     jobs: Jobs | None = None  # the totals that count it
+    typed: Path | None = None  # the target by way of the symlink that the user named
 
     @property
     def path(self) -> Path:
         """The path shown to the user."""
-        return self.shown or self.target
+        return self.shown or self.typed or self.target
 
     @property
     def is_settled(self) -> bool:

@@ -29,6 +29,7 @@ from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.request import Located
 from megalfs.store.files import exists, one_spelling
 from megalfs.store.gc import half_done
+from megalfs.store.moves import files_behind_symlinks, trees_at
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store
@@ -219,6 +220,7 @@ def current_blob(store: Store, text: str) -> Blob | None:
     """As `find_blob`, but None for a changed or missing file, and for an unknown TARGET."""
     path, real = one_spelling(Path(text)), Path(os.path.realpath(text))
     tree = store.index.directory_at(path) or store.index.directory_at(real)
+    tree = tree or next(iter(trees_at(store, real).values()), None)
     blob = (store.at(path) or store.at(real)) if tree is None else store.find(tree)
     if blob is None:
         with suppress(OSError, NotFoundError):  # the text is not a valid file name, or the file is gone
@@ -228,7 +230,10 @@ def current_blob(store: Store, text: str) -> Blob | None:
 
 def _recorded_blob(store: Store, path: Path) -> Blob | None:
     known = store.index.place_at(one_spelling(path)) or store.index.place_at(Path(os.path.realpath(path)))
-    return None if known is None else store.find(known[0])
+    if known is not None:
+        return store.find(known[0])
+    moved = {} if os.path.isdir(path) else files_behind_symlinks(store, path)  # noqa: PTH112 - never raises
+    return next(map(store.find, moved.values()), None)
 
 
 def _check_not_of_hub(text: str) -> None:

@@ -1,0 +1,111 @@
+"""Finds the records of files that were moved and linked back, and updates them.
+
+The index records a file by its real path. When a symlink replaces a directory, the old path still leads to the file,
+and nodes still serve it. But a command resolves the symlink, and so looks for another path.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.formats.ids import Oid
+from megalfs.store.batches import batches
+from megalfs.store.files import one_spelling, real_path
+from megalfs.store.path_marks import move_marks, versions_note
+
+if TYPE_CHECKING:
+    from megalfs.store.blobs import Store
+
+_is_directory = os.path.isdir  # `Path.is_dir` raises without permission
+
+
+def files_behind_symlinks(store: Store, path: Path) -> dict[Path, Oid]:
+    """The files at or below a path that are recorded with a symlinked directory. Reads the whole index."""
+    real = real_path(path)
+    top = os.fsencode(real).rstrip(b"/") + b"/"
+    resolved = cache(lambda folder: os.fsencode(real_path(os.fsdecode(folder + b"/"))).rstrip(b"/"))
+    found = {}
+    for recorded, oid in store.index.ending_with("" if _is_directory(real) else f"/{real.name}"):
+        folder, _, name = recorded.rpartition(b"/")
+        if (now := resolved(folder)) != folder and (b"%s/%s/" % (now, name)).startswith(top):
+            found[Path(os.fsdecode(recorded))] = Oid(oid)
+    return found
+
+
+def moved_files(store: Store, path: Path) -> dict[Path, Oid]:
+    """As `files_behind_symlinks`, without files of the root and the Hub's cache, which keep their configured paths."""
+    if not (found := files_behind_symlinks(store, path)):
+        return {}
+    from megalfs.store.hf_links import is_cached
+
+    own = store.root.blobs, store.root.host / "repos"
+    return {
+        file: oid
+        for file, oid in found.items()
+        if not (is_cached(file) or any(map(file.is_relative_to, own)))
+    }
+
+
+def trees_at(store: Store, path: Path) -> dict[Path, Oid]:
+    """The recorded directories that lead to the same directory as a path, with their trees."""
+    real = real_path(path)
+    found = store.index.directories() if _is_directory(real) else {}
+    return {each: oid for each, oid in found.items() if real_path(each) == real}
+
+
+def trees_around(store: Store, path: Path) -> dict[Path, Oid]:
+    """The real directories of trees that are or contain a path, the innermost first."""
+    real = real_path(path)
+    found = {real_path(each): oid for each, oid in store.index.directories().items()}
+    return {
+        each: store.index.directory_at(each) or found[each] for each in (real, *real.parents) if each in found
+    }
+
+
+def follow_move(store: Store, path: Path, *, is_download: bool = False) -> None:
+    """Records a moved file or directory at its real path. Can be repeated after a crash.
+
+    Args:
+        is_download: `pull hf://` has filled the directory, so it has no tree that shows its old path.
+    """
+    index, real = store.index, real_path(path)
+    trees = {
+        old: oid
+        for old, oid in trees_at(store, real).items()
+        if old != real and (index.has_below(old) or versions_note(store.root, old).exists())
+    }
+    if not _is_directory(real):
+        may_have_moved = os.path.lexists(real) and index.place_at(real) is None
+    else:
+        is_old_path = path.absolute() != real and index.has_below(path.absolute())
+        may_have_moved = bool(trees) or is_old_path or (is_download and not index.has_below(real))
+    if not may_have_moved:
+        return
+    for old in trees:
+        move_marks(store.root, old, real)
+    _move_files(store, moved_files(store, real))
+    for old, oid in trees.items():
+        with index.change():
+            store.drop_directory(oid, old)
+            if index.directory_at(one_spelling(path)) is None:
+                store.record_directory(oid, path)
+
+
+def _move_files(store: Store, files: dict[Path, Oid]) -> None:
+    """The records keep their stamps. So a file that was copied to another disk is hashed again."""
+    resolved = cache(real_path)
+    for batch in batches(files, files.__getitem__):
+        with store.index.change():
+            for old in batch:
+                new = resolved(old.parent) / old.name
+                if (found := store.index.place_at(old)) is None:
+                    continue  # another command was faster
+                move_marks(store.root, old, new)
+                if store.index.place_at(new) is None or store.oid_at(old) is not None:
+                    store.add_place(replace(found[1], path=new), found[0])
+                store.drop_place(found[0], old)
