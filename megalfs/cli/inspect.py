@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import os
-import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.cli.arguments import add_command
-from megalfs.cli.ui import age_text, count_text, share_text, size_text
-from megalfs.errors import NotFoundError, PolicyError
+from megalfs.cli.ui import count_text, size_text
+from megalfs.errors import NotFoundError, PolicyError, UsageError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.cli.hf_models import Selection
     from megalfs.core.manifest import Manifest
-    from megalfs.formats.ids import Oid
     from megalfs.store.blobs import Store
-    from megalfs.store.gc import GcReport, HalfDone
-    from megalfs.store.hf_found import Model
-    from megalfs.store.holdings import Holding
+    from megalfs.store.gc import GcReport
     from megalfs.store.index import Blob
 
 TARGET_HELP = "a file or directory, a published name, a link, or the first digits of a SHA-256"
@@ -71,185 +65,9 @@ def add_commands(commands: Commands) -> None:
 
 
 def _ls(context: Context) -> int:
-    from megalfs.store.gc import half_done
-    from megalfs.store.hf_found import models_in
-    from megalfs.store.holdings import holdings
+    from megalfs.cli.ls import run_ls
 
-    models = models_in(context.hub_caches())
-    try:
-        context.root(create=False)
-    except NotFoundError:
-        if not models or context.ui.is_json:
-            raise
-        for model in models:  # a user without a root can still have cached models
-            context.ui.result(_model_line(model, "here"))
-        return 0
-    with context.store(create=False) as store, _readers(store) as readers_of:
-        if context.ui.is_json:
-            names = _names_by_oid(store)
-            for name, oid in dict.fromkeys((model.name, oid) for model in models for oid in model.files):
-                names.setdefault(str(oid), []).append(name)
-            for blob in store.blobs():
-                context.ui.record(_row(blob, names.get(str(blob.oid), []), readers_of(blob.oid)))
-            for model in models:
-                for oid in model.files:
-                    if store.find(oid) is None:
-                        context.ui.record(_found_row(model, oid))
-        else:
-            names, is_served = _names_by_oid(store), store.root.read_node() is not None
-            for model in models:
-                state = "changed" if _has_changed(store, model) else "served" if is_served else "here"
-                context.ui.result(_model_line(model, state))
-            for held in _without_model_files(store, holdings(store), models):
-                tags = [f"named {name}" for name in names.get(str(held.oid), [])]
-                tags += ["private"] if readers_of(held.oid) else []
-                context.ui.result(_line(held, tags, is_served=is_served))
-        for begun in half_done(store.root):
-            _show_half_done(context, begun)
-    return 0
-
-
-def _without_model_files(store: Store, found: list[Holding], models: list[Model]) -> Iterator[Holding]:
-    """Leaves out the files that the line of a found or kept model covers."""
-    from megalfs.core.keep import VERSIONS
-    from megalfs.store.hf_found import is_in_cache
-    from megalfs.store.path_marks import is_found
-
-    folders = {Path(os.path.realpath(model.path)) for model in models}
-    kept = {path for held in found if held.is_directory for path in held.paths if VERSIONS in path.parts}
-
-    def is_covered(path: Path) -> bool:
-        if is_in_cache(path) or (kept and not kept.isdisjoint(path.parents)):
-            return True
-        return is_found(store.root, path) and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
-
-    for held in found:
-        paths = [path for path in held.paths if path != store.root.blob_path(held.oid)]
-        if not paths or not all(map(is_covered, paths)):
-            yield held
-
-
-def _show_half_done(context: Context, begun: HalfDone) -> None:
-    word = "pulling" if begun.is_running else "stopped"
-    context.ui.answer(
-        {
-            "oid": str(begun.oid),
-            "size": begun.size,
-            "held": False,
-            "state": word,
-            "bytes_held": begun.bytes_held,
-            "paths": [{"path": str(begun.target), "changed": False}],
-        },
-        _columns(begun.oid, begun.size, begun.at_s, f"{word} at {share_text(begun.bytes_held, begun.size)}",
-                 str(begun.target)),
-    )  # fmt: skip
-
-
-@contextmanager
-def _readers(store: Store) -> Iterator[Callable[[Oid], list[str]]]:
-    """Yields a function that returns a blob's access list. The list is empty for a public blob."""
-    from megalfs.store.files import exists
-    from megalfs.store.repos import Repos
-    from megalfs.store.root import REPOS_NAME
-
-    if not exists(store.root.host / REPOS_NAME):
-        yield lambda _: []
-        return
-    with closing(Repos(store.root)) as repos:
-        yield lambda oid: sorted(map(str, repos.access.readers_of([oid]) or ()))
-
-
-def _names_by_oid(store: Store) -> dict[str, list[str]]:
-    names: dict[str, list[str]] = {}
-    for signed in store.names():
-        if signed.record.is_withdrawn:
-            continue
-        names.setdefault(str(signed.record.oid), []).append(signed.record.name)
-    return names
-
-
-def _row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, object]:
-    return {
-        "oid": str(blob.oid),
-        "size": blob.size,
-        "held": blob.is_held,
-        "pinned": blob.is_pinned,
-        "added": blob.added_s,
-        "names": names,
-        "readers": readers,
-        "manifests": [str(manifest) for manifest in blob.manifests],
-        "paths": [{"path": str(place.path), "changed": place.is_suspect} for place in blob.places],
-    }
-
-
-def _has_changed(store: Store, model: Model) -> bool:
-    """Whether the index knows that a large file of a model has other bytes now."""
-    from megalfs.store.files import real_path
-    from megalfs.store.state import FileState, place_state
-
-    return any(
-        place_state(place, blob.size) is FileState.CHANGED
-        and real_path(place.path) == real_path(model.files[blob.oid])
-        for blob in store.blobs(model.files)
-        for place in blob.places
-    )
-
-
-def _model_line(model: Model, state: str) -> str:
-    from megalfs.store.state import FileState
-
-    if any(map(_is_closed, model.files.values())):
-        state = FileState.UNREADABLE.value
-    return _columns("-", model.size, model.at_s, state, f"{model.name} ({model.path})")
-
-
-def _is_closed(path: Path) -> bool:
-    """Whether the mode of a file or of a directory above it keeps this user out."""
-    try:
-        path.stat()
-    except OSError as error:
-        return isinstance(error, PermissionError)
-    return not os.access(path, os.R_OK)
-
-
-def _found_row(model: Model, oid: Oid) -> dict[str, object]:
-    """As `_row`, for a model's file that is not hashed yet. It is hashed on the first request."""
-    path, size = model.files[oid], 0
-    with suppress(OSError):
-        size = path.stat().st_size
-    return {
-        "oid": str(oid),
-        "size": size,
-        "held": os.access(path, os.R_OK),
-        "pinned": False,
-        "added": model.at_s,
-        "names": [model.name],
-        "readers": [],
-        "manifests": [],
-        "paths": [{"path": str(path), "changed": False}],
-    }
-
-
-def _line(held: Holding, tags: list[str], *, is_served: bool) -> str:
-    from megalfs.store.state import FileState
-
-    state = held.state.value
-    if held.state is FileState.WHOLE:
-        state = "served" if is_served else "here"
-    if held.is_directory and held.files_held < held.files:
-        state = f"{held.files_held} of {held.files} files, {state}"
-    # The state is that of the best path, so a removed path is shown only if all are gone.
-    paths = tuple(filter(os.path.lexists, held.paths)) or held.paths
-    where = f"{paths[0]}{'/' if held.is_directory else ''}" if paths else ""
-    more = [f"and {count_text(len(paths) - 1, 'other place')}"] if len(paths) > 1 else []
-    tags += ["pinned"] if held.is_pinned else []
-    where += f" ({', '.join([*more, *tags])})" if more or tags else ""
-    return _columns(held.oid, held.size, held.added_s, state, where)
-
-
-def _columns(oid: Oid | str, size: int, at_s: int, state: str, where: str) -> str:
-    age = age_text(time.time() - at_s)  # noqa: TID251 - compared with a date that was written down
-    return f"{str(oid)[:12]:12} {size_text(size):>9} {age:>4}  {state:<14} {where}".rstrip()
+    return run_ls(context)
 
 
 def _info(context: Context) -> int:
@@ -292,11 +110,12 @@ def _model_facts(found: list[Selection], *, is_json: bool) -> dict[str, object]:
 def _blob_facts(store: Store, blob: Blob, *, is_json: bool) -> dict[str, object]:
     from datetime import UTC, datetime
 
+    from megalfs.cli.ls import access_lists, blob_row, names_by_oid
     from megalfs.node.pull.targets import link_of
     from megalfs.store.holdings import tree_of
 
-    with _readers(store) as readers_of:
-        facts = _row(blob, _names_by_oid(store).get(str(blob.oid), []), readers_of(blob.oid))
+    with access_lists(store) as readers_of:
+        facts = blob_row(blob, names_by_oid(store).get(str(blob.oid), []), readers_of(blob.oid))
     manifest = _manifest(store, blob)
     facts["link"] = str(link_of(store, blob))
     tree = tree_of(store, blob)
@@ -379,26 +198,47 @@ def _repair(context: Context) -> int:
 
 
 def _rm(context: Context) -> int:
-    from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
+    from megalfs.cli.keep import warn_if_kept
     from megalfs.node.pull.targets import to_remove
-    from megalfs.store.hf_found import how_to_remove
     from megalfs.store.holdings import remove
 
     ui, args = context.ui, context.args
     with context.store(create=False) as store:
         for target in args.targets:
-            if target.startswith(HF_SCHEME):
-                repo = HfTarget.parse(target).repo
-                raise PolicyError(
-                    f"{target} belongs to the Hub's clients", hint=how_to_remove(Path(repo.folder))
-                )
+            _refuse_model(store, target)
             if ui.is_interactive and not args.original:
                 _refuse_original(store, target, is_forced=args.force)
             report = remove(store, to_remove(store, target), is_forced=args.force, is_dry=args.dry_run)
             for path in (*report.places, *report.partials):
                 ui.answer({"path": str(path), "dry_run": args.dry_run}, str(path))
             ui.note(f"{target}: {_freed(report)}")
+            with suppress(OSError):
+                if not args.dry_run and any(Path(target).iterdir()):
+                    ui.note(f"{target} stays, since it has other files")
+            warn_if_kept(context, store, report.places)
     return 0
+
+
+def _refuse_model(store: Store, target: str) -> None:
+    """Refuses a model's `hf://` name, and the symlink to a kept directory. Other commands remove those."""
+    from megalfs.cli.keep import drop_command
+    from megalfs.core.keep import HUB_SCHEME, parse_kept_name
+    from megalfs.node.pull.hf_target import HfTarget
+    from megalfs.store.hf_found import how_to_remove
+    from megalfs.store.versions import recorded_versions, version_with
+
+    kept = None
+    if is_of_hub := target.startswith(HUB_SCHEME):
+        with suppress(UsageError):
+            name = parse_kept_name(target.rstrip("/"))
+            kept = next((each for each in recorded_versions(store.root) if each.name == name), None)
+    elif os.path.isdir(target) and Path(target).is_symlink():  # noqa: PTH112 - never raises
+        kept = version_with(store.root, [Path(target)])
+    if kept is not None:
+        raise PolicyError(f"{target} is kept by the node", hint=f"{drop_command(kept.name)} removes it")
+    if is_of_hub:
+        folder = Path(HfTarget.parse(target).repo.folder)
+        raise PolicyError(f"{target} belongs to the Hub's clients", hint=how_to_remove(folder))
 
 
 def _refuse_original(store: Store, target: str, *, is_forced: bool) -> None:

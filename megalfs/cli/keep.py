@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import threading
 import time
 from collections.abc import Callable
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
+    from megalfs.store.blobs import Store
 
 Post: TypeAlias = "Callable[..., dict[str, object]]"  # `post_node`, bound to one node
 ASK_S_MAX = 60.0
@@ -174,8 +176,22 @@ def _line(kept: dict[str, object]) -> str:
     return f"{kept['name']}  {how}{why}"
 
 
-def _drop(context: Context) -> int:
+def drop_command(name: str) -> str:
+    """The command that unsubscribes from a kept name."""
+    from megalfs.core.keep import typed_name
 
+    return f"megalfs drop {shlex.quote(typed_name(name))}"
+
+
+def warn_if_kept(context: Context, store: Store, paths: Sequence[Path]) -> None:
+    """Warns that removing or unpublishing the files of a kept version does not last."""
+    from megalfs.store.versions import version_with
+
+    if (kept := version_with(store.root, paths)) is not None:
+        context.ui.warn(f"the node restores and serves kept files; {drop_command(kept.name)} stops that")
+
+
+def _drop(context: Context) -> int:
     args = context.args
     if not args.names and not args.who:
         raise UsageError("give a NAME, or a subscriber with --as")

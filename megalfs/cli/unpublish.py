@@ -58,6 +58,7 @@ def _unpublish(context: Context) -> int:
 
 
 def _unpublish_files(context: Context, store: Store, target: str) -> None:
+    from megalfs.cli.keep import warn_if_kept
     from megalfs.node.control import close_unpublished
     from megalfs.store.unpublishing import unpublish
 
@@ -69,6 +70,7 @@ def _unpublish_files(context: Context, store: Store, target: str) -> None:
     gone = {file for result in results for file in result.files}
     for result in results:
         _show(context, result, [copy for copy in result.copies if copy.resolve() not in gone])
+    warn_if_kept(context, store, list(gone))
     if any(path.parent == store.root.blobs for path in paths):  # a tree that no directory holds any more
         context.ui.warn(
             "this link is an earlier version of a directory, and only its list of files is unpublished;"

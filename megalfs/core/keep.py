@@ -53,6 +53,11 @@ def parse_kept_name(text: str) -> str:
     return name
 
 
+def typed_name(name: str) -> str:
+    """A kept name as users type it: `hf://org/model` for `hf/org/model`."""
+    return HUB_SCHEME + name.removeprefix(HUB_NAMES) if name.startswith(HUB_NAMES) else name
+
+
 def without_channel(name: str) -> str:
     """Returns `llama` for `llama@canary`, and any other name unchanged. In a Hub name, `@` starts a revision."""
     main, _, channel = name.rpartition("@")

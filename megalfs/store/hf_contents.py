@@ -116,7 +116,7 @@ def _downloaded(directory: Path, store: Store | None) -> list[ModelFile]:
         etags.setdefault(path.relative_to(directory).as_posix(), []).append(etag)
     beside = [path for folder in {(directory / name).parent for name in etags} for path in _entries(folder)]
     real = real_path(directory)
-    # A pull does not note the files that it only finds, or that it makes for `--layers`.
+    # A pull does not note the files that it only finds.
     for path, oid in () if store is None else store.index.below(real):
         etags.setdefault(path.relative_to(real).as_posix(), []).append(str(oid))
     for path in beside:

@@ -20,7 +20,7 @@ from megalfs.core.hf import HfFile, is_commit
 from megalfs.core.pathrules import parents_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
-from megalfs.store.hf_found import is_local_download
+from megalfs.store.hf_found import is_folder, is_local_download
 from megalfs.store.link_file import is_own_link
 from megalfs.store.target import Directory, check_target
 
@@ -34,51 +34,64 @@ _NOTE = re.compile(r"([0-9]+)-([0-9a-f]{40}|[0-9a-f]{64})-[0-9a-f]+\Z")
 class HfDirectory:
     """The notes of one directory. Methods block. A note that cannot be written only makes later pulls more careful."""
 
-    def __init__(self, store: Store, path: Path, selection: str) -> None:
+    def __init__(self, store: Store, path: Path, selection: str = "") -> None:
         """
         Args:
             selection: names the model, branch and files. Only pulls of one selection remove each other's files.
         """
         self._store = store
-        self._path = path.absolute()
+        self.path = path.absolute()
         self._suffix = "-" + hashlib.sha256(os.fsencode(selection)).hexdigest()[:8]
 
     def note(self, file: HfFile) -> None:
         """Notes that a pull writes a file."""
-        note = self._path / NOTES / file.path / f"{file.size}-{file.etag}{self._suffix}"
-        with suppress(OSError, MegalfsError), closing(Directory(self._path)) as directory:
+        note = self.path / NOTES / file.path / f"{file.size}-{file.etag}{self._suffix}"
+        with suppress(OSError, MegalfsError), closing(Directory(self.path)) as directory:
             os.close(directory.open_parent(note / "inside"))
 
     def has_note(self, file: HfFile) -> bool:
         """Whether a pull has written these bytes at this path, or is about to."""
-        return any(each.etag == file.etag for _, each in _notes(self._path, file.path))
+        return any(each.etag == file.etag for _, each in _notes(self.path, file.path))
 
     def is_outdated(self, file: HfFile) -> bool:
         """Whether the path has another version that a pull wrote. An unknown file is hashed."""
         return any(
-            each.etag != file.etag and self._is_there(each) for _, each in _notes(self._path, file.path)
+            each.etag != file.etag and self._is_there(each) for _, each in _notes(self.path, file.path)
         )
+
+    def is_own(self, path: str) -> bool:
+        """Whether a pull has written a path, and `hf download --local-dir` has not taken it over."""
+        return any(_notes(self.path, path)) and not is_local_download(self.path, path)
+
+    def is_unedited(self, path: str) -> bool:
+        """Whether a path has bytes that a pull wrote there."""
+        return any(self._is_there(each) for _, each in _notes(self.path, path))
+
+    def forget(self, path: str) -> None:
+        """Removes the notes of a removed file."""
+        for name, _ in _notes(self.path, path):
+            self._remove_empty(f"{NOTES}/{path}/{name}")
 
     def forget_others(self, file: HfFile) -> None:
         """Removes the notes of other versions, once a file is in place."""
-        for name, each in _notes(self._path, file.path):
+        for name, each in _notes(self.path, file.path):
             if each.etag != file.etag:
                 self._remove_empty(f"{NOTES}/{file.path}/{name}")
 
     def remove_dropped(self, paths: Collection[str]) -> None:
         """Removes the unedited files that this selection wrote, unless the new version has their paths."""
-        for path in sorted(_noted_paths(self._path).difference(paths)):
-            for name, file in _notes(self._path, path):
+        for path in sorted(_noted_paths(self.path).difference(paths)):
+            for name, file in _notes(self.path, path):
                 with suppress(OSError, MegalfsError):
                     if name.endswith(self._suffix):
                         self._remove(file)
                         self._remove_empty(f"{NOTES}/{path}/{name}")
 
     def _remove(self, file: HfFile) -> None:
-        place, store = self._path / file.path, self._store
+        place, store = self.path / file.path, self._store
         if not (is_own_link(store, place) or self._is_there(file)):
             return
-        with closing(Directory(self._path)) as directory:
+        with closing(Directory(self.path)) as directory:
             directory.remove(place, os.unlink)
         if (known := store.index.place_at(place)) is not None:
             store.drop_place(known[0], place)
@@ -86,20 +99,35 @@ class HfDirectory:
 
     def _remove_empty(self, folder: str) -> None:
         """Removes a subdirectory and its parents, as far as they are empty."""
-        with suppress(OSError, MegalfsError), closing(Directory(self._path)) as directory:
+        with suppress(OSError, MegalfsError), closing(Directory(self.path)) as directory:
             for each in sorted(filter(None, {folder, *parents_of(folder)}), reverse=True):
-                directory.remove(self._path / each, os.rmdir)
+                directory.remove(self.path / each, os.rmdir)
 
     def _is_there(self, file: HfFile) -> bool:
         """Whether the path has the noted bytes, and `hf download --local-dir` has not taken it over."""
-        place = self._path / file.path
+        place = self.path / file.path
         with suppress(OSError, MegalfsError):
-            if is_local_download(self._path, file.path) or not check_target(place):
+            if is_local_download(self.path, file.path) or not check_target(place):
                 return False
             if file.oid is not None:
                 return self._store.oid_among(place, {file.oid: file.size}) is not None
             return place.stat().st_size == file.size and file.has_content(place.read_bytes())
         return False
+
+
+def noted_directories(path: Path) -> list[Path]:
+    """The directories with notes that are or contain a path. Pulls may have filled one inside another."""
+    return [each for each in (path, *path.parents) if is_folder(each / NOTES)]
+
+
+def pulled_together(directory: Path) -> list[str]:
+    """The paths from pulls that wrote several files. People also collect single files in a directory."""
+    by_selection: dict[str, set[str]] = {}
+    top = f"{directory}/{NOTES}/"
+    for folder, names, _ in os.walk(top):
+        for name in filter(_NOTE.match, names):
+            by_selection.setdefault(name.rpartition("-")[2], set()).add(folder.removeprefix(top))
+    return sorted({path for paths in by_selection.values() if len(paths) > 1 for path in paths})
 
 
 def pulled_files(directory: Path) -> Iterator[HfFile]:

@@ -7,6 +7,7 @@ import shlex
 from binascii import hexlify, unhexlify
 from collections import Counter
 from contextlib import nullcontext, suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,14 +18,15 @@ from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, 
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.files import map_os_errors, one_spelling, real_path
-from megalfs.store.gc import GcReport, half_done
+from megalfs.store.gc import GcReport, HalfDone, half_done
+from megalfs.store.hf_directory import HfDirectory, noted_directories
 from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, repo_of
 from megalfs.store.hf_links import is_cached, links_to, repo_folder
 from megalfs.store.moves import moved_files, trees_around, trees_at
 from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from megalfs.store.blobs import Store
     from megalfs.store.index import Blob
@@ -146,43 +148,19 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
         raise UsageError(
             f"{what} is stored at {len(targets)} paths: {listed}", hint="name one, or --force for all"
         )
-    for target in targets:
-        _check_link(store, target)
-    chosen = [(path, oid) for target in targets for path, oid in _files_at(store, target)]
     partials = [
         each
         for each in half_done(store.root)
         if each.oid == what or any(_is_below(each.target, target) for target in targets)
     ]
-    check_ours(store.root, [path for path, _ in chosen])
-    for target in targets:
-        if _belongs_to_cache(store, target, is_known=bool(chosen or partials)):
-            raise PolicyError(
-                f"{str(target)!r} belongs to the Hugging Face cache", hint=how_to_remove(target)
-            )
-    if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
-        raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
-    paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
-    is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
-    if is_directory and not _is_in_tree(store, targets[0]):
-        raise UsageError(
-            f"{str(what)!r} itself was not published or pulled, only files in it",
-            hint="name them: megalfs ls",
-        )
-    if running := [each for each in partials if each.is_running]:
-        raise BusyError(f"{str(running[0].target)!r} is being pulled", hint="stop that first")
-    changed = [] if is_forced else [path for path, oid in chosen if not _is_as_it_was(store, path, oid)]
-    if changed:
-        more = f", and so did {len(changed) - 1} others" if len(changed) > 1 else ""
-        raise PolicyError(
-            f"{str(changed[0])!r} changed since it was published or pulled{more}",
-            hint="--force removes it anyway",
-        )
+    chosen = _removable(store, what, targets, partials, is_forced=is_forced)
     with map_os_errors("cannot remove everything"):
         for batch in batches(_remove_cache_links(chosen, set(targets), report), lambda file: file[1]):
             with nullcontext() if is_dry else store.index.change():
                 for path, oid in batch:
                     _remove_file(store, path, oid, report)
+        for directory, name in () if is_dry else _noted_files(store, report.places).values():
+            directory.forget(name)
         for each in partials:
             report.partials.append(each.part)
             report.remove(each.part)
@@ -192,6 +170,71 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     if isinstance(what, Oid):
         _forget_if_gone(store, what, report)
     return report
+
+
+def _removable(
+    store: Store, what: Oid | Path, targets: list[Path], partials: list[HalfDone], *, is_forced: bool
+) -> list[tuple[Path, Oid]]:
+    """The files that `remove` deletes. Raises its errors."""
+    for target in targets:
+        _check_link(store, target)
+    chosen = [(path, oid) for target in targets for path, oid in _files_at(store, target)]
+    paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
+    is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
+    is_loose = is_directory and not _is_in_tree(store, targets[0])
+    is_around = cache(
+        lambda directory: _is_below(real_path(targets[0]), directory.path)
+    )  # not one further down
+    noted = _noted_files(store, dict(chosen)) if is_loose else {}
+    if noted := {path: each for path, each in noted.items() if is_around(each[0])}:
+        chosen = [(path, oid) for path, oid in chosen if path in noted]
+    check_ours(store.root, [path for path, _ in chosen])
+    for target in targets:
+        if _belongs_to_cache(store, target, is_known=bool(chosen or partials)):
+            raise PolicyError(
+                f"{str(target)!r} belongs to the Hugging Face cache", hint=how_to_remove(target)
+            )
+    if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
+        raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
+    if is_loose and not noted:
+        raise UsageError(
+            f"{str(what)!r} itself was not published or pulled, only files in it",
+            hint="name them: megalfs ls",
+        )
+    if running := [each for each in partials if each.is_running]:
+        raise BusyError(f"{str(running[0].target)!r} is being pulled", hint="stop that first")
+    if not is_forced:
+        _check_unchanged(store, chosen, noted)
+    return chosen
+
+
+def _noted_files(store: Store, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
+    """Those of the files that `pull hf:// -o DIR` wrote, each with DIR and its path there."""
+    around = cache(lambda folder: [HfDirectory(store, each) for each in noted_directories(folder)])
+    return {
+        file: (directory, name)
+        for file in files
+        for directory in around(file.parent)
+        if directory.is_own(name := file.relative_to(directory.path).as_posix())
+    }
+
+
+def _check_unchanged(
+    store: Store, files: Iterable[tuple[Path, Oid]], noted: Mapping[Path, tuple[HfDirectory, str]]
+) -> None:
+    """A file with a note must have the noted bytes, since the index also lists an edit that was published."""
+
+    def is_unchanged(path: Path, oid: Oid) -> bool:
+        if path in noted:
+            return noted[path][0].is_unedited(noted[path][1])
+        return store.holds(oid, at=path) or store.holds(oid, at=path.resolve())
+
+    if changed := [path for path, oid in files if os.path.lexists(path) and not is_unchanged(path, oid)]:
+        more = f", and so did {len(changed) - 1} others" if len(changed) > 1 else ""
+        raise PolicyError(
+            f"{str(changed[0])!r} changed since it was published or pulled{more}",
+            hint="--force removes it anyway",
+        )
 
 
 def _is_below(file: Path, path: Path) -> bool:
@@ -284,10 +327,6 @@ def _entries(store: Store, tree: Oid) -> Iterable[TreeEntry]:
 def _is_in_tree(store: Store, path: Path) -> bool:
     """Whether a directory or one of its parents was published or pulled as a tree."""
     return any(map(store.index.directory_at, (path, *path.parents))) or bool(trees_around(store, path))
-
-
-def _is_as_it_was(store: Store, path: Path, oid: Oid) -> bool:
-    return not os.path.lexists(path) or store.holds(oid, at=path) or store.holds(oid, at=path.resolve())
 
 
 def _remove_file(store: Store, path: Path, oid: Oid, report: GcReport) -> None:

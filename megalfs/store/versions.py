@@ -15,7 +15,7 @@ import os
 import shutil
 import signal
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
@@ -91,6 +91,22 @@ class KeepRecords(Struct):
         path = root.host / "keep.json"
         with map_os_errors(f"cannot write {str(path)!r}"):
             write_atomic(path, encoded, durable=True)
+
+
+def recorded_versions(root: Root) -> list[Version]:
+    """The versions in a root's records. Damaged records give none; the node reports them."""
+    with suppress(StoreError):
+        return KeepRecords.read(root).versions
+    return []
+
+
+def version_with(root: Root, paths: Iterable[Path]) -> Version | None:
+    """A kept version that is or contains one of the paths, and that its name still links to."""
+    versions = {indexed_path(each): each for each in recorded_versions(root) if each.left_at is None}
+    for path in map(real_path, paths) if versions else ():
+        if found := versions.keys() & {path, *path.parents}:
+            return versions[found.pop()]
+    return None
 
 
 # The symlink of a name.

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import is_commit, is_provisional
+from megalfs.core.hf import HfFile, is_commit, is_provisional
 from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
@@ -43,7 +43,7 @@ from megalfs.store.stamp import ChangedError
 from megalfs.store.target import TRIES_MAX, make_parent
 
 if TYPE_CHECKING:
-    from megalfs.core.hf import Commit, HfFile
+    from megalfs.core.hf import Commit
     from megalfs.core.tally import Tally
     from megalfs.node.node import PeerNode
     from megalfs.node.pull.hf_target import HfListing, HfTarget
@@ -79,6 +79,7 @@ class HfPull:
         self._listing: HfListing | None = None
         self._has_many = False
         self._jobs: list[tuple[HfFile, Job]] = []
+        self._made: list[Job] = []  # the files that `--layers` and `--experts` make
         self._may_give_out = self._is_upstream or self._is_own_node()
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
@@ -122,6 +123,7 @@ class HfPull:
             assert self._directory is not None
             share = HfShare(self._node, self._options, self._target.repo, commit, self._directory)
             made, files = share.split(files, self._lookup)
+            self._made = made
             self.notes += share.notes
         # Only missing small files need the network now. For the others, threads would compete for the interpreter.
         missing = [file for file in files if file.oid is None and not self._is_cached(file)]
@@ -190,6 +192,11 @@ class HfPull:
                 has_changed = self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid
                 if has_changed and not written.has_note(file):
                     note_found(self._node.store.root, job.target)  # its user has put it over a pulled file
+        for job in (each for each in self._made if each.final is not None):
+            assert self._directory is not None
+            path, oid = job.target.relative_to(self._directory).as_posix(), job.wanted.oid
+            written.note(excerpt := HfFile(path, job.size, str(oid), oid))
+            written.forget_others(excerpt)
         is_complete = all(job.error is None for _, job in self._jobs)
         is_listed = listing.commit.is_current and not is_provisional(listing.all_files)
         is_single = [file.path for file in listing.files] == [self._target.pattern]

@@ -1,0 +1,248 @@
+"""`megalfs ls`: lists the root's files and directories, and the cached Hub models."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.cli.ui import age_text, count_text, share_text, size_text
+from megalfs.core.keep import VERSIONS, typed_name
+from megalfs.errors import NotFoundError
+from megalfs.store.files import exists, real_path
+from megalfs.store.gc import half_done
+from megalfs.store.hf_directory import noted_directories, pulled_together
+from megalfs.store.hf_found import is_in_cache, models_in
+from megalfs.store.holdings import holdings
+from megalfs.store.path_marks import is_found
+from megalfs.store.repos import Repos
+from megalfs.store.root import REPOS_NAME
+from megalfs.store.state import FileState, place_state
+from megalfs.store.versions import recorded_versions
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from megalfs.cli.context import Context
+    from megalfs.formats.ids import Oid
+    from megalfs.store.blobs import Store
+    from megalfs.store.gc import HalfDone
+    from megalfs.store.hf_found import Model
+    from megalfs.store.holdings import Holding
+    from megalfs.store.index import Blob
+
+
+def run_ls(context: Context) -> int:
+    """Prints one line for each model, directory and file, or with `--json` one record for each blob."""
+    models = models_in(context.hub_caches())
+    try:
+        context.root(create=False)
+    except NotFoundError:
+        if not models or context.ui.is_json:
+            raise
+        for model in models:  # a user without a root can still have cached models
+            context.ui.result(_model_line(model, "here"))
+        return 0
+    with context.store(create=False) as store, access_lists(store) as readers_of:
+        if context.ui.is_json:
+            names = names_by_oid(store)
+            for name, oid in dict.fromkeys((model.name, oid) for model in models for oid in model.files):
+                names.setdefault(str(oid), []).append(name)
+            for blob in store.blobs():
+                context.ui.record(blob_row(blob, names.get(str(blob.oid), []), readers_of(blob.oid)))
+            for model in models:
+                for oid in model.files:
+                    if store.find(oid) is None:
+                        context.ui.record(_found_row(model, oid))
+        else:
+            for line in _lines(store, models, readers_of):
+                context.ui.result(line)
+        for begun in half_done(store.root):
+            _show_half_done(context, begun)
+    return 0
+
+
+def _lines(store: Store, models: list[Model], readers_of: Callable[[Oid], list[str]]) -> Iterator[str]:
+    names, is_served = names_by_oid(store), store.root.read_node() is not None
+    for model in models:
+        yield _model_line(
+            model, "changed" if _has_changed(store, model) else "served" if is_served else "here"
+        )
+    found = holdings(store)
+    # A file with a name or a pin keeps its own line.
+    downloads = _downloads([held for held in found if not (held.is_pinned or str(held.oid) in names)])
+    for directory, files in downloads.items():
+        private = sum(bool(readers_of(held.oid)) for held in files.values())
+        tags = [] if not private else ["private" if private == len(files) else "partly private"]
+        yield _line(_as_directory(store, directory, files), tags, is_served=is_served, has_oid=False)
+    versions = recorded_versions(store.root)
+    for held in _without_model_files(store, found, models, set[Path]().union(*downloads.values())):
+        tags = [f"named {name}" for name in names.get(str(held.oid), [])]
+        tags += sorted({f"kept as {typed_name(each.name)}" for each in versions if each.oid == str(held.oid)})
+        tags += ["private"] if readers_of(held.oid) else []
+        yield _line(held, tags, is_served=is_served)
+
+
+def _downloads(found: list[Holding]) -> dict[Path, dict[Path, Holding]]:
+    """The directories that `pull hf:// -o DIR` filled, with their files."""
+    files = {path: held for held in found if not held.is_directory for path in held.paths}
+    trees = {real_path(path) for held in found if held.is_directory for path in held.paths}
+    folders = {path.parent for path in files}
+    downloads = {}
+    for directory in sorted({each for folder in folders for each in noted_directories(folder)} - trees):
+        paths = (directory / name for name in pulled_together(directory))
+        if own := {path: files[path] for path in paths if path in files}:
+            downloads[directory] = own
+    return downloads
+
+
+def _as_directory(store: Store, directory: Path, files: dict[Path, Holding]) -> Holding:
+    """Sums up files. A whole copy elsewhere does not count for their state."""
+    places = filter(None, (store.index.place_at(path) for path in files))
+    states = Counter(place_state(place, files[place.path].size) for _, place in places)
+    return replace(
+        max(files.values(), key=lambda held: held.added_s),
+        is_directory=True,
+        size=sum(held.size for held in files.values()),
+        files=len(files),
+        files_held=states[FileState.WHOLE],
+        state=max(states, key=list(FileState).index, default=FileState.MISSING),
+        paths=(directory,),
+    )
+
+
+def _without_model_files(
+    store: Store, found: list[Holding], models: list[Model], downloaded: set[Path]
+) -> Iterator[Holding]:
+    """Leaves out the files that the line of a found, downloaded or kept model covers."""
+    folders = {Path(os.path.realpath(model.path)) for model in models}
+    kept = {path for held in found if held.is_directory for path in held.paths if VERSIONS in path.parts}
+
+    def is_covered(path: Path) -> bool:
+        if path in downloaded or is_in_cache(path) or (kept and not kept.isdisjoint(path.parents)):
+            return True
+        return is_found(store.root, path) and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
+
+    for held in found:
+        paths = [path for path in held.paths if path != store.root.blob_path(held.oid)]
+        if not paths or not all(map(is_covered, paths)):
+            yield replace(held, paths=tuple(sorted(held.paths, key=downloaded.__contains__)))
+
+
+def _show_half_done(context: Context, begun: HalfDone) -> None:
+    word = "pulling" if begun.is_running else "stopped"
+    context.ui.answer(
+        {
+            "oid": str(begun.oid),
+            "size": begun.size,
+            "held": False,
+            "state": word,
+            "bytes_held": begun.bytes_held,
+            "paths": [{"path": str(begun.target), "changed": False}],
+        },
+        _columns(begun.oid, begun.size, begun.at_s, f"{word} at {share_text(begun.bytes_held, begun.size)}",
+                 str(begun.target)),
+    )  # fmt: skip
+
+
+@contextmanager
+def access_lists(store: Store) -> Iterator[Callable[[Oid], list[str]]]:
+    """Yields a function that returns a blob's access list. The list is empty for a public blob."""
+    if not exists(store.root.host / REPOS_NAME):
+        yield lambda _: []
+        return
+    with closing(Repos(store.root)) as repos:
+        yield lambda oid: sorted(map(str, repos.access.readers_of([oid]) or ()))
+
+
+def names_by_oid(store: Store) -> dict[str, list[str]]:
+    """The published names of each blob."""
+    names: dict[str, list[str]] = {}
+    for signed in store.names():
+        if signed.record.is_withdrawn:
+            continue
+        names.setdefault(str(signed.record.oid), []).append(signed.record.name)
+    return names
+
+
+def blob_row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, object]:
+    """A blob's JSON record."""
+    return {
+        "oid": str(blob.oid),
+        "size": blob.size,
+        "held": blob.is_held,
+        "pinned": blob.is_pinned,
+        "added": blob.added_s,
+        "names": names,
+        "readers": readers,
+        "manifests": [str(manifest) for manifest in blob.manifests],
+        "paths": [{"path": str(place.path), "changed": place.is_suspect} for place in blob.places],
+    }
+
+
+def _has_changed(store: Store, model: Model) -> bool:
+    """Whether the index knows that a large file of a model has other bytes now."""
+    return any(
+        place_state(place, blob.size) is FileState.CHANGED
+        and real_path(place.path) == real_path(model.files[blob.oid])
+        for blob in store.blobs(model.files)
+        for place in blob.places
+    )
+
+
+def _model_line(model: Model, state: str) -> str:
+    if any(map(_is_closed, model.files.values())):
+        state = FileState.UNREADABLE.value
+    return _columns("-", model.size, model.at_s, state, f"{model.name} ({model.path})")
+
+
+def _is_closed(path: Path) -> bool:
+    """Whether the mode of a file or of a directory above it keeps this user out."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return not os.access(path, os.R_OK)
+
+
+def _found_row(model: Model, oid: Oid) -> dict[str, object]:
+    """As `blob_row`, for a model's file that is not hashed yet. It is hashed on the first request."""
+    path, size = model.files[oid], 0
+    with suppress(OSError):
+        size = path.stat().st_size
+    return {
+        "oid": str(oid),
+        "size": size,
+        "held": os.access(path, os.R_OK),
+        "pinned": False,
+        "added": model.at_s,
+        "names": [model.name],
+        "readers": [],
+        "manifests": [],
+        "paths": [{"path": str(path), "changed": False}],
+    }
+
+
+def _line(held: Holding, tags: list[str], *, is_served: bool, has_oid: bool = True) -> str:
+    state = held.state.value
+    if held.state is FileState.WHOLE:
+        state = "served" if is_served else "here"
+    if held.is_directory and held.files_held < held.files:
+        state = f"{held.files_held} of {held.files} files, {state}"
+    # The state is that of the best path, so a removed path is shown only if all are gone.
+    paths = tuple(filter(os.path.lexists, held.paths)) or held.paths
+    where = f"{paths[0]}{'/' if held.is_directory else ''}" if paths else ""
+    more = [f"and {count_text(len(paths) - 1, 'other place')}"] if len(paths) > 1 else []
+    tags += ["pinned"] if held.is_pinned else []
+    where += f" ({', '.join([*more, *tags])})" if more or tags else ""
+    return _columns(held.oid if has_oid else "-", held.size, held.added_s, state, where)
+
+
+def _columns(oid: Oid | str, size: int, at_s: int, state: str, where: str) -> str:
+    age = age_text(time.time() - at_s)  # noqa: TID251 - compared with a date that was written down
+    return f"{str(oid)[:12]:12} {size_text(size):>9} {age:>4}  {state:<14} {where}".rstrip()
