@@ -101,7 +101,7 @@ class Workspace:
     @property
     def is_at_home(self) -> bool:
         """Whether the work tree is the shared repository itself."""
-        return self.tree is not None and self.repo.path == str(self.tree.git_dir)
+        return self.tree is not None and self.repo.is_at(self.tree.git_dir)
 
     def write(self, draft: Draft) -> Note:
         """Signs and stores a note, and asks the node to announce it."""

@@ -129,7 +129,7 @@ def _without_model_files(
         return is_found(store.root, path) and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
 
     for held in found:
-        paths = [path for path in held.paths if path != store.root.blob_path(held.oid)]
+        paths = [path for path in held.paths if not store.root.has_blob_at(path)]
         if not paths or not all(map(is_covered, paths)):
             yield replace(held, paths=tuple(sorted(held.paths, key=downloaded.__contains__)))
 

@@ -635,7 +635,7 @@ def _repository_here(repos: Repos) -> Repo:
 
     if (tree := CurrentRepo.find(Path())) is not None:
         with suppress(NotFoundError):
-            own = (repo for repo in repos.all() if repo.path == str(tree.git_dir))
+            own = (repo for repo in repos.all() if repo.is_at(tree.git_dir))
             return next(own, None) or origin_of(repos, tree)
     raise UsageError("no repository is named", hint="megalfs repo list shows them")
 

@@ -71,7 +71,7 @@ def _unpublish_files(context: Context, store: Store, target: str) -> None:
     for result in results:
         _show(context, result, [copy for copy in result.copies if copy.resolve() not in gone])
     warn_if_kept(context, store, list(gone))
-    if any(path.parent == store.root.blobs for path in paths):  # a tree that no directory holds any more
+    if any(map(store.root.has_blob_at, paths)):  # a tree that no directory holds any more
         context.ui.warn(
             "this link is an earlier version of a directory, and only its list of files is unpublished;"
             " megalfs unpublish DIRECTORY stops serving the files"

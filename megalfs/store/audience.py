@@ -20,6 +20,7 @@ from megalfs.store.root import REPOS_NAME
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
     from megalfs.store.blobs import Store
+    from megalfs.store.index import Blob
     from megalfs.store.repos import Repos
 
 
@@ -92,8 +93,7 @@ class Audience(Struct):
             or (self.repos is not None and not self.repos.access.may_read(None, oid))
         ):
             return False
-        own = self.store.root.blob_path(oid)
-        places = [each.path for each in blob.places if each.path != own and not _is_in(each.path, self.path)]
+        places = [file for file in _files_of(self.store, blob) if not _is_in(file, self.path)]
         self.still_open += places[:1]
         return bool(places)
 
@@ -107,6 +107,10 @@ class Audience(Struct):
             self.repos.close()
 
 
+def _files_of(store: Store, blob: Blob) -> list[Path]:
+    return [each.path for each in blob.places if not store.root.has_blob_at(each.path)]
+
+
 def _is_in(file: Path, path: Path) -> bool:
     return file.is_relative_to(path) or real_path(file).is_relative_to(real_path(path))
 
@@ -116,8 +120,7 @@ def _is_retargeted(store: Store, repos: Repos, link: Path) -> bool:
     if not link.is_symlink():
         return False
     for blob in store.blobs(repos.access.blobs_of(link)):
-        own = store.root.blob_path(blob.oid)
-        files = [each.path for each in blob.places if each.path != own and os.path.lexists(each.path)]
+        files = list(filter(os.path.lexists, _files_of(store, blob)))
         if files and not any(_is_in(file, link) for file in files):
             return True
     return False

@@ -26,7 +26,7 @@ from megalfs.core.signing import SIGNATURES_MAX, format_signatures, parse_signat
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.batches import FILES_MAX
-from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into
+from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into, real_path
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found, note_found
@@ -185,6 +185,11 @@ class Store:
         """The blobs that are directories here."""
         return self.index.trees()
 
+    def in_root(self) -> list[Oid]:
+        """The blobs that the root itself holds, such as trees."""
+        directories = self.root.blobs, real_path(self.root.blobs)
+        return list({oid: None for each in dict.fromkeys(directories) for _, oid in self.index.below(each)})
+
     def at(self, path: Path) -> Blob | None:
         """The blob that a file is recorded to hold, if the file's stamp is unchanged."""
         oid = self.oid_at(path)
@@ -315,7 +320,7 @@ class Store:
                 stamp = Stamp.of(path.lstat())
         if stamp.size != manifest.size:
             raise ChangedError(f"{str(path)!r} has {stamp.size} bytes, its manifest {manifest.size}")
-        if manifest.size <= LOGGED_BYTES_MAX and not has_sidecars and path.parent != self.root.blobs:
+        if manifest.size <= LOGGED_BYTES_MAX and not has_sidecars and not self.root.has_blob_at(path):
             text = ""
             if signatures := tuple(signatures):
                 text = format_signatures(

@@ -138,7 +138,7 @@ def _forget_gone_files(store: Store, blob: Blob, report: GcReport) -> None:
 
 def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) -> None:
     """Forgets the trees that no directory holds any more, unless this root can still serve all their files."""
-    loose = {oid for _, oid in store.index.below(store.root.blobs)} - {*store.trees(), *report.forgotten}
+    loose = set(store.in_root()) - {*store.trees(), *report.forgotten}
     if not loose:
         return
     known, forgotten = {blob.oid for blob in blobs}, set(report.forgotten)

@@ -74,14 +74,16 @@ def count_holdings(store: Store) -> int:
 def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, bytes]]]], list[Oid]]:
     """The trees with their files, and the other blobs that get a line of their own."""
     trees, covered = [], set[bytes]()
-    for _, oid in store.index.below(store.root.blobs):
+    for oid in store.in_root():
         with suppress(MegalfsError):
             files, blob = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)), store.find(oid)
             if files and blob is not None:
                 trees.append((blob, files))
                 for directory in map(os.fsencode, _directories_of(blob)):
                     covered.update(directory + b"/" + path for _, _, path in files)
-    repos = os.fsencode(store.root.host / "repos") + b"/"
+    repos = tuple(
+        os.fsencode(host / "repos") + b"/" for host in (store.root.host, real_path(store.root.host))
+    )
     loose = [
         (oid, path, is_pinned)
         for oid, path, is_pinned in store.index.locations()
@@ -117,7 +119,7 @@ def _holding(
 
 def tree_of(store: Store, blob: Blob) -> Tree | None:
     """Decodes a blob as a tree, or returns None. Trees are stored in the root's `blobs` directory."""
-    if all(place.path != store.root.blob_path(blob.oid) for place in blob.places):
+    if not any(store.root.has_blob_at(place.path) for place in blob.places):
         return None
     with suppress(MegalfsError):
         return Tree.decode(store.read_bytes(blob.oid, bytes_max=TREE_BYTES_MAX))
@@ -298,7 +300,7 @@ def _places_of(store: Store, oid: Oid) -> list[Path]:
     if blob is None:
         return []
     return list(blob.directories) or [
-        place.path for place in blob.places if place.path != store.root.blob_path(oid)
+        place.path for place in blob.places if not store.root.has_blob_at(place.path)
     ]
 
 
@@ -309,11 +311,12 @@ def _files_at(store: Store, target: Path) -> Iterator[tuple[Path, Oid]]:
         return
     if target.is_symlink() and not is_folder(target):
         return  # the file that it leads to must stay
-    below = moved_files(store, target)
+    tree = store.index.directory_at(target)
+    below = {} if tree is not None and store.index.has_below(target) else moved_files(store, target)
     for directory in {target, real_path(target)}:
         below.update(store.index.below(directory))
     yield from below.items()
-    tree = store.index.directory_at(target) or next(iter(trees_at(store, target).values()), None)
+    tree = tree or next(iter(trees_at(store, target).values()), None)
     for entry in () if tree is None else _entries(store, tree):
         path = target / entry.path
         if path not in below and path.is_symlink():
@@ -343,7 +346,7 @@ def _remove_file(store: Store, path: Path, oid: Oid, report: GcReport) -> None:
 
 def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:
     """Forgets a blob and its manifests if it has no file left, or a tree if it has no directory left."""
-    if any(place.path != store.root.blob_path(oid) for place in store.index.each_place(oid)):
+    if any(not store.root.has_blob_at(place.path) for place in store.index.each_place(oid)):
         return
     blob = store.find(oid)
     if blob is None or blob.directories:

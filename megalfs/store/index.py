@@ -322,10 +322,10 @@ class Index:
         query = "SELECT path, oid FROM places WHERE substr(path, -length(?1), length(?1)) = ?1"
         return self._ask(query, (os.fsencode(suffix),))
 
-    def directories(self) -> dict[Path, Oid]:
-        """Every recorded directory, with its tree."""
+    def directories(self, is_wanted: Callable[[bytes], bool] = bool) -> dict[Path, Oid]:
+        """The recorded directories with their trees; by default, all."""
         rows = self._ask("SELECT path, oid FROM directories ORDER BY path", ())
-        return {Path(os.fsdecode(path)): Oid(oid) for path, oid in rows}
+        return {Path(os.fsdecode(path)): Oid(oid) for path, oid in rows if is_wanted(path)}
 
     def directory_at(self, path: Path) -> Oid | None:
         """The tree whose files a directory was recorded to hold."""

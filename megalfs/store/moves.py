@@ -53,9 +53,18 @@ def moved_files(store: Store, path: Path) -> dict[Path, Oid]:
 
 def trees_at(store: Store, path: Path) -> dict[Path, Oid]:
     """The recorded directories that lead to the same directory as a path, with their trees."""
-    real = real_path(path)
-    found = store.index.directories() if _is_directory(real) else {}
+    if not _is_directory(real := real_path(path)):
+        return {}
+    inode = _inode(real)  # cheaper to compare than real paths
+    found = store.index.directories(lambda each: _inode(each) == inode)
     return {each: oid for each, oid in found.items() if real_path(each) == real}
+
+
+def _inode(path: Path | bytes) -> int | None:
+    try:
+        return os.stat(path).st_ino  # noqa: PTH116 - a Path costs more than the call
+    except OSError:
+        return None
 
 
 def trees_around(store: Store, path: Path) -> dict[Path, Oid]:

@@ -151,7 +151,8 @@ def publish_path(
     # A path that is refused keeps its readers.
     unpublished = unpublished_paths(store.root)
     found = _settled_files(path, exclude, unpublished)
-    follow_move(store, path)
+    if found is not None:  # for each of many single files, a search of the index would cost too much
+        follow_move(store, path)
     with closing(Audience.of(store, path, readers)) as audience, _obeying_unpublish(store, unpublished):
         try:
             if found is not None:

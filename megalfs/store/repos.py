@@ -16,6 +16,7 @@ from megalfs.core.repos.repoid import RepoId
 from megalfs.errors import BusyError, NotFoundError, PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.store.access import AccessRules
+from megalfs.store.files import real_path
 from megalfs.store.known_nodes import KnownNodes
 from megalfs.store.notes import RepoNotes
 from megalfs.store.repo_db import RepoDb, now_s
@@ -55,6 +56,10 @@ class Repo(Struct, frozen=True, kw_only=True):
     is_external: bool = False
     root: str = ""
     is_followed: bool = False
+
+    def is_at(self, git_dir: Path) -> bool:
+        """Whether its path leads to a git directory. It may have been moved and linked back."""
+        return bool(self.path) and (self.path == str(git_dir) or real_path(self.path) == git_dir)
 
 
 class Clone(Struct, frozen=True):
@@ -262,7 +267,9 @@ class Repos:
     def at(self, path: Path) -> Repo | None:
         """Our repository in a git directory."""
         rows = self._select("WHERE path = ? AND is_external = 0", str(path))
-        return rows[0] if rows else None
+        return next(
+            (repo for repo in rows or self._select("WHERE is_external = 0") if repo.is_at(path)), None
+        )
 
     def copy_named(self, creator: NodeKey, name: str) -> Repo | None:
         """Finds an external repository by name, former name or id. None unless exactly one matches."""

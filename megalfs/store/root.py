@@ -51,6 +51,7 @@ from megalfs.store.files import (
     leave_to_owner,
     map_os_errors,
     read_json,
+    real_path,
     write_atomic,
     write_json,
     write_new,
@@ -225,6 +226,10 @@ class Root(Struct, frozen=True):
     def index(self) -> Path:
         """The SQLite file."""
         return self.local / "index.sqlite"
+
+    def has_blob_at(self, path: Path) -> bool:
+        """Whether a file is in `blobs`. Behind a symlink, the index may have either path of that directory."""
+        return len(path.name) == 64 and (path.parent == self.blobs or path.parent == real_path(self.blobs))
 
     def blob_path(self, oid: Oid) -> Path:
         """The path of a blob that is not a user's file, such as a tree."""

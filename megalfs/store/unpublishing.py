@@ -145,7 +145,7 @@ def _users_of(
 
 def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path, Oid]) -> list[Oid]:
     """Replaced trees that list some of these files. They would go on serving names and hashes."""
-    replaced = {oid for _, oid in store.index.below(store.root.blobs)} - set(store.trees())
+    replaced = set(store.in_root()) - set(store.trees())
     return [
         oid
         for oid in replaced
@@ -157,8 +157,8 @@ def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
     """The directories and single files that a node of this root serves outside of `paths`."""
     own = tuple(f"{name}/" for path in paths for name in spellings(path))
     directories = {f"{each}/": oid for each, oid in store.index.directories().items() if each.is_dir()}
-    real = (f"{real_path(each)}/" for each in directories)
-    covered = (*own, *directories, *real, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
+    whole = (*directories, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
+    covered = (*own, *whole, *(f"{real_path(each)}/" for each in whole))
     files = {
         Path(each)
         for _, _, held in store.index.paths()

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
+import subprocess
 from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import pytest
 from hub_nodes import oid_of
-from processes import Megalfs, wait_until
+from processes import Megalfs, ask, wait_until
 from stand_in_hub import StandInHub
 
 from megalfs.core.node_key import NodeKey
@@ -208,6 +210,42 @@ def test_rm_does_not_follow_a_link_to_its_new_target(ann, published):
     ann.ok("publish", published)
     assert [ann.run("rm", "--force", each).code for each in (link, tree)] == [3, 3]
     assert read(link).keys() == FIRST.keys()
+
+
+def test_a_repository_is_recognised(ann, move):
+    for argv in (["init"], ["-c", "user.name=a", "-c", "user.email=a@b", "commit", "--allow-empty", "-ma"]):
+        subprocess.run(["git", *argv], cwd=write(ann.directory / OLD, FIRST), env=ann.environ, check=True)
+    shared = ann.ok("repo", "add", OLD).out
+    path = move()
+    ann.ok("issue", "list", cwd=path)
+    with closing(Repos(Root.open(ann.root, create=False))) as repos:  # git-lfs objects get their readers so
+        assert str(repos.at(path.resolve() / ".git").id) == shared.strip()
+        assert ann.ok("repo", "add", path).out == shared
+        assert [repo.path for repo in repos.all()] == [str(path.resolve() / ".git")]
+
+
+def test_a_root_behind_a_symlink_knows_its_directories(ann):
+    ann.ok("publish", write(ann.directory / "before", FIRST))
+    ann.root.symlink_to(ann.root.rename(ann.directory / "disk"))
+    ann.ok("publish", write(ann.directory / "after", SECOND))
+    assert len(lines(ann)) == 2
+    for name in ("before", "after"):
+        assert ann.run("verify", write(ann.directory / name, {"config.json": b"bad"})).code == 4
+        ann.ok("rm", "--force", name)
+    assert lines(ann) == []
+
+
+def test_a_root_behind_a_symlink_takes_lfs_uploads(ann):
+    route, headers = "/team/m.git/info/lfs", {"Content-Type": "application/vnd.git-lfs+json"}
+    node = ann.serve("node", "start")
+    ask(node.address, f"{route}/objects/{oid_of(b'1')}", method="PUT", body=b"1")
+    node.stop()
+    ann.root.symlink_to(ann.root.rename(ann.directory / "disk"))
+    node = ann.serve("node", "start")
+    ask(node.address, f"{route}/objects/{oid_of(b'2')}", method="PUT", body=b"2")
+    for content in (b"1", b"2"):
+        body = json.dumps({"oid": str(oid_of(content)), "size": 1}).encode()
+        assert ask(node.address, f"{route}/verify", headers, method="POST", body=body).status == 200
 
 
 def test_a_name_that_is_not_utf8_stays_private(ann):

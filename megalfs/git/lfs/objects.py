@@ -16,10 +16,11 @@ from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.setup import git
 from megalfs.git.lfs_settings import storage_at
-from megalfs.store.files import map_os_errors
+from megalfs.store.files import map_os_errors, real_path
 from megalfs.store.index import Place
 from megalfs.store.ingest import Published, publish, publish_many
 from megalfs.store.link_file import LinkMode, link_file
+from megalfs.store.moves import follow_move
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
@@ -36,8 +37,11 @@ class Objects:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.directory = store.root.path / "lfs"
+        self.directory = real_path(configured := store.root.path / "lfs")
         self.directory.mkdir(mode=0o700, exist_ok=True)
+        if self.directory != configured:
+            with suppress(MegalfsError):  # a read-only root serves its objects by their old paths
+                follow_move(store, configured)
 
     def target(self, oid: Oid, storage: Path) -> Path:
         """The target path of a pull. It is in our own directory if git-lfs's storage can link to files there."""

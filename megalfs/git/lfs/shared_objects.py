@@ -17,7 +17,7 @@ from megalfs.errors import MegalfsError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
 from megalfs.git.lfs.pointers import is_shown, pointers_of
-from megalfs.store.files import exists
+from megalfs.store.files import exists, real_path
 from megalfs.store.repos import Repos
 from megalfs.store.root import REPOS_NAME
 
@@ -131,8 +131,8 @@ class SharedLfs:
 
     def _is_elsewhere(self, repo: Repo, oid: Oid) -> bool:
         """Whether an object was published separately, or a branch or tag of a local repository references it."""
-        blob, tree = self._store.find(oid), Path(repo.path.removesuffix("/.git"))
-        places = [each.path for each in blob.places] if blob else []
+        blob, tree = self._store.find(oid), real_path(repo.path.removesuffix("/.git"))
+        places = [real_path(each.path) for each in blob.places] if blob else []
         return any(
             each.parent != self._objects.directory and not each.is_relative_to(tree) for each in places
         ) or any(is_shown(Path(each.path), oid) for each in self._repos.all() if each.path)

@@ -59,9 +59,7 @@ def origin_of(repos: Repos, tree: CurrentRepo) -> Repo:
         NotFoundError: it is not shared, or its id cannot be determined.
     """
     if not tree.origin.startswith(SCHEMES):
-        own = next(
-            (repo for repo in repos.all() if repo.path == str(tree.git_dir) and not repo.is_external), None
-        )
+        own = repos.at(tree.git_dir)
         if own is None:
             raise NotFoundError(
                 "this repository has no origin at p2p://, and is not shared itself",

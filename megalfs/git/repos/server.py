@@ -175,7 +175,9 @@ class GitServing:
             TemporaryError: its newest commits would identify a persona's user.
         """
         check_git()
-        path = Path(repo.path)
+        path, copies = Path(repo.path), self._repos.directory
+        if path.is_relative_to(copies):  # the root may be behind a symlink
+            path = copies.resolve() / path.relative_to(copies)
         if not (path / "HEAD").is_file() or path.resolve() != path:
             raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
         try:

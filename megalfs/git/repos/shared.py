@@ -60,11 +60,11 @@ def add_repository(
     check_git()
     check_description(description)
     git_dir = _git_dir(path)
-    known = next((repo for repo in repos.all() if repo.path == str(git_dir) and not repo.is_external), None)
+    known = repos.at(git_dir)
     root = known.root if known else _root_of(git_dir)
     repo_id = RepoId.of(root, own)
     same = repos.find(repo_id)
-    if same is not None and not same.is_external and same.path != str(git_dir) and Path(same.path).exists():
+    if same is not None and not same.is_external and not same.is_at(git_dir) and Path(same.path).exists():
         raise BusyError(
             f"{repo_id} is shared already, from {same.path!r}: both begin with the commit {root}",
             hint="share one of the two, or megalfs repo remove it first",

@@ -168,7 +168,7 @@ class FromDisk:
         if store.oid_at(target) == oid:  # another pull has just finished it
             return self._found_here(job, size)
         # A file outside the root may be edited, so it must not share an inode with a published file.
-        is_ours = target.is_relative_to(store.root.path)
+        is_ours = any(map(target.is_relative_to, {store.root.path, real_path(store.root.path)}))
         is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
         unedited = self._options.unedited
         if unedited is not None:

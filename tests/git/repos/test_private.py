@@ -130,6 +130,10 @@ def test_a_node_serves_its_clones_and_a_removed_copy_stays_removed(new: New) -> 
     reader.until("tiny", here=True, followed=True)
     owner.stop()
     third.stop()
+    reader.stop()
+    root = reader.megalfs.root
+    root.symlink_to(root.rename(reader.directory / "disk"))  # a root may be behind a symlink
+    reader.start("--no-discover")
     stranger = new("stranger", "--bootstrap-node", reader.bootstrap)
     stranger.until("tiny")
     stranger.git("clone", "-q", f"p2p://{owner.key}/tiny.git", stranger.directory / "clone")
