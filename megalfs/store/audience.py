@@ -117,8 +117,6 @@ def _is_in(file: Path, path: Path) -> bool:
 
 def _is_retargeted(store: Store, repos: Repos, link: Path) -> bool:
     """Whether a symlink's readers also guard the files of an earlier target, as after `current` went from v1 to v2."""
-    if not link.is_symlink():
-        return False
     for blob in store.blobs(repos.access.blobs_of(link)):
         files = list(filter(os.path.lexists, _files_of(store, blob)))
         if files and not any(_is_in(file, link) for file in files):

@@ -184,9 +184,8 @@ def _removable(
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
     is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
     is_loose = is_directory and not _is_in_tree(store, targets[0])
-    is_around = cache(
-        lambda directory: _is_below(real_path(targets[0]), directory.path)
-    )  # not one further down
+    # Only the download that is or contains the target counts. Those further down stay.
+    is_around = cache(lambda directory: _is_below(real_path(targets[0]), directory.path))
     noted = _noted_files(store, dict(chosen)) if is_loose else {}
     if noted := {path: each for path, each in noted.items() if is_around(each[0])}:
         chosen = [(path, oid) for path, oid in chosen if path in noted]

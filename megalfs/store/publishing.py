@@ -206,7 +206,7 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
 
 def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
     for link in audience.other_links:
-        yield f"the symlink {str(link)!r} leads here and keeps its readers; publish it with --reader to change them"
+        yield f"{str(link)!r} leads here and keeps its readers; publish it with --reader to change them"
     """Warnings about access rules that the publisher may not expect."""
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all makes it public"

@@ -149,13 +149,15 @@ def test_a_public_directory_becomes_private(ann, move):
     assert not any(may_read(ann, None, each) for each in FIRST.values())
 
 
-def test_opening_the_new_target_of_a_link_leaves_the_old_one_private(ann):
+@pytest.mark.parametrize("part", ["", "sub"])
+def test_opening_the_new_target_of_a_link_leaves_the_old_one_private(ann, part):
     (link := ann.directory / "current").symlink_to(write(ann.directory / "v1", FIRST))
-    ann.ok("publish", link, "--reader", key_of(ann))
+    ann.ok("publish", link / part, "--reader", key_of(ann))
+    ann.ok("publish", link / part)
     link.unlink()
     link.symlink_to(write(ann.directory / "v2", SECOND))
-    assert "keeps its readers" in ann.ok("publish", "v2", "--reader", "all").err
-    assert (may_read(ann, None, b"1"), may_read(ann, None, b"22")) == (False, True)
+    assert "keeps its readers" in ann.ok("publish", f"v2/{part}", "--reader", "all").err
+    assert (may_read(ann, None, WEIGHTS), may_read(ann, None, WEIGHTS + b"more")) == (False, True)
 
 
 def test_a_pull_updates_the_directory(ann, bob, move):
