@@ -318,12 +318,13 @@ class PeerNode:
         return not self._has_repos or self.repos.access.may_read(key, oid)
 
     def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
-        """All keys that may read any restricted blob among these; None if all are public. Thread-safe."""
+        """The keys that may read every restricted blob among these; None if all are public. Thread-safe."""
         # A found file enters the table before it stops being private here, so the order matters.
         found = self.found
         has_found = found is not None and any(found.is_private(oid) and found.has(oid) for oid in oids)
         listed = self.repos.access.readers_of(oids) if self._has_repos else None
-        return frozenset({self.key.public, *(listed or ())}) if has_found else listed
+        # A receiver takes an empty list for public.
+        return frozenset({self.key.public}) if has_found or listed == frozenset() else listed
 
     def restrict(self, *oids: Oid) -> None:
         """Lets only us and `allow_keys` read password-protected blobs. Call before their first byte. Blocks."""
@@ -368,12 +369,14 @@ class PeerNode:
         finally:
             del self._hashing[oid]
 
-    def inherit_readers(self, readers: Iterable[NodeKey], oid: Oid) -> None:
-        """Adopts the sender's access list for an incoming blob, unless it is public or was already here. Blocks."""
-        if self.found is not None and self.found.is_public(oid):
-            return
-        if self.may_read(None, oid) and not self.store.holds(oid):
-            self.repos.access.set_readers(oid, {self.key.public, *readers})
+    def inherit_readers(self, readers: Iterable[NodeKey], *oids: Oid) -> None:
+        """Adopts the sender's access list for incoming blobs, unless they are public or were already here. Blocks."""
+        if (found := self.found) is not None:
+            here = {oid for oid in oids if found.is_private(oid) and found.has(oid)}
+            oids = tuple(oid for oid in oids if oid not in here and not found.is_public(oid))
+        if new := {oid for oid in oids if not self.store.holds(oid)}:
+            access = self.repos.access
+            access.set_readers_of_all(new - access.access_lists(new).keys(), {self.key.public, *readers})
 
     @cached_property
     def _repos_path(self) -> Path:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from pathlib import Path
 
 from megalfs.core.node_key import NodeKey
@@ -61,21 +62,27 @@ class AccessRules:
         return not subjects or any(self._is_admitted(key, subject) for subject in subjects)
 
     def readers_of(self, oids: Iterable[Oid]) -> frozenset[NodeKey] | None:
-        """All keys outside our cluster that may read at least one private blob of `oids`; None: no blob is private."""
-        listed = json.dumps([str(oid) for oid in oids])
+        """The keys outside our cluster that may read every private blob of `oids`; None: no blob is private."""
+        lists = set(self.access_lists(oids).values())
+        return frozenset(map(NodeKey.parse, frozenset.intersection(*lists))) if lists else None
+
+    def access_lists(self, oids: Iterable[Oid]) -> dict[Oid, frozenset[str]]:
+        """The private ones of many blobs, each with the keys that `may_read` admits. Takes one query."""
+        by_text = {str(oid): oid for oid in oids}
         rows = self._db.rows(
-            "SELECT DISTINCT oid FROM restricted WHERE oid IN (SELECT value FROM json_each(?))", listed
+            "SELECT group_concat(oid),"
+            " (SELECT group_concat(key) FROM readers WHERE subject = restricted.subject),"
+            " (SELECT group_concat(key) FROM writers WHERE repo_id = restricted.subject)"
+            " FROM restricted WHERE oid IN (SELECT value FROM json_each(?)) GROUP BY subject",
+            json.dumps(list(by_text)),
         )
-        private = [str(row[0]) for row in rows if not self.may_read(None, Oid.parse(str(row[0])))]
-        if not private:
-            return None
-        rows = self._db.rows(
-            "WITH subjects AS (SELECT subject FROM restricted WHERE oid IN (SELECT value FROM json_each(?)))"
-            " SELECT key FROM readers WHERE subject IN subjects"
-            " UNION SELECT key FROM writers WHERE repo_id IN subjects",
-            json.dumps(private),
-        )
-        return frozenset(NodeKey.parse(str(row[0])) for row in rows)
+        public = {each for blobs, readers, _ in rows if readers is None for each in str(blobs).split(",")}
+        joined = cache(lambda keys, *more: keys.union(*(each.split(",") for each in more if each)))
+        found: dict[Oid, frozenset[str]] = {}
+        for blobs, readers, writers in rows:
+            for oid in (by_text[each] for each in str(blobs).split(",") if each not in public):
+                found[oid] = joined(found.get(oid, frozenset()), readers, writers)
+        return found
 
     def _is_admitted(self, key: NodeKey | None, subject: str) -> bool:
         if not self._db.rows("SELECT 1 FROM readers WHERE subject = ? LIMIT 1", subject):

@@ -7,7 +7,7 @@ there, until the user changes them. If the path leads through a symlink, they al
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -40,6 +40,7 @@ class Audience(Struct):
     is_opened: bool = False
     still_open: list[Path] = field(default_factory=list)
     other_links: list[Path] = field(default_factory=list)
+    _still_closed: set[Oid] = field(default_factory=set)
 
     @classmethod
     def of(cls, store: Store, path: Path, readers: Iterable[NodeKey] | None = None) -> Audience:
@@ -70,7 +71,7 @@ class Audience(Struct):
             repos.access.set_readers(place, listed)
         return cls(store, path, repos, repos.access.readers(path), is_opened=not readers, other_links=others)
 
-    def coming(self, oids: Iterable[Oid]) -> None:
+    def coming(self, oids: Sequence[Oid]) -> None:
         """Applies the access list to blobs that are about to be served."""
         if self.repos is None:
             return
@@ -78,20 +79,26 @@ class Audience(Struct):
             from megalfs.store.hf_found import give_out
 
             give_out(self.store, oids)
+        private = self.repos.access.access_lists(oids)
         if self.is_opened:
-            self.repos.access.set_readers_of_all([oid for oid in oids if self.is_closed(oid)], ())
+            self.repos.access.set_readers_of_all(private, ())
         elif self.readers:
-            closed = [oid for oid in dict.fromkeys(oids) if not self._is_open_elsewhere(oid)]
+            closed = [
+                oid for oid in dict.fromkeys(oids) if oid in private or not self._is_open_elsewhere(oid)
+            ]
             self.repos.access.restrict(self.path, closed)
+        else:
+            self._still_closed.update(private)
+
+    def private_files(self) -> Iterator[Path]:
+        """The files of a public path that stay private, since access depends on content."""
+        for oid in sorted(self._still_closed, key=str):
+            yield from (each.path for each in self.store.index.places(oid) if _is_in(each.path, self.path))
 
     def _is_open_elsewhere(self, oid: Oid) -> bool:
-        """Whether a blob is also public outside this path. A file shared with a public model stays public."""
+        """Whether a public blob also has a file outside this path. A file shared with a public model stays public."""
         blob = self.store.find(oid)
-        if (
-            blob is None
-            or self.path.is_file()
-            or (self.repos is not None and not self.repos.access.may_read(None, oid))
-        ):
+        if blob is None or self.path.is_file():
             return False
         places = [file for file in _files_of(self.store, blob) if not _is_in(file, self.path)]
         self.still_open += places[:1]

@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import closing, contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -205,13 +206,16 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
 
 
 def _audience_notes(audience: Audience, entry: PublishedPath, *, is_new: bool) -> Iterator[str]:
+    """Warnings about access rules that the publisher may not expect."""
     for link in audience.other_links:
         yield f"{str(link)!r} leads here and keeps its readers; publish it with --reader to change them"
-    """Warnings about access rules that the publisher may not expect."""
     if audience.readers and not is_new:
         yield f"only the readers of {audience.path} get it, as before; --reader all makes it public"
     elif not audience.readers and audience.is_closed(entry.oid):
         yield f"{entry.path} was pulled as private, or is part of something private; --reader all makes it public"
+    else:
+        for path in islice(audience.private_files(), SHOWN_MAX):
+            yield f"{path} has the bytes of a private file, so others cannot pull it; --reader all makes it public"
     for path in audience.still_open[:SHOWN_MAX]:
         yield f"{path} stays public, although it is in {entry.path} too"
 

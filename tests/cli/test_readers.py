@@ -98,3 +98,34 @@ def test_readers_outside_allow_keys_are_reported(new_node: New) -> None:
     refused = closed.run("repo", "invite")
     assert refused.code == 10
     assert "allow_keys" in refused.err
+
+
+@pytest.mark.parametrize("size", [1000, 1_500_000])
+def test_a_copy_does_not_admit_the_readers_of_other_files(new_node: New, size: int) -> None:
+    owner, bob, carol = map(new_node, ("owner", "bob", "carol"))
+    (plans := owner.directory / "plans").mkdir()
+    for number in range(8):
+        (plans / str(number)).write_bytes(os.urandom(size))
+    serve(owner)
+    link = owner.ok("publish", plans, "--reader", key_of(bob), "--json").records[0]["link"]
+    carols = [plans / name for name in "0246"]
+    owner.ok("publish", *carols, "--reader", key := key_of(carol))
+    bob.ok("pull", link)
+    allowed, copied = (
+        {row["oid"] for row in each.ok("ls", "--json").records if key in row["readers"] or not row["readers"]}
+        for each in (owner, bob)
+    )
+    assert len(allowed) == len(carols)
+    assert copied <= allowed
+
+
+def test_publish_names_the_files_of_a_public_directory_that_stay_private(new_node: New) -> None:
+    owner = new_node("owner")
+    for name in ("open", "private"):
+        (owner.directory / name).mkdir()
+        (owner.directory / name / "LICENSE").write_text("terms")
+        (owner.directory / name / "weights").write_text(name)
+    owner.ok("publish", "private", "--reader", key_of(new_node("reader")))
+    assert "open/LICENSE has the bytes of a private file" in owner.ok("publish", "open").err
+    owner.ok("publish", "open", "--reader", "all")
+    assert "private file" not in owner.ok("publish", "open").err

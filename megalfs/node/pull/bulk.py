@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -113,6 +113,7 @@ class BulkPull:
         self.plan = BulkPlan(sizes, peers[:CONNECTIONS_MAX])
         self.changed = threading.Condition()
         self._ready: list[tuple[Oid, bytes, HostPort]] = []
+        self._private: dict[frozenset[NodeKey], list[Oid]] = {}  # ready blobs by their readers
         self._ready_bytes = 0
         self._ready_at = 0.0  # of the first ready blob
         self.stop = threading.Event()
@@ -306,8 +307,7 @@ class BulkPull:
         """Queues a blob for the writer. False if it is missing, or has a size that the ordinary pull must explain."""
         if content is None or len(content) != self.sizes[oid]:
             return False
-        if readers:
-            self.node.inherit_readers(map(NodeKey.parse, readers), oid)
+        keys = _parsed(tuple(readers))
         with self.changed:
             while self._ready_bytes >= GROUP_BYTES_MIN and not self.stop.is_set():
                 self.changed.wait()
@@ -317,6 +317,8 @@ class BulkPull:
             was_worth_writing = self._is_worth_writing()
             if not self._ready:
                 self._ready_at = now
+            if keys:
+                self._private.setdefault(keys, []).append(oid)
             self._ready.append((oid, content, peer))
             self._ready_bytes += len(content)
             if self.plan.is_done or (not was_worth_writing and self._is_worth_writing()):
@@ -347,6 +349,10 @@ class BulkPull:
         return group
 
     def _write(self, group: Sequence[tuple[Oid, bytes, HostPort]]) -> list[HashedFile]:
+        with self.changed:
+            private, self._private = self._private, {}
+        for readers, oids in private.items():  # each call waits for the disk
+            self.node.inherit_readers(readers, *oids)
         files, targets = [], []
         for oid, content, peer in group:
             for index, target in enumerate(self.wanted[oid]):
@@ -376,6 +382,11 @@ class BulkPull:
             for target in targets:
                 target.done(error)
         self.plan.leftover.clear()
+
+
+@lru_cache(maxsize=8)
+def _parsed(readers: tuple[str, ...]) -> frozenset[NodeKey]:
+    return frozenset(map(NodeKey.parse, readers))
 
 
 def record_or_warn(node: PeerNode, named: Sequence[HashedFile], *, syncs: bool) -> None:
