@@ -444,7 +444,7 @@ def _info(name: str, repository: Repository, *, with_sizes: bool) -> dict[str, o
         "tags": [],
         "downloads": 0,
         "likes": 0,
-        "lastModified": "2026-01-01T00:00:00.000Z",
+        "lastModified": f"{2025 + len(repository.history)}-01-01T00:00:00.000Z",
         "createdAt": "2026-01-01T00:00:00.000Z",
         "siblings": siblings,
     }

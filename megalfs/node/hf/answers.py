@@ -22,7 +22,7 @@ from urllib.parse import parse_qs, unquote
 from weakref import WeakValueDictionary
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from megalfs.core.hf import (
@@ -80,6 +80,7 @@ _OF_REPOSITORY = re.compile(
 
 class _Revision(Struct):
     sha: str
+    date: str | None = field(default=None, name="lastModified")  # ISO 8601 in UTC
 
 
 class _Paths(Struct):
@@ -504,9 +505,22 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         A client moves its ref to the commit that it is told. The files of another commit may be unavailable.
         """
         branch, asked = _OF_BRANCH.match(path), revision_of(path)
-        if branch is None or asked is None or (own := self.own_commit(*asked)) is None:
+        if branch is None or asked is None:
             return old
+        if (own := self.own_commit(*asked)) is None:
+            return self._for_newer_commit(branch[1], *asked, old) or old
         return old if own == old.read(_Revision).sha else self.ask(branch[1] + own)
+
+    def _for_newer_commit(self, route: str, repo: HfRepo, branch: str, old: Reply) -> Reply | None:
+        """The answer for a newer commit in the cluster's caches, if those no longer have the old one."""
+        with suppress(MegalfsError):
+            known = old.read(_Revision)
+            if self.cached is None or (found := self.cached(repo, branch)) is None or found.id == known.sha:
+                return None
+            date = (reply := self.ask(route + found.id)).read(_Revision).date
+            if date and known.date and date > known.date and self.cached(repo, known.sha) is None:
+                return reply
+        return None
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
         """As `Hub.commit`. During a rate limit, the public answer may be older than the one for the token."""

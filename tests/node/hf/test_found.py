@@ -645,3 +645,29 @@ def test_a_neighbour_that_hangs_holds_up_no_other(
                 assert (await get(bob, "/acme/minilm/resolve/main/config.json")).body == b"{}"
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("cached", ["newer", "older", "both"])
+def test_an_old_answer_gives_way_to_the_newer_commit_of_a_neighbour(tmp_path, upstream, secret, cached):
+    first = upstream.add("acme/minilm", FILES)
+    second = upstream.add("acme/minilm", {"weights.bin": WEIGHTS[1:], "config.json": b"{ }"})
+    second.parent = first
+    ours, theirs = (second, first) if cached == "older" else (first, second)
+    for each in [ours, theirs] if cached == "both" else [theirs]:
+        fill_cache(tmp_path / "ann/hub", "acme/minilm", each)
+
+    async def run():
+        async with hub_node(tmp_path / "ann", upstream.url, cluster_secret=secret) as ann:
+            settings = {"cluster_secret": secret, "peers": (HostPort("127.0.0.1", ann.port),)}
+            upstream.repositories["models/acme/minilm"] = theirs
+            await get(ann, "/acme/minilm/resolve/main/config.json")
+            upstream.repositories["models/acme/minilm"] = ours
+            async with hub_node(tmp_path / "bob", upstream.url, **settings) as bob:
+                await get(bob, INFO)
+            upstream.is_down = True
+            async with hub_node(tmp_path / "bob", upstream.url, **settings) as bob:
+                assert (await get(bob, INFO)).json()["sha"] == (theirs if cached == "newer" else ours).commit
+                if cached == "newer":
+                    assert (await get(bob, "/acme/minilm/resolve/main/weights.bin")).body == WEIGHTS[1:]
+
+    asyncio.run(run())
