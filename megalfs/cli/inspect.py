@@ -200,14 +200,14 @@ def _repair(context: Context) -> int:
 def _rm(context: Context) -> int:
     from megalfs.cli.keep import warn_if_kept
     from megalfs.node.pull.targets import to_remove
-    from megalfs.store.holdings import remove
+    from megalfs.store.removing import remove
 
     ui, args = context.ui, context.args
     with context.store(create=False) as store:
         for target in args.targets:
             _refuse_model(store, target)
             if ui.is_interactive and not args.original:
-                _refuse_original(store, target, is_forced=args.force)
+                _refuse_original(store, target)
             report = remove(store, to_remove(store, target), is_forced=args.force, is_dry=args.dry_run)
             for path in (*report.places, *report.partials):
                 ui.answer({"path": str(path), "dry_run": args.dry_run}, str(path))
@@ -241,15 +241,15 @@ def _refuse_model(store: Store, target: str) -> None:
         raise PolicyError(f"{target} belongs to the Hub's clients", hint=how_to_remove(folder))
 
 
-def _refuse_original(store: Store, target: str, *, is_forced: bool) -> None:
+def _refuse_original(store: Store, target: str) -> None:
     """A user who only wants to stop sharing must not lose the only copy."""
     import shlex
 
     from megalfs.node.pull.targets import to_remove
-    from megalfs.store.holdings import remove
+    from megalfs.store.removing import remove
     from megalfs.store.unpublishing import first_original
 
-    doomed = remove(store, to_remove(store, target), is_forced=is_forced, is_dry=True).places
+    doomed = remove(store, to_remove(store, target), is_forced=True, is_dry=True).places
     if (original := first_original(store, doomed)) is not None:
         raise PolicyError(
             f"{str(original)!r} is your original: it was published here, not pulled",

@@ -18,7 +18,7 @@ from megalfs.store.files import exists, real_path
 from megalfs.store.gc import half_done
 from megalfs.store.hf_directory import noted_directories, pulled_together
 from megalfs.store.hf_found import is_in_cache, models_in
-from megalfs.store.holdings import holdings
+from megalfs.store.holdings import holdings, is_published_here, without_evicted
 from megalfs.store.path_marks import is_found
 from megalfs.store.repos import Repos
 from megalfs.store.root import REPOS_NAME
@@ -26,7 +26,7 @@ from megalfs.store.state import FileState, place_state
 from megalfs.store.versions import recorded_versions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Container, Iterator
 
     from megalfs.cli.context import Context
     from megalfs.formats.ids import Oid
@@ -81,7 +81,7 @@ def _lines(store: Store, models: list[Model], readers_of: Callable[[Oid], list[s
         tags = [] if not private else ["private" if private == len(files) else "partly private"]
         yield _line(_as_directory(store, directory, files), tags, is_served=is_served, has_oid=False)
     versions = recorded_versions(store.root)
-    for held in _without_model_files(store, found, models, set[Path]().union(*downloads.values())):
+    for held in _without_model_files(store, found, models, set[Path]().union(*downloads.values()), names):
         tags = [f"named {name}" for name in names.get(str(held.oid), [])]
         tags += sorted({f"kept as {typed_name(each.name)}" for each in versions if each.oid == str(held.oid)})
         tags += ["private"] if readers_of(held.oid) else []
@@ -117,7 +117,7 @@ def _as_directory(store: Store, directory: Path, files: dict[Path, Holding]) -> 
 
 
 def _without_model_files(
-    store: Store, found: list[Holding], models: list[Model], downloaded: set[Path]
+    store: Store, found: list[Holding], models: list[Model], downloaded: set[Path], names: Container[str]
 ) -> Iterator[Holding]:
     """Leaves out the files that the line of a found, downloaded or kept model covers."""
     folders = {Path(os.path.realpath(model.path)) for model in models}
@@ -130,8 +130,16 @@ def _without_model_files(
 
     for held in found:
         paths = [path for path in held.paths if not store.root.has_blob_at(path)]
-        if not paths or not all(map(is_covered, paths)):
+        if not (paths and all(map(is_covered, paths))) and not _is_outdated(store, held, names):
             yield replace(held, paths=tuple(sorted(held.paths, key=downloaded.__contains__)))
+
+
+def _is_outdated(store: Store, held: Holding, names: Container[str]) -> bool:
+    """Whether all files of a blob were evicted, or replaced by a pull. A name or a pin keeps its line."""
+    if held.state is FileState.WHOLE or held.is_directory or held.is_pinned or str(held.oid) in names:
+        return False
+    has_files = any(without_evicted(store, blob).places for blob in store.blobs([held.oid]))
+    return not (has_files or is_published_here(store, held.oid))
 
 
 def _show_half_done(context: Context, begun: HalfDone) -> None:

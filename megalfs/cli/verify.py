@@ -19,12 +19,11 @@ from megalfs.store.files import real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
 from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
 from megalfs.store.hf_found import candidate_folders, how_to_remove, hub_name, is_local_download
-from megalfs.store.hf_links import is_cached
-from megalfs.store.holdings import is_published_here, tree_of
+from megalfs.store.holdings import tree_of, without_evicted
 from megalfs.store.moves import trees_around
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from megalfs.cli.context import Context
     from megalfs.cli.ui import Ui
@@ -77,34 +76,39 @@ def run_verify(context: Context) -> int:
 
 
 def _named(context: Context, store: Store | None) -> _Work:
-    """The files of the TARGETs. A blob is checked at all its paths."""
+    """The files of the TARGETs. A path means itself, and a link or a name means every copy."""
     targets = Targets(context, store)
-    found = [_find(targets, store, text) for text in context.args.targets]
-    files = [file for _, _, selections in found for each in selections for file in each.files]
+    found = {text: _find(targets, store, text) for text in context.args.targets}
+    files = [file for _, _, selections in found.values() for each in selections for file in each.files]
     if store is None:
         return _Work([], [], files)
-    paths = set(map(real_path, context.args.targets))
-    chosen: dict[Oid, Blob] = {}
-    lost: list[tuple[Oid, Path]] = []
-    for blob, prefix in ((blob, prefix) for blobs, prefix, _ in found for blob in blobs):
-        if (tree := tree_of(store, blob)) is None:
-            left = _without_evicted(store, blob, named=paths)
-            chosen[blob.oid] = left if left.places else blob
-            continue
-        entries = [entry for entry in tree.entries if entry.path.startswith(prefix)]
-        held = [_without_evicted(store, each) for each in store.blobs({entry.oid for entry in entries})]
-        by_oid = {each.oid: each for each in held}
-        known = {(each.oid, place.path) for each in held for place in each.places}
-        for entry in entries:
-            lost += [
-                (entry.oid, path)
-                for path in (directory / entry.path for directory in blob.directories)
-                if (entry.oid, path) not in known and (entry.oid, real_path(path)) not in known
-            ]
-            if entry.oid in by_oid:
-                chosen.setdefault(entry.oid, by_oid[entry.oid])
+    wanted: dict[Oid, dict[Path, Path]] = {}  # by their real paths
+    for text, (blobs, prefix, _) in found.items():
+        for oid, path in (file for blob in blobs for file in _files_meant(store, blob, prefix, text)):
+            wanted.setdefault(oid, {})[real_path(path)] = path
     of_models = {file.real for file in files if file.etags}
-    return _Work([_without(blob, of_models.__contains__) for blob in chosen.values()], lost, files)
+    known, work = {blob.oid: blob for blob in store.blobs(wanted)}, _Work([], [], files)
+    for oid, paths in wanted.items():
+        places = known[oid].places if oid in known else ()
+        real = {each.path: each.path if each.path in paths else real_path(each.path) for each in places}
+        if chosen := [each for each in places if (at := real[each.path]) in paths and at not in of_models]:
+            work.blobs.append(replace(known[oid], places=tuple(chosen)))
+        work.lost.extend((oid, paths[each]) for each in sorted(paths.keys() - real.values()))
+    return work
+
+
+def _files_meant(store: Store, blob: Blob, prefix: str, text: str) -> list[tuple[Oid, Path]]:
+    """The paths that should hold a TARGET's blob, or the files of its tree."""
+    typed = real_path(text)
+    if (tree := tree_of(store, blob)) is None:
+        own = [place for place in blob.places if real_path(place.path) == typed]
+        return [(blob.oid, place.path) for place in own or without_evicted(store, blob).places or blob.places]
+    entries = [entry for entry in tree.entries if entry.path.startswith(prefix)]
+    directories = [each for each in blob.directories if real_path(each / prefix) == typed] or blob.directories
+    if directories:
+        return [(entry.oid, directory / entry.path) for entry in entries for directory in directories]
+    held = (without_evicted(store, each) for each in store.blobs({entry.oid for entry in entries}))
+    return [(each.oid, place.path) for each in held for place in each.places]  # of an earlier version
 
 
 def _find(targets: Targets, store: Store | None, text: str) -> tuple[list[Blob], str, list[Selection]]:
@@ -128,7 +132,7 @@ def _everything(context: Context, store: Store | None) -> _Work:
     folders = [each for each in candidate_folders(context.hub_caches()) if model_folder(each) == each]
     if store is None and not folders:
         context.root(create=False)  # raises
-    blobs = [] if store is None else [_without_evicted(store, blob) for blob in store.blobs()]
+    blobs = [] if store is None else [without_evicted(store, blob) for blob in store.blobs()]
     files = [file for folder in folders for file in files_of(folder, store) if _is_large_or_broken(file)]
     known = {real_path(place.path) for blob in blobs for place in blob.places} if files else set()
     return _Work(blobs, [], [file for file in files if file.real not in known])
@@ -138,16 +142,6 @@ def _is_large_or_broken(file: ModelFile) -> bool:
     if not os.path.lexists(file.real):
         return os.path.lexists(file.path)
     return file.oid is not None or file.size() > SMALL_BYTES_MAX
-
-
-def _without_evicted(store: Store, blob: Blob, *, named: Container[Path] = ()) -> Blob:
-    """Leaves out the files that are gone from the Hub's cache, since `hf cache rm` does not tell the index."""
-    left = _without(blob, lambda path: not os.path.lexists(path) and is_cached(path) and path not in named)
-    return blob if left.places == blob.places or is_published_here(store, blob.oid) else left
-
-
-def _without(blob: Blob, is_left_out: Callable[[Path], bool]) -> Blob:
-    return replace(blob, places=tuple(place for place in blob.places if not is_left_out(place.path)))
 
 
 def _check_blobs(

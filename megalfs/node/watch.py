@@ -24,10 +24,10 @@ from megalfs.store.batches import FILES_MAX
 from megalfs.store.blobs import SMALL_FILE_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
 from megalfs.store.index import Blob
+from megalfs.store.journal import remove_left_behind
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp, stamp_of
 from megalfs.store.state import FileState, state_of
-from megalfs.store.write_group import remove_left_behind
 
 log = logging.getLogger(__name__)
 
@@ -177,7 +177,7 @@ class Watch:
     async def _tell(self, news: Mapping[Oid, FileState]) -> None:
         """Logs the files that changed state, and offers recovered files again.
 
-        A blob that a newer version has replaced has no path, and is not reported as missing.
+        A blob that a newer version has replaced, or that was evicted from the Hub's cache, is not reported as missing.
         """
         paths = await asyncio.to_thread(self._note, news)
         for state, text in _NEWS.items():
@@ -193,13 +193,15 @@ class Watch:
 
     def _note(self, news: Mapping[Oid, FileState]) -> dict[Oid, Path]:
         """Starts the wait for all lost files together, and returns a path of each blob. Blocks."""
+        from megalfs.store.holdings import without_evicted  # a pull needs none of its modules
+
         paths, oids = {}, list(news)
         for start in range(0, len(oids), FILES_MAX):
             for blob in self._store.blobs(oids[start : start + FILES_MAX]):
-                if blob.places:
-                    paths[blob.oid] = blob.places[0].path
-                    if news[blob.oid] not in {FileState.WHOLE, FileState.SUSPECT}:
-                        self._note_away(blob)
+                if left := without_evicted(self._store, blob).places:
+                    paths[blob.oid] = left[0].path
+                if blob.places and news[blob.oid] not in {FileState.WHOLE, FileState.SUSPECT}:
+                    self._note_away(blob)
         return paths
 
 

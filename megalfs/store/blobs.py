@@ -16,6 +16,7 @@ import threading
 from collections import OrderedDict
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import cached_property, lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeAlias
 
@@ -574,14 +575,25 @@ class Store:
                     owned.unlink()
         return freed
 
+    def drop_root_copy(self, oid: Oid) -> None:
+        """Removes the root's own copy of a blob. Its other files stay."""
+        owned = self.root.blob_path(oid)
+        with self._changing(oid):
+            for place in self.index.places(oid):
+                if self.root.has_blob_at(place.path):
+                    self.index.drop_place(place.path)
+            if not self._is_used_by_other_host(oid, besides=self.root.host):
+                owned.unlink(missing_ok=True)
+
     def orphans(self) -> list[Oid]:
         """Blobs that have sidecars here, but no place record of any host of this root."""
         return [oid for oid in self.sidecars.oids() if not self._is_used_by_other_host(oid)]
 
-    def _is_used_by_other_host(self, oid: Oid) -> bool:
+    def _is_used_by_other_host(self, oid: Oid, *, besides: Path | None = None) -> bool:
         """Whether any host has a place record of the blob. Hosts of a root share manifests and small blobs."""
         name = f"places/{oid}.json"
-        return exists(self.root.path / name) or any(self.root.path.glob(f"hosts/*/{name}"))
+        records = chain([self.root.path / name], self.root.path.glob(f"hosts/*/{name}"))
+        return any(each.parents[1] != besides and exists(each) for each in records)
 
     # Manifests.
 

@@ -20,10 +20,10 @@ from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
 from megalfs.store.files import exists, read_json
+from megalfs.store.journal import remove_left_behind
 from megalfs.store.owner import Owner, machine_id
 from megalfs.store.partial_state import read_state
 from megalfs.store.state import FileState, place_state
-from megalfs.store.write_group import remove_left_behind
 
 if TYPE_CHECKING:
     from megalfs.store.blobs import Store

@@ -21,7 +21,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, stored_files
 from megalfs.store.hf_directory import NOTES, pulled_files
-from megalfs.store.hf_found import CLIENT_NOTES, LISTS_NAME, is_folder, noted_files
+from megalfs.store.hf_found import CLIENT_NOTES, LISTS_NAME, is_folder, noted_etag, noted_files
 from megalfs.store.hf_links import repo_folder
 from megalfs.store.stamp import ChangedError, open_regular
 from megalfs.store.verify import hash_fd
@@ -149,6 +149,16 @@ def actual_etag(file: ModelFile, progress: Callable[[int], None]) -> str | None:
     except (OSError, ChangedError):
         pass
     return None
+
+
+def is_updated(path: Path, oid: Oid) -> bool:
+    """Whether `hf download --local-dir` has replaced a blob with another version. A large file is not read."""
+    etag = noted_etag(path) or ""
+    if not is_commit(etag):
+        return _ETAG.match(etag) is not None and etag != str(oid)
+    with suppress(PermissionError):
+        return actual_etag(ModelFile(path, real_path(path), "", (str(oid), etag)), lambda _: None) == etag
+    return False
 
 
 def record_damage(store: Store, files: Iterable[ModelFile]) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,6 +20,7 @@ from megalfs.core.hf import HfFile, is_commit
 from megalfs.core.pathrules import parents_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
+from megalfs.store.claim import remove_overtaken
 from megalfs.store.hf_found import is_folder, is_local_download
 from megalfs.store.link_file import is_own_link
 from megalfs.store.target import Directory, check_target
@@ -72,20 +73,30 @@ class HfDirectory:
         for name, _ in _notes(self.path, path):
             self._remove_empty(f"{NOTES}/{path}/{name}")
 
-    def forget_others(self, file: HfFile) -> None:
-        """Removes the notes of other versions, once a file is in place."""
-        for name, each in _notes(self.path, file.path):
-            if each.etag != file.etag:
-                self._remove_empty(f"{NOTES}/{file.path}/{name}")
+    def forget_others(self, files: Iterable[HfFile]) -> None:
+        """Removes the notes and partials of other versions, once files are in place."""
+        others = [
+            note for file in files for note in _notes(self.path, file.path) if note[1].etag != file.etag
+        ]
+        self._remove_partials(file for _, file in others)
+        for name, file in others:
+            self._remove_empty(f"{NOTES}/{file.path}/{name}")
+
+    def _remove_partials(self, files: Iterable[HfFile]) -> None:
+        targets = ((self.path / file.path, file.oid) for file in files if file.oid is not None)
+        remove_overtaken(targets, self._store.root.owner())
 
     def remove_dropped(self, paths: Collection[str]) -> None:
         """Removes the unedited files that this selection wrote, unless the new version has their paths."""
-        for path in sorted(_noted_paths(self.path).difference(paths)):
-            for name, file in _notes(self.path, path):
-                with suppress(OSError, MegalfsError):
-                    if name.endswith(self._suffix):
-                        self._remove(file)
-                        self._remove_empty(f"{NOTES}/{path}/{name}")
+        dropped = sorted(_noted_paths(self.path).difference(paths))
+        notes = [
+            note for path in dropped for note in _notes(self.path, path) if note[0].endswith(self._suffix)
+        ]
+        self._remove_partials(file for _, file in notes)
+        for name, file in notes:
+            with suppress(OSError, MegalfsError):
+                self._remove(file)
+                self._remove_empty(f"{NOTES}/{file.path}/{name}")
 
     def _remove(self, file: HfFile) -> None:
         place, store = self.path / file.path, self._store

@@ -14,6 +14,7 @@ import logging
 import os
 import re
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
@@ -45,6 +46,8 @@ METADATA_BYTES_MAX = 4096
 SEARCH_DEPTH_MAX = 4  # levels below a place; `ORG/NAME` is two
 SEARCH_ENTRIES_MAX = 10_000  # for one place
 DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
+RESCAN_BYTES_MIN = 1 << 20  # a smaller file is cheaper to download than to search for
+RESCAN_REST = 20  # the pause before such a search, as a multiple of the last scan's CPU time
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 CLIENT_NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
@@ -119,6 +122,8 @@ class FoundModels:
         self._located: dict[Oid, FoundFile] = {}  # by `look_for`
         self._model_ids: set[Oid] = set()
         self._is_scanned = False
+        self._rescan_at = 0.0
+        self._rescanning = threading.Lock()
         self._hashing: dict[Oid, threading.Lock] = {}
         self._wrong: dict[Path, Stamp] = {}  # files whose content does not match their name
         self._shared: set[Oid] = set()
@@ -132,6 +137,7 @@ class FoundModels:
     def scan(self) -> set[Oid]:
         """Lists the directories again. Returns the ids to announce: all large files, and `cached_id` of each model."""
         with self._lock:
+            began = time.thread_time()
             self._located = {
                 oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
             }
@@ -149,6 +155,7 @@ class FoundModels:
             self._files, self._is_scanned = {oid: [] for oid in self._files} | files, True
             self._model_ids |= ids
             self._unlinked = {}
+            self._rescan_at = time.monotonic() + RESCAN_REST * (time.thread_time() - began)
             return ids | files.keys()
 
     def _scan_once(self) -> None:
@@ -165,6 +172,11 @@ class FoundModels:
                 with self._lock:
                     self._located[file.oid] = found = FoundFile(path, cache.directory / repo.folder)
                     self._files.setdefault(file.oid, []).append(found)
+        # Only a scan finds it in another model, or in a `--local-dir` download.
+        if file.size >= RESCAN_BYTES_MIN and not (self.has(file.oid) or self._store.holds(file.oid)):
+            with self._rescanning:
+                if time.monotonic() >= self._rescan_at:
+                    self.scan()
 
     def note_list(self, repo: HfRepo, commit: str, files: Iterable[HfFile]) -> None:
         """Keeps the list of a commit's large files, so that a scan recognises them in a snapshot without symlinks.
@@ -404,7 +416,10 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
     from megalfs.store.repos import Repos
 
     with closing(Repos(store.root)) as repos:
-        repos.access.set_readers_of_all([oid for oid in oids if repos.access.is_restricted_to(OWN, oid)], ())
+        private = repos.access.access_lists(oids)
+        repos.access.set_readers_of_all(
+            [oid for oid in private if repos.access.is_restricted_to(OWN, oid)], ()
+        )
 
 
 # --- scanning -------------------------------------------------------------------------------------------------------
@@ -494,12 +509,14 @@ def noted_files(directory: Path) -> Iterator[tuple[str, Path]]:
     notes = directory / CLIENT_NOTES
     for folder, _, names in os.walk(notes):
         for name in names:
-            if not name.endswith(".metadata"):
-                continue
-            path = Path(folder, name)
-            with suppress(OSError, UnicodeDecodeError, IndexError), path.open(encoding="utf-8") as file:
-                etag = file.read(METADATA_BYTES_MAX).splitlines()[1].strip()
+            if name.endswith(".metadata") and (etag := _etag_in(path := Path(folder, name))) is not None:
                 yield etag, directory / path.relative_to(notes).as_posix().removesuffix(".metadata")
+
+
+def _etag_in(note: Path) -> str | None:
+    with suppress(OSError, UnicodeDecodeError, IndexError), note.open(encoding="utf-8") as file:
+        return file.read(METADATA_BYTES_MAX).splitlines()[1].strip()
+    return None
 
 
 def _directories(place: Path) -> list[Path]:
@@ -588,13 +605,19 @@ def is_local_download(directory: Path, path: str) -> bool:
 def is_of_client(path: Path) -> bool:
     """Whether a file is in a cache, or has the note of a `--local-dir` download."""
     real = os.path.realpath(path)
-    return _SNAPSHOT.search(real) is not None or is_in_cache(Path(real)) or _has_note(real)
+    return _SNAPSHOT.search(real) is not None or is_in_cache(Path(real)) or any(_notes_of(real))
 
 
-def _has_note(path: str) -> bool:
+def noted_etag(path: Path) -> str | None:
+    """The ETag of the last `--local-dir` download to a path."""
+    return next((_etag_in(Path(note)) for note in _notes_of(str(path))), None)
+
+
+def _notes_of(path: str) -> Iterator[str]:
     """Avoids pathlib, since this runs for each of many files."""
     starts = (at for at, letter in enumerate(path) if letter == "/")
-    return any(os.access(f"{path[:at]}/{CLIENT_NOTES}{path[at:]}.metadata", os.F_OK) for at in starts)
+    notes = (f"{path[:at]}/{CLIENT_NOTES}{path[at:]}.metadata" for at in starts)
+    return (note for note in notes if os.access(note, os.F_OK))
 
 
 def check_ours(root: Root, paths: Iterable[Path]) -> None:

@@ -10,13 +10,14 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from megalfs.errors import PolicyError, UsageError
-from megalfs.store.files import fsync_dir, map_os_errors, nonce, rename_new, sync, write_all
+from megalfs.errors import MegalfsError, PolicyError, UsageError
+from megalfs.store.files import fsync_dir, map_os_errors, nonce, real_path, rename_new, sync, write_all
+from megalfs.store.journal import journal
 from megalfs.store.stamp import ChangedError, Stamp, open_regular
 from megalfs.store.target import check_target
 
@@ -24,11 +25,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from megalfs.store.blobs import Store
+    from megalfs.store.root import Root
 
 LinkMode = Literal["auto", "reflink", "hard", "sym", "copy"]
 
 _FICLONE = 0x40049409  # _IOW(0x94, 9, int) of linux/fs.h
 _COPY_BYTES = 8 << 20  # a fraction of a second on a slow disk, so a copy can be cancelled promptly
+_UNLISTED_BYTES_MAX = 1 << 20  # the journal would cost as much as such a copy
 _NO_REFLINK = frozenset(
     {errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EBADF}
 )
@@ -56,6 +59,7 @@ def link_file(
     durable: bool = False,
     syncs_name: bool = True,
     progress: Callable[[int], None] | None = None,
+    root: Root | None = None,
 ) -> Stamp:
     """Gives `target` the content of `source`, atomically. Returns the stamp of the new file, for its record.
 
@@ -67,6 +71,7 @@ def link_file(
         durable: the bytes, and then the name, survive a power cut.
         syncs_name: False if the caller syncs the directory after many files.
         progress: called with bytes copied. If it raises, the incomplete copy is removed.
+        root: its journal lists the temporary copy of a large file.
 
     Raises:
         UsageError: the file system does not support `mode`.
@@ -75,7 +80,10 @@ def link_file(
     """
     check_target(target)
     beside = target.with_name(f".{target.name[:100]}.{nonce()}.megalfs-link")
-    with map_os_errors(f"cannot link {str(source)!r} to {str(target)!r}"):
+    with map_os_errors(f"cannot link {str(source)!r} to {str(target)!r}"), ExitStack() as stack:
+        if root is not None and source.stat().st_size > _UNLISTED_BYTES_MAX:
+            with suppress(MegalfsError):  # a full root must not stop a copy to another disk
+                stack.enter_context(journal(root, [str(real_path(beside.parent) / beside.name)]))
         try:
             linked = _link(source, beside, mode, to_work_tree=to_work_tree, progress=progress)
             if stamp is not None and not stamp.is_untouched(Stamp.of(source.stat())):

@@ -83,21 +83,26 @@ def follow_move(store: Store, path: Path, *, is_download: bool = False) -> None:
         is_download: `pull hf://` has filled the directory, so it has no tree that shows its old path.
     """
     index, real = store.index, real_path(path)
+    recorded = trees_at(store, real)
     trees = {
         old: oid
-        for old, oid in trees_at(store, real).items()
+        for old, oid in recorded.items()
         if old != real and (index.has_below(old) or versions_note(store.root, old).exists())
     }
     if not _is_directory(real):
         may_have_moved = os.path.lexists(real) and index.place_at(real) is None
     else:
         is_old_path = path.absolute() != real and index.has_below(path.absolute())
-        may_have_moved = bool(trees) or is_old_path or (is_download and not index.has_below(real))
+        # A tree that is recorded as a symlink does not show the old path of its files either.
+        may_hide_path = is_download or bool(recorded.keys() - {real})
+        may_have_moved = bool(trees) or is_old_path or (may_hide_path and not index.has_below(real))
     if not may_have_moved:
         return
-    for old in trees:
+    files = moved_files(store, real)
+    above = {each for folder in {file.parent for file in files} for each in (folder, *folder.parents)}
+    for old in trees.keys() | {each for each in above if each != real == real_path(each)}:
         move_marks(store.root, old, real)
-    _move_files(store, moved_files(store, real))
+    _move_files(store, files)
     for old, oid in trees.items():
         with index.change():
             store.drop_directory(oid, old)

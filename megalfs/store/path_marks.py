@@ -114,9 +114,9 @@ def move_marks(root: Root, old: Path, new: Path) -> None:
 def move_found(root: Root, path: Path) -> None:
     """Moves the note of a path that leads through a symlink to its real path."""
     if (name := _mark_name(path)) in _notes_of(root, path) and (real := real_path(path)) != path:
-        if was_found := is_found(root, path):
+        if is_noted := is_found(root, path):
             note_found(root, real)
-        if is_found(root, real) == was_found:  # else the new note could not be written
+        if is_found(root, real) == is_noted:  # else the new note could not be written
             with suppress(MegalfsError, OSError):
                 _replace_note(root, name, "")
 
@@ -157,6 +157,11 @@ def note_creating(root: Root, files: Iterable[tuple[str, str]]) -> None:
 def is_found(root: Root, path: Path) -> bool:
     """Whether a file was there before megalfs, and megalfs has not replaced it."""
     return any(_covers(inodes, path) for inodes in _notes_of(root, path).values())
+
+
+def was_found(root: Root, path: Path) -> bool:
+    """As `is_found`, for a file that is gone."""
+    return any(_ANY_INODE in inodes for inodes in _notes_of(root, path).values())
 
 
 def unpack_found_log(root: Root) -> None:

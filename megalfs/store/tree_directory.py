@@ -71,7 +71,7 @@ class TreeDirectory:
         for path in self._paths if self._typed != self.path else ():
             move_found(self._store.root, self._typed / path)  # also of files that the index lacks
         earlier = self._earlier()
-        other = None if earlier or may_mix else next(self._others(), None)
+        other = None if earlier or may_mix else next(filter(_is_foreign, self._extra()), None)
         if other is not None:
             raise PolicyError(
                 f"{str(self.path)!r} holds unrelated files, such as '{escape_for_terminal(other)}'",
@@ -101,11 +101,17 @@ class TreeDirectory:
 
     def finish(self) -> list[str]:
         """Removes files that only earlier versions had, after the pull. Returns a warning about extra files."""
-        self._remove(each for each in self._outdated(self._earlier()).items() if each[0] not in self._files)
+        outdated = self._outdated(self._earlier())
+        self._remove(each for each in outdated.items() if each[0] not in self._files)
+        extra = list(self._extra())
+        if not all(map(_is_foreign, extra)):
+            begun = [(path, oid) for path, oids in outdated.items() for oid in oids]
+            begun += [(entry.path, entry.oid) for entry in self.tree.entries]  # some came from this disk
+            remove_overtaken(((self.path / path, oid) for path, oid in begun), self._store.root.owner())
         self._write([self.oid])
         if any("/" in path for path in self._paths):
             self._unregister_directories()
-        others = sorted(self._others())
+        others = sorted(filter(_is_foreign, extra))
         if not others:
             return []
         shown = ", ".join(f"'{escape_for_terminal(each)}'" for each in others[:SHOWN_MAX])
@@ -145,14 +151,14 @@ class TreeDirectory:
         self._note.parent.mkdir(mode=0o700, exist_ok=True)
         write_json(self._note, {"path": str(self.path), "name": self._name, "trees": list(map(str, oids))})
 
-    def _others(self) -> Iterator[str]:
-        """Files below the directory that this tree does not name."""
+    def _extra(self) -> Iterator[str]:
+        """Files below the directory that this tree does not name, including partials."""
         for folder, folders, files in os.walk(self.path):
             folders.sort()
             prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self.path).parts)
             for name in sorted(files):
                 path = prefix + name
-                if path not in self._files and not is_own_file(name):
+                if path not in self._files:
                     yield path
 
     def _check_space(self, models: FoundModels | None) -> None:
@@ -225,6 +231,10 @@ class TreeDirectory:
             with suppress(MegalfsError), self._store.index.change():
                 for file, oid in batch:
                     self._store.drop_place(oid, file)
+
+
+def _is_foreign(path: str) -> bool:
+    return not is_own_file(path.rpartition("/")[2])
 
 
 def forget_directory(root: Root, path: Path) -> None:

@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 from msgspec import Struct, field
 
-from megalfs.core.keep import VERSIONS, Disk, Location, Subscription, Version
+from megalfs.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription, Version
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import map_os_errors, nonce, one_spelling, real_path, write_atomic
-from megalfs.store.holdings import remove
 from megalfs.store.moves import follow_move
+from megalfs.store.removing import remove
 from megalfs.store.state import FileState, place_state
 from megalfs.store.tree_directory import forget_directory
 
@@ -300,6 +300,7 @@ def remove_version(store: Store, version: Version) -> None:
     with map_os_errors(f"cannot remove {str(path)!r}"):
         for each in [each for each in below if is_own_file(each.name)]:
             each.unlink(missing_ok=True)
+        _drop_root_copies(store, version)
     with suppress(NotFoundError):
         remove(store, indexed_path(version), is_forced=True)
     forget_directory(store.root, indexed_path(version))
@@ -313,6 +314,16 @@ def remove_version(store: Store, version: Version) -> None:
                 break
             with suppress(OSError):  # other versions of the name
                 folder.rmdir()
+
+
+def _drop_root_copies(store: Store, version: Version) -> None:
+    """The root has copies of a Hub model's small files. They go with the last version, even if a cache has them too."""
+    path = indexed_path(version)
+    copies = set(store.in_root()) if version.name.startswith(HUB_NAMES) else set()
+    for blob in store.blobs(copies.intersection(oid for _, oid in store.index.below(path))):
+        kept = [each.path for each in blob.places if VERSIONS in each.path.parts]
+        if not blob.directories and all(each.is_relative_to(path) for each in kept):
+            store.drop_root_copy(blob.oid)
 
 
 # Disk space.

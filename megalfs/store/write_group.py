@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,7 +17,7 @@ from msgspec import Struct
 from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.store.blobs import HashedFile
-from megalfs.store.claim import PART_SUFFIX, hide_from_git, is_own_file, silence_s
+from megalfs.store.claim import PART_SUFFIX, hide_from_git
 from megalfs.store.files import (
     NO_SYNC,
     call_libc,
@@ -25,31 +25,27 @@ from megalfs.store.files import (
     map_os_errors,
     mapped_error,
     nonce,
-    read_json,
     rename_new,
     sync,
     write_all,
-    write_json,
 )
 from megalfs.store.ingest import hash_file
-from megalfs.store.owner import Owner
+from megalfs.store.journal import journal
 from megalfs.store.stamp import ChangedError, Stamp, open_regular
 from megalfs.store.target import check_target, give_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from typing import TypeVar
 
     from megalfs.formats.ids import Oid
     from megalfs.formats.manifest_fields import EncodedManifest
     from megalfs.store.blobs import Store
-    from megalfs.store.root import Root
     from megalfs.store.target import Directory
 
     T = TypeVar("T")
 
 DIRECTORIES_MAX = 128  # open at once
-JOURNAL_AGE_S_MAX = 86400.0  # a group takes seconds
 _NEW = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -96,8 +92,9 @@ def write_group(
                 for each in directories[start : start + DIRECTORIES_MAX]
                 for part in _hold(each, held, errors)
             ]
+            paths = [f"{part.directory}/{part.name}" for part in parts]
             try:
-                with _journal(store.root, parts), map_os_errors("cannot sync what was pulled"):
+                with journal(store.root, paths), map_os_errors("cannot sync what was pulled"):
                     named += _make(parts, errors, durable=durable)
             except MegalfsError as error:
                 for part in parts:
@@ -124,41 +121,6 @@ def record_group(store: Store, files: Sequence[HashedFile], *, syncs: bool = Fal
                         drop_cached(file.fileno())
                 raise
     store.adopt_small(files)
-
-
-def remove_left_behind(root: Root) -> None:
-    """Removes the temporary files of groups whose process has ended."""
-    here = root.owner()
-    with suppress(FileNotFoundError):
-        for path in list(root.groups.iterdir()):
-            document = read_json(path) or {}
-            owner, parts = Owner.from_json(document.get("owner")), document.get("parts")
-            if owner is None or not isinstance(parts, list):
-                continue
-            is_alive = owner.is_alive(here)  # None in another container
-            if is_alive or (is_alive is None and silence_s(path) < JOURNAL_AGE_S_MAX):
-                continue
-            for part in (Path(str(name)) for name in parts):
-                if is_own_file(part.name):
-                    with suppress(OSError):
-                        part.unlink()
-            path.unlink(missing_ok=True)
-
-
-@contextmanager
-def _journal(root: Root, parts: Sequence[_TemporaryFile]) -> Iterator[None]:
-    """Lists the temporary files while a group is being written."""
-    path = root.groups / f"{nonce()}.json"
-    with map_os_errors("cannot record which files are being written"):
-        path.parent.mkdir(mode=0o700, exist_ok=True)
-        write_json(
-            path,
-            {"owner": root.owner().to_json(), "parts": [f"{part.directory}/{part.name}" for part in parts]},
-        )
-    try:
-        yield
-    finally:
-        path.unlink(missing_ok=True)
 
 
 def _hold(

@@ -1,16 +1,18 @@
-"""`ls` and `rm` on directories that `pull hf:// -o DIR` filled, and on kept models."""
+"""`ls`, `rm` and `verify` on downloads of Hub models and on kept models, also after updates."""
 
 from __future__ import annotations
 
 import shlex
+import shutil
+import threading
 from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import numpy as np
 import pytest
-from hub_nodes import fill_directory
-from processes import Megalfs
+from hub_nodes import fill_cache, fill_directory
+from processes import Megalfs, wait_until
 from safetensors.numpy import save
 from stand_in_hub import StandInHub
 
@@ -103,7 +105,6 @@ def test_chosen_layers_belong_to_their_download(ann, hub):
     hub.add("acme/deep", {SMALL: b"{}", "model.safetensors": weights})
     for layers in ("0", "1-2"):
         ann.ok("pull", "hf://acme/deep", "--layers", layers)
-    ann.ok("gc")  # forgets the first excerpt
     assert listed(ann) == ["here deep/"]
     ann.ok("rm", "deep")
     assert not (ann.directory / "deep").exists()
@@ -123,3 +124,69 @@ def test_a_kept_model_is_named_and_left_to_drop(ann, name, shown):
         done = ann.run(*argv, "-n")
         assert (done.code, f"megalfs drop {shlex.quote(shown)} " in done.err) == (code, True)
     ann.ok("drop", shown)
+
+
+@pytest.mark.parametrize("change", ["removed", "updated", "edited"])
+def test_only_an_edit_of_a_clients_download_counts_as_damage(ann, hub, change):
+    fill_directory(here := ann.directory / "here", hub.add("acme/minilm", FILES))
+    ann.ok("pull", MODEL, "-o", here)  # finds the files
+    newer = {name: content[::-1] for name, content in FILES.items()}
+    if change == "removed":
+        shutil.rmtree(here)
+    elif change == "updated":
+        fill_directory(here, hub.add("acme/minilm", newer))
+    else:
+        for name, content in newer.items():
+            (here / name).write_bytes(content)
+    count = len(FILES) if change == "edited" else 0
+    assert (ann.run("verify").out.count("bad "), len(listed(ann))) == (count, count)
+
+
+def test_a_node_reports_lost_files_but_not_evicted_ones(ann, tmp_path):
+    ann.ok("pull", MODEL)
+    (own := ann.directory / "own").write_text("mine")
+    ann.ok("publish", own)
+    own.unlink()
+    shutil.rmtree(tmp_path / "hf/hub/models--acme--minilm")
+    node = ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    wait_until(lambda: "own is gone" in node.err, "the node has checked its files")
+    assert node.stop().err.count("is gone") == 1
+
+
+def test_drop_leaves_no_copies_of_small_files_that_a_cache_has_too(ann, tmp_path):
+    ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    version = Path(ann.ok("keep", MODEL).out.strip()).resolve()
+    ann.ok("pull", MODEL)
+    ann.ok("drop", MODEL)
+    wait_until(lambda: not version.exists(), "the version is removed")
+    assert len(ann.ok("verify", "--json").records) == len(FILES)
+    assert not list((ann.root / "blobs").iterdir())
+
+
+@pytest.mark.parametrize("where", ["local", "another model"])
+def test_a_node_finds_a_file_that_is_newer_than_its_last_scan(ann, hub, tmp_path, where):
+    repository = hub.add("acme/new", {LARGE: Random(6).randbytes(1 << 20)})
+    ann.environ["MEGALFS_HUB_CACHES"] = str(tmp_path / "models")
+    ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    ann.ok("keep", f"{MODEL}/{SMALL}")  # the first scan has ended
+    sent = hub.bytes_sent
+    if where == "local":
+        fill_directory(tmp_path / "models/new", repository)
+    else:
+        fill_cache(tmp_path / "hf/hub", "acme/base", repository)
+    ann.ok("keep", "hf://acme/new")
+    assert hub.bytes_sent == sent
+
+
+@pytest.mark.parametrize("newer", [LARGE, "renamed.safetensors"])
+def test_a_new_version_removes_the_partials_of_a_killed_pull(ann, hub, newer):
+    hub.add("acme/minilm", {SMALL: b"{}", LARGE: Random(7).randbytes(5 << 20)})
+    here, is_killed = ann.directory / "here", threading.Event()
+    hub.before_block = lambda offset: offset >= 1 << 20 and is_killed.wait()
+    pull = ann.start("pull", MODEL, "-o", here)
+    wait_until(lambda: "model.safetensors" in ann.run("ls").out, "the pull has a partial")
+    pull.kill()
+    is_killed.set()
+    hub.add("acme/minilm", {SMALL: b"{}", newer: FILES[LARGE]})
+    ann.ok("pull", MODEL, "-o", here)
+    assert names_in(here) == {SMALL, newer}

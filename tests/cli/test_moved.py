@@ -282,3 +282,23 @@ def test_a_node_keeps_models_behind_a_symlink(ann, hub, moved_before):
 def are_whole(user):
     with Store(Root.open(user.root, create=True)) as store:
         return [is_whole(store, each) for each in KeepRecords.read(store.root).versions]
+
+
+def test_a_directory_is_updated_after_each_of_several_moves(ann, bob):
+    source, place = bob.directory / "m", ann.directory / "m"
+    seeder = bob.seed(write(source, FIRST))
+    for number, files in enumerate([FIRST, SECOND] * 2):
+        shutil.rmtree(source)
+        link = bob.ok("publish", write(source, files), "--json").records[0]["link"]
+        ann.ok("pull", link, "--peer", seeder.address, "-o", place)
+        assert read(place) == files
+        old = place.resolve()
+        old.symlink_to(old.rename(ann.directory / f"disk{number}"))
+
+
+def test_rm_hashes_files_that_only_have_new_stamps(ann, move):
+    ann.ok("publish", write(ann.directory / OLD, FIRST))
+    path = write(move(), {"config.json": b"2"})
+    assert (ann.run("rm", path).code, len(read(path))) == (10, len(FIRST))
+    ann.ok("rm", write(path, {"config.json": FIRST["config.json"]}))
+    assert not read(path)

@@ -245,3 +245,17 @@ def test_a_file_without_a_known_hash_is_not_called_good(ann, download):
     (shown / ".DS_Store").touch()
     done = ann.run("verify", MODEL)
     assert (done.code, done.out, "no hash of it (2 files in all)" in done.err) == (3, "", True)
+
+
+@pytest.mark.parametrize("is_same_tree", [False, True])
+def test_a_path_is_not_blamed_for_a_lost_copy_elsewhere(ann, is_same_tree):
+    for name in ("old", "new"):
+        (ann.directory / name / "sub").mkdir(parents=True)
+        (ann.directory / name / "sub/equal").write_bytes(WEIGHTS)
+        (ann.directory / name / "own").write_text("same" if is_same_tree else name)
+        ann.ok("publish", name)
+    (ann.directory / "old/sub/equal").unlink()
+    for target, count in {"new": 2, "new/sub": 1, "new/sub/equal": 1}.items():
+        assert len(ann.ok("verify", target, "--json").records) == count
+    for targets in ([], ["old"], ["new", "old"], ["old/sub/equal"], [oid_of(WEIGHTS)]):
+        assert ann.run("verify", *targets).code == 4

@@ -18,9 +18,9 @@ from megalfs.cli.main import main
 from megalfs.formats.ids import Oid
 from megalfs.store import batches, index
 from megalfs.store.blobs import Store
-from megalfs.store.holdings import remove
 from megalfs.store.publishing import publish_path
 from megalfs.store.record_log import BlobRecord, RecordLog
+from megalfs.store.removing import remove
 from megalfs.store.stamp import ChangedError
 
 COUNT = 120

@@ -13,11 +13,12 @@ from megalfs.core.tree import Tree
 from megalfs.errors import BusyError, NotFoundError, PolicyError, UsageError
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect, half_done
-from megalfs.store.holdings import holdings, remove
+from megalfs.store.holdings import holdings
 from megalfs.store.ingest import publish
 from megalfs.store.partial import Partial
 from megalfs.store.publish_tree import publish_tree
 from megalfs.store.publishing import link_of, publish_path
+from megalfs.store.removing import remove
 from megalfs.store.state import FileState
 from megalfs.store.tree_directory import TreeDirectory
 

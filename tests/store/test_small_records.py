@@ -23,11 +23,12 @@ from megalfs.store import index
 from megalfs.store.blobs import HashedFile, Store
 from megalfs.store.find_chunk import ChunkFinder
 from megalfs.store.gc import collect
-from megalfs.store.holdings import count_holdings, holdings, remove
+from megalfs.store.holdings import count_holdings, holdings
 from megalfs.store.ingest import hash_file, publish
 from megalfs.store.partial import Partial
 from megalfs.store.publishing import publish_path
 from megalfs.store.record_log import BlobRecord, RecordLog
+from megalfs.store.removing import remove
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp
 

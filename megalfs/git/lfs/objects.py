@@ -93,7 +93,15 @@ class Objects:
         try:
             with self._store.open(oid) as opened:
                 mode: LinkMode = "auto" if may_copy else "reflink"
-                link_file(opened.path, own, mode=mode, to_work_tree=True, replace=True, stamp=opened.stamp)
+                link_file(
+                    opened.path,
+                    own,
+                    mode=mode,
+                    to_work_tree=True,
+                    replace=True,
+                    stamp=opened.stamp,
+                    root=self._store.root,
+                )
                 opened.check()
         except MegalfsError:
             return False

@@ -297,6 +297,7 @@ class WorkTreePull(Struct, frozen=True):
                         replace=True,
                         stamp=opened.stamp,
                         durable=self.durable,
+                        root=store.root,
                     )
                     store.record(Place(path, stamp), oid, None)
             if (blob := store.at(path)) is None or blob.oid != oid:

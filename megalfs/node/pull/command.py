@@ -31,6 +31,7 @@ from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread
 from megalfs.store.files import map_os_errors, one_spelling
 from megalfs.store.ingest import publish_bytes
+from megalfs.store.journal import remove_left_behind
 from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import mark_pulled
 from megalfs.store.publish_tree import shard_notes
@@ -83,6 +84,7 @@ class PullSet:
             MegalfsError: the error of a single file, or PartialError if some of several files failed.
         """
         self._targets = targets
+        await asyncio.to_thread(remove_left_behind, self._node.store.root)
         try:
             await self._plan(await self._resolve([t for t in targets if not t.startswith(HF_SCHEME)], names))
             for target in targets:

@@ -196,6 +196,7 @@ class FromDisk:
                 stamp=opened.stamp,
                 durable=self._node.settings.durable,
                 syncs_name=group is None,
+                root=store.root,
                 progress=self._stop.go_on,
             )
         if mode != "sym":
@@ -270,6 +271,7 @@ class FromDisk:
                     replace=True,
                     durable=durable,
                     progress=go_on,
+                    root=self._node.store.root,
                 )
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
         self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed

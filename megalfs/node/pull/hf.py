@@ -186,9 +186,9 @@ class HfPull:
 
     def _finish_directory(self, written: HfDirectory, listing: HfListing) -> None:
         """Updates the directory's notes, and removes the files that a complete new version lacks."""
+        written.forget_others(file for file, job in self._jobs if job.error is None)
         for file, job in self._jobs:
             if job.error is None:
-                written.forget_others(file)
                 has_changed = self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid
                 if has_changed and not written.has_note(file):
                     note_found(self._node.store.root, job.target)  # its user has put it over a pulled file
@@ -196,7 +196,7 @@ class HfPull:
             assert self._directory is not None
             path, oid = job.target.relative_to(self._directory).as_posix(), job.wanted.oid
             written.note(excerpt := HfFile(path, job.size, str(oid), oid))
-            written.forget_others(excerpt)
+            written.forget_others([excerpt])
         is_complete = all(job.error is None for _, job in self._jobs)
         is_listed = listing.commit.is_current and not is_provisional(listing.all_files)
         is_single = [file.path for file in listing.files] == [self._target.pattern]

@@ -24,7 +24,7 @@ from megalfs.node.pull.excerpt import ExcerptPull
 from megalfs.node.pull.hf_weights import HfWeights, Shard
 from megalfs.node.pull.job import Job, small_job
 from megalfs.node.pull.targets import Wanted
-from megalfs.store.holdings import remove
+from megalfs.store.removing import remove
 from megalfs.store.target import make_parent
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from megalfs.node.pull.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import Offers
 from megalfs.store.batches import batches
-from megalfs.store.write_group import NewFile, remove_left_behind, write_group
+from megalfs.store.write_group import NewFile, write_group
 
 if TYPE_CHECKING:
     from random import Random
@@ -71,7 +71,6 @@ class SmallJobs:
 
     async def run(self, jobs: Sequence[Job], contents: Mapping[Oid, bytes]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs. `contents` are proven and need no peer."""
-        await asyncio.to_thread(remove_left_behind, self._node.store.root)
         lacking = await asyncio.to_thread(self._disk.prepare_missing, jobs)
         lacking.update(await self.copy([job for job in jobs if job not in lacking]))
         given = [job for job in jobs if job in lacking and job.wanted.oid in contents]

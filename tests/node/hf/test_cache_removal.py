@@ -17,8 +17,8 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.pull.targets import find_blob, to_remove
 from megalfs.store.blobs import Store
-from megalfs.store.holdings import remove
 from megalfs.store.publishing import publish_path
+from megalfs.store.removing import remove
 from megalfs.store.root import Root
 
 WEIGHTS, NAME = Random(4).randbytes(100_000), "unet/model.safetensors"

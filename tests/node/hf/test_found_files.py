@@ -27,8 +27,8 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions, PullSummary
 from megalfs.store.blobs import Store
 from megalfs.store.hf_found import take_up_found
-from megalfs.store.holdings import remove
 from megalfs.store.path_marks import is_found
+from megalfs.store.removing import remove
 from megalfs.store.root import Root
 
 WEIGHTS, CONFIG = Random(7).randbytes(100_000), b'{"layers": 4}'

@@ -21,8 +21,8 @@ from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
 from megalfs.store.hf_found import take_up_found
-from megalfs.store.holdings import remove
 from megalfs.store.publishing import link_of, publish_path
+from megalfs.store.removing import remove
 from megalfs.store.root import Root
 
 WEIGHTS = Random(9).randbytes(100_000)

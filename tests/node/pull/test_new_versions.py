@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import shutil
 import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -120,10 +121,10 @@ def test_a_source_that_changes_before_it_is_copied_is_not_used(node, monkeypatch
     assert (node.directory / "copy").read_text() == "right"
 
 
-def test_the_partials_of_files_that_a_new_version_drops_are_removed(node):
+def test_a_new_version_leaves_no_partials_of_the_old_one(node):
     pull(node, publish(node, "old", OLD))
     root = Root.open(node.root, create=False)
-    for name in ("dropped", "becomes a file/part"):
+    for name in OLD:
         oid = Oid(hashlib.sha256(OLD[name].encode()).digest())
         Partial.create_or_resume(node.directory / "place" / name, None, root=root, oid=oid).close()
     assert pull(node, publish(node, "new", NEW)) == state(node.directory / "new" / "data")
@@ -170,3 +171,22 @@ def test_a_users_symlink_to_an_unknown_file_is_not_replaced(node):
     link.symlink_to(mine)
     done = node.run("pull", publish(node, "new", NEW), "--no-discover", "-o", "place", "--link", "sym")
     assert (done.code, link.readlink()) == (9, mine)
+
+
+KILLED_WHILE_COPYING = """
+import os, runpy
+from megalfs.store import link_file
+link_file._copy_bytes = lambda *_: os.kill(os.getpid(), 9)
+runpy.run_module("megalfs", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize("command", ["pull", "gc"])
+def test_a_killed_copy_from_this_disk_is_removed(node, command):
+    link, place = publish(node, "old", {"large": "x" * 2_000_000}), node.directory / "place"
+    argv = ["pull", link, "--link", "copy", "-o", place]
+    killed = [sys.executable, "-c", KILLED_WHILE_COPYING, "--root", node.root, *argv]
+    assert subprocess.run(killed, env=node.environ, check=False).returncode == -9
+    (left,) = place.iterdir()
+    node.ok(*(argv if command == "pull" else [command]))
+    assert not left.exists()

@@ -28,9 +28,9 @@ from megalfs.store import ingest, link_file, verify
 from megalfs.store.blobs import Store
 from megalfs.store.hf_cache import HfCache
 from megalfs.store.hf_found import KEPT_SUFFIX, SHARED_MARKER
-from megalfs.store.holdings import remove
 from megalfs.store.partial import Partial
 from megalfs.store.path_marks import is_found, pulled_at
+from megalfs.store.removing import remove
 from megalfs.store.root import Root
 
 NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(300_000)
