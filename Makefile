@@ -110,8 +110,10 @@ sim: $(READY)  ## SIM_SEEDS simulated swarms with loss and crashes; then 64, 1,0
 	SIM_SEEDS=$(SIM_SEEDS) $(BIN)/python -m pytest -q $(wildcard tests/core/*/test_sim*.py) tests/node/pull/test_growing.py
 	$(BIN)/python bench/sim.py
 
-soak: $(READY)  ## ROUNDS of kill -9 at random moments, then MINUTES of a cluster with random faults; SEED repeats a run
+soak: $(READY)  ## ROUNDS of kill -9 at random moments, random walks of users, then MINUTES of a cluster with random faults; SEED repeats a run
 	$(BIN)/python tests/soak/soak.py --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python tests/soak/directories.py $(if $(SEED),--seed $(SEED))
+	$(BIN)/python tests/soak/models.py $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/soak/cluster.py --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 fuzz: $(READY)  ## every parser on random input, FUZZ_SECONDS each
