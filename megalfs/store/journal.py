@@ -21,7 +21,7 @@ JOURNAL_AGE_S_MAX = 86400.0  # a group of small files takes seconds, and a large
 def remove_left_behind(root: Root) -> None:
     """Removes the temporary files of processes that have ended."""
     here = root.owner()
-    with suppress(FileNotFoundError):
+    with suppress(OSError):  # the root may be read-only
         for path in list(root.groups.iterdir()):
             document = read_json(path) or {}
             owner, parts = Owner.from_json(document.get("owner")), document.get("parts")

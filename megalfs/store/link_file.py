@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Literal
 from megalfs.errors import MegalfsError, PolicyError, UsageError
 from megalfs.store.files import fsync_dir, map_os_errors, nonce, real_path, rename_new, sync, write_all
 from megalfs.store.journal import journal
-from megalfs.store.stamp import ChangedError, Stamp, open_regular
+from megalfs.store.stamp import ChangedError, Stamp, open_regular, stamp_of
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def link_file(
     check_target(target)
     beside = target.with_name(f".{target.name[:100]}.{nonce()}.megalfs-link")
     with map_os_errors(f"cannot link {str(source)!r} to {str(target)!r}"), ExitStack() as stack:
-        if root is not None and source.stat().st_size > _UNLISTED_BYTES_MAX:
+        if root is not None and (now := stamp_of(source)) and now.size > _UNLISTED_BYTES_MAX:
             with suppress(MegalfsError):  # a full root must not stop a copy to another disk
                 stack.enter_context(journal(root, [str(real_path(beside.parent) / beside.name)]))
         try:

@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 
 FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
+NEWER_S = 0.5  # the wait for neighbours that may have a newer commit; one of them may hang
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
 _UNCONFIRMED = "unconfirmed"  # a folder beside those of the repositories
@@ -80,7 +81,7 @@ _OF_REPOSITORY = re.compile(
 
 class _Revision(Struct):
     sha: str
-    date: str | None = field(default=None, name="lastModified")  # ISO 8601 in UTC
+    date: object = field(default=None, name="lastModified")  # ISO 8601 in UTC; a mirror may send a number
 
 
 class _Paths(Struct):
@@ -455,13 +456,13 @@ class KnownHub(Hub, frozen=True, kw_only=True):
     """A Hub whose answers about repositories are remembered.
 
     Attributes:
-        cached: finds a revision in caches. It is asked while the Hub is away and no answer was kept.
+        cached: finds a revision in caches while the Hub is away, within the given seconds if any.
         own_commit: the commit of a branch in the asker's cache, if that is known.
         is_owner: whether the asker may read those caches anyway. Only then are they asked after a 429 too.
     """
 
     answers: HubAnswers
-    cached: Callable[[HfRepo, str], CachedCommit | None] | None = None
+    cached: Callable[[HfRepo, str, float | None], CachedCommit | None] | None = None
     own_commit: Callable[[HfRepo, str], str | None] = lambda _repo, _revision: None
     is_owner: Callable[[], bool] = lambda: True
 
@@ -479,7 +480,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
             if not is_limit and (refs := _REFS.match(path)):
                 return self._main_branch(HfRepo.parse(f"{refs[1]}/{refs[2]}"))
             asked = None if _is_later_page(path) else revision_of(path)
-            if self.cached is None or asked is None or (found := self.cached(*asked)) is None:
+            if self.cached is None or asked is None or (found := self.cached(*asked, None)) is None:
                 raise
             if is_limit and is_provisional(found.files):
                 raise  # the client can wait, and then gets all files
@@ -513,12 +514,15 @@ class KnownHub(Hub, frozen=True, kw_only=True):
 
     def _for_newer_commit(self, route: str, repo: HfRepo, branch: str, old: Reply) -> Reply | None:
         """The answer for a newer commit in the cluster's caches, if those no longer have the old one."""
+        if self.cached is None or not self.is_owner():
+            return None
         with suppress(MegalfsError):
             known = old.read(_Revision)
-            if self.cached is None or (found := self.cached(repo, branch)) is None or found.id == known.sha:
+            if (found := self.cached(repo, branch, NEWER_S)) is None or found.id == known.sha:
                 return None
             date = (reply := self.ask(route + found.id)).read(_Revision).date
-            if date and known.date and date > known.date and self.cached(repo, known.sha) is None:
+            is_newer = date and known.date and str(date) > str(known.date)
+            if is_newer and self.cached(repo, known.sha, NEWER_S) is None:
                 return reply
         return None
 

@@ -273,7 +273,9 @@ class HubGateway:
             with suppress(MegalfsError, OSError):
                 refs.set_ref(repo, revision, commit)
 
-    def _cached(self, request: web.Request, repo: HfRepo, revision: str) -> CachedCommit | None:
+    def _cached(
+        self, request: web.Request, repo: HfRepo, revision: str, within_s: float | None
+    ) -> CachedCommit | None:
         """A revision from a cache in the cluster or in `hub_caches`, while the Hub is away or limits the rate. Blocks.
 
         No token can be checked then. So only users who control the node get it, and never if it is known to be gated.
@@ -283,7 +285,7 @@ class HubGateway:
             return None
         own = self._cache.listing(repo, revision)  # the client must not get less than its own cache has
         revision = revision if own is None else own.id
-        found = self._others.cached(repo, revision)
+        found = self._others.cached(repo, revision, within_s)
         if (found is None or is_provisional(found.files)) and _is_owner(request):
             found = merged([found, self._found.listing(repo, revision, besides=self._cache)])
         if found is None or found.is_closed:

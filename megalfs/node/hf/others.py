@@ -180,8 +180,12 @@ class Others:
         )
         return None if fetched is None else fetched.content
 
-    def cached(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision, as the caches in the cluster list it. All nodes are asked: any may know that it is gated."""
+    def cached(self, repo: HfRepo, revision: str, within_s: float | None = None) -> CachedCommit | None:
+        """A revision, as the caches in the cluster list it. All nodes are asked: any may know that it is gated.
+
+        Args:
+            within_s: later answers are left out. Such a result must not decide on access.
+        """
         if self._node.cluster.is_alone:
             return None
         now = self._node.now()
@@ -198,8 +202,10 @@ class Others:
 
         wanted = _HubQuery(repo.folder, _NO_NAME, 0, revision)
         with suppress(MegalfsError):
-            self._fetch(wanted, asks=self._node.cluster.has, is_private=True, is_right=collect)
-        if (best := best_of(listings)) is not None:
+            self._fetch(
+                wanted, asks=self._node.cluster.has, is_private=True, is_right=collect, within_s=within_s
+            )
+        if (best := best_of(listings)) is not None and within_s is None:
             self._listed[repo, revision] = self._node.now(), best
         return best
 
@@ -277,7 +283,11 @@ class Others:
 
         async def ask_all() -> Fetched | None:
             # A node that hangs would delay the others, so this shortcut needs the Hub to fall back on.
-            if within_s is not None and (last := self._holders.get(wanted.folder)) is not None:
+            if (
+                within_s is not None
+                and not is_private
+                and (last := self._holders.get(wanted.folder)) is not None
+            ):
                 if (fetched := await ask(last)) is not None:
                     return fetched
                 self._holders.pop(wanted.folder, None)

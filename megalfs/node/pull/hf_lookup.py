@@ -39,7 +39,7 @@ class HfLookup:
         self,
         access: HfAccess,
         others: Others | None = None,
-        cached: Callable[[HfRepo, str], CachedCommit | None] | None = None,
+        cached: Callable[[HfRepo, str, float | None], CachedCommit | None] | None = None,
     ) -> None:
         """`others` and `cached` stand in for the Hub while it is away."""
         hub, self._answers = access.hub, HubAnswers(others)
@@ -104,9 +104,11 @@ class HfLookup:
         return listing
 
 
-def _cached(found: FoundModels, others: Others, repo: HfRepo, revision: str) -> CachedCommit | None:
+def _cached(
+    found: FoundModels, others: Others, repo: HfRepo, revision: str, within_s: float | None
+) -> CachedCommit | None:
     """A revision from this machine's caches. The cluster's caches add the files that those do not list."""
     own = found.listing(repo, revision)
     if own is not None and not is_provisional(own.files):
         return own
-    return merged([own, others.cached(repo, revision if own is None else own.id)])
+    return merged([own, others.cached(repo, revision if own is None else own.id, within_s)])

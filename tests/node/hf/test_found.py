@@ -648,7 +648,10 @@ def test_a_neighbour_that_hangs_holds_up_no_other(
 
 
 @pytest.mark.parametrize("cached", ["newer", "older", "both"])
-def test_an_old_answer_gives_way_to_the_newer_commit_of_a_neighbour(tmp_path, upstream, secret, cached):
+def test_an_old_answer_gives_way_to_the_newer_commit_of_a_neighbour(
+    tmp_path, upstream, secret, cached, monkeypatch
+):
+    monkeypatch.setattr("megalfs.node.hf.answers.NEWER_S", 60.0)
     first = upstream.add("acme/minilm", FILES)
     second = upstream.add("acme/minilm", {"weights.bin": WEIGHTS[1:], "config.json": b"{ }"})
     second.parent = first
