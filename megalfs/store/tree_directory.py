@@ -71,7 +71,7 @@ class TreeDirectory:
         for path in self._paths if self._typed != self.path else ():
             move_found(self._store.root, self._typed / path)  # also of files that the index lacks
         earlier = self._earlier()
-        other = None if earlier or may_mix else next(filter(_is_foreign, self._extra()), None)
+        other = None if earlier or may_mix else next(filter(_is_users_file, self._extra()), None)
         if other is not None:
             raise PolicyError(
                 f"{str(self.path)!r} holds unrelated files, such as '{escape_for_terminal(other)}'",
@@ -104,14 +104,14 @@ class TreeDirectory:
         outdated = self._outdated(self._earlier())
         self._remove(each for each in outdated.items() if each[0] not in self._files)
         extra = list(self._extra())
-        if not all(map(_is_foreign, extra)):
+        if not all(map(_is_users_file, extra)):
             begun = [(path, oid) for path, oids in outdated.items() for oid in oids]
             begun += [(entry.path, entry.oid) for entry in self.tree.entries]  # some came from this disk
             remove_overtaken(((self.path / path, oid) for path, oid in begun), self._store.root.owner())
         self._write([self.oid])
         if any("/" in path for path in self._paths):
             self._unregister_directories()
-        others = sorted(filter(_is_foreign, extra))
+        others = sorted(filter(_is_users_file, extra))
         if not others:
             return []
         shown = ", ".join(f"'{escape_for_terminal(each)}'" for each in others[:SHOWN_MAX])
@@ -233,7 +233,7 @@ class TreeDirectory:
                     self._store.drop_place(oid, file)
 
 
-def _is_foreign(path: str) -> bool:
+def _is_users_file(path: str) -> bool:
     return not is_own_file(path.rpartition("/")[2])
 
 

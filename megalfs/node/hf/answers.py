@@ -494,14 +494,14 @@ class KnownHub(Hub, frozen=True, kw_only=True):
                 )
                 raise refused from None
         else:
-            return self._for_own_commit(path, reply) if known.is_old else reply
+            return self._for_cached_commit(path, reply) if known.is_old else reply
         reply = _from_cache(found, asked[0], path, self.url + path)
         if isinstance(refusal := _answer(reply), HubRefusalError):
             raise refusal
         return reply
 
-    def _for_own_commit(self, path: str, old: Reply) -> Reply:
-        """Replaces an outdated answer about a branch with the answer for the commit in the client's cache.
+    def _for_cached_commit(self, path: str, old: Reply) -> Reply:
+        """Replaces an outdated answer about a branch with one for the commit in our cache or a neighbour's.
 
         A client moves its ref to the commit that it is told. The files of another commit may be unavailable.
         """
