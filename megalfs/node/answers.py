@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Set
+from typing import TYPE_CHECKING
 
 from megalfs.core.manifest import Manifest
 from megalfs.core.names import SignedName
 from megalfs.core.node_key import NodeKey
 from megalfs.core.tracker import NAMES_PER_ANSWER_MAX
-from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.errors import MegalfsError, NotFoundError, TemporaryError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.node.calls import Asker, Calls
 from megalfs.node.questions import (
@@ -28,13 +30,17 @@ from megalfs.node.questions import (
 )
 from megalfs.node.record_questions import mark_of
 from megalfs.node.swarms import Swarms
-from megalfs.node.threads import for_asker
+from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.blobs import Store
+
+if TYPE_CHECKING:
+    from megalfs.store.hf_found import FoundModels
 
 PART_BYTES = 512 << 10  # per manifest part; swarm messages wait behind one part at most
 HASHING_S = 2.0  # enough to hash a gigabyte or two
 # An answer waits this long for a file that is being hashed. Askers allow a little more (`plan.GATHER_S`).
 BRIEF_HASHING_S = 0.4
+REFRESH_S_MAX = 0.25  # the part of that time which a look at the caches may take
 
 
 class Answers:
@@ -46,6 +52,7 @@ class Answers:
         swarms: Swarms,
         *,
         absence: Callable[[str, Oid | None], MegalfsError],
+        found_for: Callable[[NodeKey], FoundModels | None],
         hashed: Callable[[Oid, float], Awaitable[bool]],
         names_of: Callable[[str, NodeKey, Set[NodeKey], bool], list[SignedName]],
         meaning_of: Callable[[str], Meant],
@@ -54,11 +61,15 @@ class Answers:
     ) -> None:
         """
         Args:
+            found_for: the models on this disk, if a node may read them all.
             absence, hashed, names_of, meaning_of, may_read, readers_of: see these methods of `PeerNode`.
         """
         self._store = store
         self._swarms = swarms
         self._absence = absence
+        self._found_for = found_for
+        self._refresh: asyncio.Task[set[Oid]] | None = None  # one at a time, since a disk may hang
+        self._refresh_due_at = 0.0
         self._hashed = hashed
         self._names_of = names_of
         self._meaning_of = meaning_of
@@ -78,11 +89,28 @@ class Answers:
             raise self._absence(f"manifest of {oid}", None)
 
     async def _offers(self, asker: Asker, wanted: WantedBlob) -> Held:
-        oid = Oid(wanted.oid)
-        held = await for_asker(self._held, asker, oid)
-        if held.ready_s and await self._hashed(oid, BRIEF_HASHING_S):
+        oid, now = Oid(wanted.oid), asyncio.get_running_loop().time
+        due_at = now() + BRIEF_HASHING_S
+        try:
+            held = await for_asker(self._held, asker, oid)
+        except NotFoundError:
+            if not await self._is_new(asker, oid):
+                raise
+            held = await for_asker(self._held, asker, oid)
+        if held.ready_s and await self._hashed(oid, max(0.0, due_at - now())):
             held = await for_asker(self._held, asker, oid)
         return held
+
+    async def _is_new(self, asker: Asker, oid: Oid) -> bool:
+        """Whether one of the Hub's clients has just downloaded a blob. False if the disk is slow."""
+        if (found := self._found_for(asker.key)) is None:
+            return False
+        now = asyncio.get_running_loop().time()
+        if (task := self._refresh) is None or task.done():
+            task = self._refresh = asyncio.create_task(in_daemon_thread(found.refresh))
+            self._refresh_due_at = now + REFRESH_S_MAX
+        await asyncio.wait({task}, timeout=max(0.0, self._refresh_due_at - now))
+        return task.done() and oid in task.result()
 
     def _held(self, asker: Asker, oid: Oid) -> Held:
         self._check(asker, oid)

@@ -185,6 +185,7 @@ class PeerNode:
             self.store,
             self.swarms,
             absence=self.absence,
+            found_for=lambda key: self.found if self.cluster.has(key) else None,
             hashed=self.hashed,
             names_of=lambda name, asker, keys, is_any: self.names_of(
                 name, asker=asker, keys=keys, is_any=is_any

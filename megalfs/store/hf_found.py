@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -120,9 +120,12 @@ class FoundModels:
         self._lock = threading.Lock()
         self._files: dict[Oid, list[FoundFile]] = {}
         self._located: dict[Oid, FoundFile] = {}  # by `look_for`
+        self._local_small: dict[str, list[Path]] = {}  # the small files of `--local-dir` downloads, by git id
         self._model_ids: set[Oid] = set()
         self._is_scanned = False
-        self._rescan_at = 0.0
+        self._scanned_ids: set[Oid] = set()
+        self._watched: dict[Path, int | None] = {}  # directories, and their times before the last scan
+        self._rescan_at = self._refresh_at = 0.0
         self._rescanning = threading.Lock()
         self._hashing: dict[Oid, threading.Lock] = {}
         self._wrong: dict[Path, Stamp] = {}  # files whose content does not match their name
@@ -142,9 +145,12 @@ class FoundModels:
                 oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
             }
             files = {oid: [each] for oid, each in self._located.items()}
+            watched = _times_of(cache.directory for cache in self._caches)
             candidates = candidate_folders(self._places)
+            watched = _times_of(chain.from_iterable(map(_download_folders, candidates))) | watched
+            small: dict[str, list[Path]] = {}
             for folder in candidates:
-                for oid, found in _large_files(folder, self._lists):
+                for oid, found in _large_files(folder, self._lists, small):
                     files.setdefault(oid, []).append(found)
             # Tokenizers and the code of models have repositories without large files.
             folders = {each for each in candidates if is_folder(each / "snapshots")}
@@ -154,9 +160,10 @@ class FoundModels:
             # A removed file keeps its key, and so stays private until the announcer has dropped it.
             self._files, self._is_scanned = {oid: [] for oid in self._files} | files, True
             self._model_ids |= ids
-            self._unlinked = {}
+            self._unlinked, self._local_small = {}, small
             self._rescan_at = time.monotonic() + RESCAN_REST * (time.thread_time() - began)
-            return ids | files.keys()
+            self._watched, self._scanned_ids = watched, ids | files.keys()
+            return self._scanned_ids
 
     def _scan_once(self) -> None:
         if not self._is_scanned:
@@ -177,6 +184,17 @@ class FoundModels:
             with self._rescanning:
                 if time.monotonic() >= self._rescan_at:
                     self.scan()
+
+    def refresh(self) -> set[Oid]:
+        """As `scan`, but reuses the last result unless a download has changed a directory. It misses some changes."""
+        with self._rescanning:
+            if time.monotonic() >= max(self._rescan_at, self._refresh_at):
+                began, watched = time.thread_time(), self._watched
+                if _times_of(watched) != watched:
+                    self.scan()
+                else:
+                    self._refresh_at = time.monotonic() + RESCAN_REST * (time.thread_time() - began)
+        return self._scanned_ids
 
     def note_list(self, repo: HfRepo, commit: str, files: Iterable[HfFile]) -> None:
         """Keeps the list of a commit's large files, so that a scan recognises them in a snapshot without symlinks.
@@ -217,15 +235,13 @@ class FoundModels:
                 size = (cache.directory / repo.folder / "blobs" / git_id).stat().st_size
                 if size <= bytes_max:
                     return self.read_small(repo, "", HfFile("", size, git_id))
-        for cache in self._caches:
-            for path in self._small_unlinked(cache.directory / repo.folder).get(git_id, ()):
-                with suppress(OSError):
-                    size = path.stat().st_size
-                    if size <= bytes_max and HfFile("", size, git_id).has_content(
-                        content := path.read_bytes()
-                    ):
-                        return content
-        return None
+        unlinked = (self._small_unlinked(cache.directory / repo.folder) for cache in self._caches)
+        return _read_first((path for each in unlinked for path in each.get(git_id, ())), git_id, bytes_max)
+
+    def read_local(self, git_id: str, *, bytes_max: int) -> bytes | None:
+        """As `read_blob`, from any `--local-dir` download. Its model is unknown, and may be private."""
+        self._scan_once()
+        return _read_first(self._local_small.get(git_id, ()), git_id, bytes_max)
 
     def _small_unlinked(self, folder: Path) -> dict[str, list[Path]]:
         """As `small_unlinked_in`. The result is reused until the next scan, or until a snapshot's directory changes."""
@@ -367,6 +383,16 @@ class FoundModels:
         return set()
 
 
+def _read_first(paths: Iterable[Path], git_id: str, bytes_max: int) -> bytes | None:
+    """The content of the first file that has this git id."""
+    for path in paths:
+        with suppress(OSError):
+            size = path.stat().st_size
+            if size <= bytes_max and HfFile("", size, git_id).has_content(content := path.read_bytes()):
+                return content
+    return None
+
+
 def take_up_found(
     store: Store,
     path: Path,
@@ -471,8 +497,22 @@ def _warn_of_size(place: Path) -> None:
     log.warning("%s is too large to search for all models; name their directories in hub_caches", place)
 
 
-def _large_files(folder: Path, lists: HfCache | None = None) -> Iterator[tuple[Oid, FoundFile]]:
-    return _blobs(folder, lists) if _FOLDER.match(folder.name) else _copied(folder)
+def _download_folders(folder: Path) -> list[Path]:
+    """The directories of a model that a client's download changes."""
+    if _FOLDER.match(folder.name):
+        return [folder / "blobs"]
+    return [folder, *(Path(each) for each, _, _ in os.walk(folder / CLIENT_NOTES))]
+
+
+def _times_of(paths: Iterable[Path]) -> dict[Path, int | None]:
+    """The time of each path's last change; None if it is missing."""
+    return {path: next((each.st_ctime_ns for each in _stats([path])), None) for path in paths}
+
+
+def _large_files(
+    folder: Path, lists: HfCache | None = None, small: dict[str, list[Path]] | None = None
+) -> Iterator[tuple[Oid, FoundFile]]:
+    return _blobs(folder, lists) if _FOLDER.match(folder.name) else _copied(folder, small)
 
 
 def _small_files(folder: Path) -> Iterator[Path]:
@@ -497,11 +537,13 @@ def _blobs(folder: Path, lists: HfCache | None) -> Iterator[tuple[Oid, FoundFile
             yield oid, FoundFile(each.path, folder)
 
 
-def _copied(directory: Path) -> Iterator[tuple[Oid, FoundFile]]:
-    """The large files of a `--local-dir` download."""
+def _copied(directory: Path, small: dict[str, list[Path]] | None) -> Iterator[tuple[Oid, FoundFile]]:
+    """The large files of a `--local-dir` download. Adds the others to `small`, so that each note is read once."""
     for etag, path in noted_files(directory):
         if _SHA256.match(etag):
             yield Oid.parse(etag), FoundFile(path, directory)
+        elif small is not None:
+            small.setdefault(etag, []).append(path)
 
 
 def noted_files(directory: Path) -> Iterator[tuple[str, Path]]:

@@ -193,6 +193,7 @@ class HubNames:
             content = self._others.read_small(wanted).content
             self._others.keep_small(wanted, content)
             oid = Oid(hashlib.sha256(content).digest())
+            self._others.note_small(wanted.repo, file.etag, oid)
         else:
             self._found.look_for(wanted.repo, wanted.commit.id, file)
         self.located[oid] = Located(origins={wanted.url: wanted.hub.headers})

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+REFRESH_S = 1.0
 SCAN_S = 5.0
 SCAN_SHARE = 0.002  # of one core, at most; large caches are scanned less often
 CONFIRM_S = 60.0  # between two questions to a Hub that limits requests without a token
@@ -44,6 +45,7 @@ class LoadedModels:
         self._found = found
         self._others = others
         self._asked: set[tuple[HfRepo, str]] = set()  # since the last scan
+        self._announced: set[Oid] = set()
         self._tasks = Tasks()
 
     async def start(self) -> None:
@@ -62,6 +64,7 @@ class LoadedModels:
         for place in self._node.settings.hub_caches:
             if not await in_daemon_thread(os.access, place, os.R_OK | os.X_OK):
                 log.warning("hub_caches names %s, which is missing or unreadable", place)
+        self._tasks.start(self._follow_downloads())
         while True:
             cpu_s = await in_daemon_thread(self._scan)
             self._asked.clear()
@@ -70,11 +73,30 @@ class LoadedModels:
     def _scan(self) -> float:
         """Returns the CPU seconds that it took. Blocks."""
         began = time.thread_time()
+        self._announce(self._found.scan())
+        return time.thread_time() - began
+
+    async def _follow_downloads(self) -> None:
+        """Announces new downloads between the scans, which are minutes apart for a large cache."""
+        cpu_s = 0.0
+        while True:
+            await asyncio.sleep(max(REFRESH_S, cpu_s / SCAN_SHARE))
+            cpu_s = await in_daemon_thread(self._refresh)
+
+    def _refresh(self) -> float:
+        """Returns the CPU seconds that it spent without finding a change. Blocks."""
+        began = time.thread_time()
+        if (ids := self._found.refresh()) is self._announced:
+            return time.thread_time() - began
+        self._announce(ids)
+        return 0.0
+
+    def _announce(self, ids: set[Oid]) -> None:
+        self._announced = ids
         self._others.restore()  # commands mark the repositories that they pull
-        if (ids := self._found.scan()) != self._node.announcer.found:
+        if ids != self._node.announcer.found:
             self._node.announcer.found = ids
             self._node.announcer.wake()
-        return time.thread_time() - began
 
     async def _keep_confirming(self) -> None:
         while True:

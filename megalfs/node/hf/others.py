@@ -62,7 +62,7 @@ PLACES_S = 10.0  # how long a list of nodes is reused
 LISTED_S = 10.0  # how long the list of a commit is reused; each request for a file needs it
 SILENT_S = 10.0  # how long a silent node is skipped
 MISSES_MAX = 32  # small files in a row that no node had; then only one of this many is tried before the Hub
-_OIDS_LOG = "oids-1.log"  # beside the kept answers: the oid for the git id of each pulled file of a data set
+_OIDS_LOG = "oids-1.log"  # beside the kept answers: the oid for the git id of each pulled or kept small file
 # Empty files beside the kept answers. They record whether the Hub shows the repository without a token.
 _OPEN, _CLOSED = "open", "closed"
 _NO_NAME = "0" * 64
@@ -108,7 +108,9 @@ class Others:
         self._silent_until: dict[HostPort, float] = {}
         self._holders: dict[str, tuple[HostPort, NodeKey]] = {}  # by folder: it sent the last small file
         self._misses: Counter[tuple[HfRepo, str]] = Counter()  # by commit
-        self._last: tuple[_HubQuery, bytes] | None = None  # saves reading a file again for each part
+        self._last: tuple[tuple[_HubQuery, bool], bytes] | None = (
+            None  # saves reading a file again for each part
+        )
 
     def serve(self) -> None:
         """Starts answering other nodes. Does not block."""
@@ -249,7 +251,8 @@ class Others:
             is_asked = True
             return from_hub()
         except (TemporaryError, HubLimitError):
-            if (fetched := from_nodes(None)) is not None:
+            local = self._found.read_local(file.etag, bytes_max=file.size)
+            if (fetched := from_nodes(None) if local is None else Fetched(local)) is not None:
                 return fetched
             if is_asked or not wanted.hub.serves_files(repo.file_path(commit.id, file.path)):
                 raise
@@ -377,9 +380,11 @@ class Others:
         may_read = is_ours if wanted.revision else is_open or (is_ours and is_commit(wanted.name))
         if may_read and not is_ours and is_commit(wanted.name):
             may_read = self._is_listed(wanted)
-        whole, last, content = replace(wanted, offset=0), self._last, None
+        whole, last, content = (replace(wanted, offset=0), is_ours), self._last, None
         if repo is not None and may_read:
             content = last[1] if wanted.offset and last and last[0] == whole else self._content(repo, wanted)
+        if content is None and is_ours and is_commit(wanted.name):
+            content = self._found.read_local(wanted.name, bytes_max=FILE_BYTES_MAX)
         if content is None:
             raise NotFoundError(f"no {wanted.name} of {wanted.folder} here")
         stop = wanted.offset + PART_BYTES
@@ -395,7 +400,7 @@ class Others:
         return False
 
     def _kept(self, folder: str, name: str) -> bytes | None:
-        """An answer of the Hub, or a file of `keep_small`."""
+        """An answer of the Hub, or a file of `keep_small` or `note_small`."""
         with suppress(OSError):
             return (self.directory / folder / name).read_bytes()
         with suppress(KeyError, MegalfsError):
@@ -426,21 +431,18 @@ class Others:
             announcer.wake()
 
     def keep_small(self, wanted: WantedFile, content: bytes) -> None:
-        """Stores a small file next to the answers if no cache has it, so that other nodes can fetch it.
-
-        For a file of a data set, only its oid is stored. The pulled file supplies the bytes.
-        """
-        if (
-            wanted.commit.is_restricted
-            or self._found.read_blob(wanted.repo, wanted.file.etag, bytes_max=FILE_BYTES_MAX) is not None
-        ):
+        """Stores a public model's small file for other nodes, if no cache has it. Data sets have too many."""
+        if wanted.commit.is_restricted or wanted.is_of_many:
             return
-        folder = self.directory / wanted.repo.folder
-        with suppress(OSError, MegalfsError):
-            if wanted.is_of_many and is_commit(wanted.file.etag):
-                key_log(folder, _OIDS_LOG).put(wanted.file.etag, hashlib.sha256(content).hexdigest())
-            else:
-                write_atomic(folder / wanted.file.etag, content)
+        if self._found.read_blob(wanted.repo, wanted.file.etag, bytes_max=FILE_BYTES_MAX) is None:
+            with suppress(OSError, MegalfsError):
+                write_atomic(self.directory / wanted.repo.folder / wanted.file.etag, content)
+
+    def note_small(self, repo: HfRepo, git_id: str, oid: Oid) -> None:
+        """Records the oid of a small file outside the caches. The pulled or kept file then supplies its bytes."""
+        if is_commit(git_id):
+            with suppress(OSError):
+                key_log(self.directory / repo.folder, _OIDS_LOG).put(git_id, str(oid))
 
 
 @lru_cache(maxsize=8)

@@ -408,6 +408,8 @@ class HfPull:
             file.has_content,
             may_replace=lambda: is_replaceable or self._options.force or self._node.store.may_replace(target),
         )
+        if self._directory is not None and self._may_give_out:
+            self._others.note_small(repo, file.etag, job.wanted.oid)
         if was_cached:
             self._small_found.add(job.wanted.oid)
         return job
