@@ -201,7 +201,7 @@ def _access(
     access = HfAccess.of(environ, settings_with().hub_upstream, proxies=chosen)
     if cache_dir is not None:
         cache = HfCache.of({**environ, "HF_HUB_CACHE": os.fspath(cache_dir)})
-        access = replace(access, cache=HfCache(cache.directory.absolute()))
+        access = replace(access, cache=replace(cache, directory=cache.directory.absolute()))
     if token is None:
         return access
     shown = hf_token(os.environ, is_asked=True) if token is True else token or ""

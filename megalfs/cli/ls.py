@@ -126,7 +126,8 @@ def _without_model_files(
     def is_covered(path: Path) -> bool:
         if path in downloaded or is_in_cache(path) or (kept and not kept.isdisjoint(path.parents)):
             return True
-        return is_found(store.root, path) and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
+        is_of_model = "snapshots" in path.parts or is_found(store.root, path)
+        return is_of_model and not folders.isdisjoint(Path(os.path.realpath(path)).parents)
 
     for held in found:
         paths = [path for path in held.paths if not store.root.has_blob_at(path)]

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import json
 import os
 import re
 import stat
 import sys
+import time
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
@@ -51,7 +53,10 @@ _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELOOP})
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
-_NO_LINK = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV, errno.EINVAL})
+# How a file system refuses links or modes if it has none. rclone reports EIO.
+UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIO})
+_NO_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV, errno.EINVAL}
+_LOCK_TRIES, _LOCK_PAUSE_S = 500, 0.002
 
 
 class map_os_errors:  # noqa: N801 - used like a function; a generator would take four times as long for each file
@@ -204,12 +209,15 @@ def write_new(path: Path, content: bytes, *, mode: int = 0o600, durable: bool = 
         durable: as for `write_atomic`; keys are not rebuilt.
     """
     beside = path.with_name(f".{path.name[:100]}.{nonce()}.tmp")
-    write_file(beside, content, mode=mode, durable=durable)
     try:
+        write_file(beside, content, mode=mode, durable=durable)
         rename_new(beside, path)
-    except FileExistsError:
-        beside.unlink()
-        return False
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            beside.unlink()
+        if isinstance(error, FileExistsError):
+            return False
+        raise
     if durable:
         fsync_dir(path.parent)
     return True
@@ -254,7 +262,7 @@ def rename_new(source: str | Path, target: str | Path, *, dir_fd: int | None = N
     """Renames without replacing; names are relative to `dir_fd` when there is one.
 
     Three ways, best first: renameat2 (Linux), link and unlink (any POSIX file system with hard links), and a
-    placeholder made with O_EXCL that the rename then covers (file systems with neither, as exFAT).
+    check before the rename (file systems with neither, as exFAT and object stores).
 
     Raises:
         FileExistsError: something has the target's name.
@@ -266,11 +274,38 @@ def rename_new(source: str | Path, target: str | Path, *, dir_fd: int | None = N
     except OSError as error:
         if error.errno not in _NO_LINK:
             raise
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        os.close(os.open(target, flags, 0o600, dir_fd=dir_fd))
-        os.replace(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+        _rename_checked(source, target, dir_fd)
         return
     os.unlink(source, dir_fd=dir_fd)
+
+
+def _rename_checked(source: str | Path, target: str | Path, dir_fd: int | None) -> None:
+    """A lock on the directory keeps out this host's other commands. A placeholder would show an empty file."""
+    fd = os.open(Path(target).parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
+    try:
+        with contextlib.suppress(OSError):  # the file system may have no locks
+            for _ in range(_LOCK_TRIES):  # another program may hold the lock for good
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(_LOCK_PAUSE_S)
+        with contextlib.suppress(FileNotFoundError):
+            os.lstat(target, dir_fd=dir_fd)
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
+        os.replace(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+    finally:
+        os.close(fd)
+
+
+def make_executable(fd: int) -> bool:
+    """Sets the x bits of a new file. False if its file system gives all files the same mode."""
+    mode = stat.S_IMODE(os.fstat(fd).st_mode)
+    try:
+        os.fchmod(fd, mode_with_x(mode, is_executable=True))
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+    return bool(os.fstat(fd).st_mode & ~mode & stat.S_IXUSR)
 
 
 def _renameat2(source: str | Path, target: str | Path, dir_fd: int | None) -> bool:

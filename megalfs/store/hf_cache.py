@@ -7,7 +7,7 @@
     blobs/<xx>/<hash>                                   bytes that repositories share, written by these clients only
 
 Clients never download a file that is whole in the cache. megalfs writes regular files as blobs, as the clients do for
-downloads by plain HTTP.
+downloads by plain HTTP. Without symlinks, it puts them into the snapshot, as the clients do.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from megalfs.core.hf import MASK, CachedCommit, HfFile, is_commit, is_provisiona
 from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
-from megalfs.store.files import map_os_errors, real_path, write_atomic
+from megalfs.store.claim import is_own_file
+from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, real_path, write_atomic
 from megalfs.store.stamp import Stamp
 from megalfs.store.target import make_parent
 
@@ -64,12 +65,20 @@ class HfCache(Struct, frozen=True):
     """One cache. The user's symlinks to whole directories are followed. Symlinks in an untrusted path are not."""
 
     directory: Path
+    may_link: bool = True  # False if the user has turned symlinks off
 
     @classmethod
     def of(cls, environ: Mapping[str, str]) -> Self:
         """The cache of clients with this environment."""
         named = environ.get("HF_HUB_CACHE") or environ.get("HUGGINGFACE_HUB_CACHE")
-        return cls(_expanded(named, environ) if named else hf_home(environ) / "hub")
+        directory = _expanded(named, environ) if named else hf_home(environ) / "hub"
+        return cls(directory, may_link=not is_set(environ, "HF_HUB_DISABLE_SYMLINKS"))
+
+    def has_symlinks(self, repo: HfRepo) -> bool:
+        """Whether new files of a repository get symlinks. It writes a probe, so call it only before a write."""
+        with suppress(MegalfsError, OSError):  # the write will report the error
+            return self.may_link and _allows_symlinks(blobs := self._make(repo, "blobs"), blobs.stat().st_dev)
+        return True
 
     def blob(self, repo: HfRepo, file: HfFile) -> Path:
         """The path of a file's blob, which need not exist."""
@@ -137,7 +146,7 @@ class HfCache(Struct, frozen=True):
         return self.make_blob(repo, file)
 
     def make_shown(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
-        """The path for writing a file into a snapshot, in place of a stray one.
+        """The path for writing a file into a snapshot, in place of a symlink.
 
         Raises:
             MegalfsError: the path is refused, or leads through a symlink.
@@ -145,13 +154,13 @@ class HfCache(Struct, frozen=True):
         return make_parent(self._make(repo, f"snapshots/{commit}"), file.path)
 
     def show(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
-        """Links an existing blob into the snapshot of a commit. Returns its path there.
+        """Links an existing blob into the snapshot of a commit. Returns its path there. Does nothing without symlinks.
 
         Raises:
             MegalfsError: the path is refused, or a symlink leads elsewhere.
         """
         shown, blob = self.snapshot(repo, commit) / file.path, self.blob(repo, file)
-        if shown.exists():
+        if shown.exists() or not self.has_symlinks(repo):
             return shown
         link = make_parent(self._make(repo, "snapshots"), f"{commit}/{file.path}")
         goal = os.path.relpath(blob, shown.parent)
@@ -202,7 +211,7 @@ class HfCache(Struct, frozen=True):
         """The files in a commit's snapshot. The commit may have more."""
         snapshot, found = self.snapshot(repo, commit), []
         for directory, _, names in os.walk(snapshot):
-            for path in (Path(directory, name) for name in sorted(names)):
+            for path in (Path(directory, name) for name in sorted(names) if not is_own_file(name)):
                 with suppress(OSError):
                     found.append(_shown_file(path, path.relative_to(snapshot).as_posix()))
         return found
@@ -278,7 +287,7 @@ def _regular_files(directory: Path) -> Iterator[os.DirEntry[str]]:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
                 yield from _regular_files(Path(entry.path))
-            elif entry.is_file(follow_symlinks=False):
+            elif entry.is_file(follow_symlinks=False) and not is_own_file(entry.name):
                 yield entry
 
 
@@ -298,6 +307,23 @@ def _read_tree(path: Path) -> list[HfFile] | None:
         return [_file_of(name, each) for name, each in found.files.items()]
     except (OSError, msgspec.MsgspecError, MegalfsError):
         return None
+
+
+@lru_cache(maxsize=1024)
+def _allows_symlinks(directory: Path, _device: int) -> bool:
+    """Raises OSError if the directory is not writable."""
+    probe = directory / f".{nonce()}.tmp"
+    try:
+        probe.symlink_to("..")
+        probe.readlink()  # sshfs makes such a link, but refuses to follow it
+    except OSError as error:
+        if error.errno in UNSUPPORTED:
+            return False
+        raise
+    finally:
+        with suppress(OSError):
+            probe.unlink()
+    return True
 
 
 def drop_link(path: Path) -> None:

@@ -216,7 +216,7 @@ class FoundModels:
 
     def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
         """A revision's commit in the first cache that has it, with the files of all caches but `besides`."""
-        caches = (cache for cache in self._caches if cache != besides)
+        caches = (cache for cache in self._caches if besides is None or cache.directory != besides.directory)
         return merged(cache.listing(repo, revision) for cache in caches)
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:

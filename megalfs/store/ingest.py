@@ -269,7 +269,7 @@ def hash_path(
             before = Stamp.of_fd(fd)
             manifest = _hash_one_chunk(fd, before.size, progress) if profile is None else None
             manifest = manifest or hash_file(fd, before.size, profile=profile, progress=progress)
-            if Stamp.of_fd(fd) != before:
+            if before.again(fd) != before:
                 raise ChangedError("it was written to while it was read")
         except ChangedError as error:
             raise ChangedError(

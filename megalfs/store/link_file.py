@@ -16,7 +16,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from megalfs.errors import MegalfsError, PolicyError, UsageError
-from megalfs.store.files import fsync_dir, map_os_errors, nonce, real_path, rename_new, sync, write_all
+from megalfs.store.files import (
+    UNSUPPORTED,
+    fsync_dir,
+    make_executable,
+    map_os_errors,
+    nonce,
+    real_path,
+    rename_new,
+    sync,
+    write_all,
+)
 from megalfs.store.journal import journal
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, stamp_of
 from megalfs.store.target import check_target
@@ -35,7 +45,7 @@ _UNLISTED_BYTES_MAX = 1 << 20  # the journal would cost as much as such a copy
 _NO_REFLINK = frozenset(
     {errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EBADF}
 )
-_NO_HARD_LINK = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV})
+_NO_HARD_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV}
 _NO_COPY_RANGE = frozenset({errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EBADF})
 
 
@@ -121,6 +131,19 @@ def can_link(source: Path, directory: Path) -> bool:
         is_allowed = source.stat().st_uid == os.geteuid() or os.access(source, os.W_OK)
         return is_allowed and _mount_of(source) == _mount_of(directory)
     return False
+
+
+def has_modes(directory: Path) -> bool:
+    """Whether a directory's file system stores executable bits. Assumes so if it is not writable."""
+    probe = directory / f".{nonce()}.megalfs-link"
+    try:
+        with probe.open("xb") as file:
+            return make_executable(file.fileno())
+    except OSError:
+        return True
+    finally:
+        with suppress(OSError):
+            probe.unlink()
 
 
 def _mount_of(path: Path) -> tuple[int, list[str]]:
@@ -224,7 +247,7 @@ def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None
             raise
         finally:
             os.close(new)
-        if Stamp.of_fd(fd) != before:
+        if before.again(fd) != before:
             target.unlink()
             raise ChangedError(f"{str(source)!r} changed while it was copied")
     finally:

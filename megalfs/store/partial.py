@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import hashlib
 import os
-import stat
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
@@ -37,7 +36,7 @@ from megalfs.store.claim import (
     part_names,
     state_name_of,
 )
-from megalfs.store.files import fsync_dir, map_os_errors, mode_with_x, write_all, write_atomic
+from megalfs.store.files import fsync_dir, make_executable, map_os_errors, write_all, write_atomic
 from megalfs.store.partial_state import (
     PartialState,
     append_records,
@@ -537,8 +536,7 @@ class Partial:
         check_target(self.target, dir_fd=self._directory_fd)
         with map_os_errors(f"cannot finish {str(self.target)!r}"):
             if executable:
-                mode = stat.S_IMODE(os.fstat(self.fd).st_mode)
-                os.fchmod(self.fd, mode_with_x(mode, is_executable=True))
+                make_executable(self.fd)
             if durable:
                 self._behind.finish()
             give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd)
@@ -546,17 +544,12 @@ class Partial:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))
             stamp = Stamp.of_fd(self.fd)
             named()
-            with suppress(FileNotFoundError):
-                os.unlink(self._state_name, dir_fd=self._directory_fd)
-        self.close()
+            self._close(self._state_name)
         return stamp
 
     def discard(self) -> None:
         """Removes the partial and its sidecar."""
-        for name in (self._part_name, self._state_name):
-            with suppress(FileNotFoundError):
-                os.unlink(name, dir_fd=self._directory_fd)
-        self.close()
+        self._close(self._part_name, self._state_name)
 
     def close(self) -> None:
         """Saves the progress and closes the files. Any process may then resume, including this one."""
@@ -571,15 +564,30 @@ class Partial:
                     self._state_fd,
                     replace(self._state, owner=no_owner, claimed=claimed, records=records),
                 )
-        for fd in (self._state_fd, self.fd, self._directory_fd):
-            os.close(fd)
+        self._close()
+
+    def _close(self, *removed: str) -> None:
+        """Closes the files, and then removes some. rclone would bring back a file that is removed while it is open."""
+        self._behind.close()
+        files, directory_fd = (self._state_fd, self.fd), self._directory_fd
         self.fd = self._state_fd = self._directory_fd = -1
+        with ExitStack() as stack:  # all steps run, in reverse order, even if one fails
+            stack.callback(os.close, directory_fd)
+            for name in reversed(removed):
+                stack.callback(_remove, name, directory_fd)
+            for fd in files:
+                stack.callback(os.close, fd)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_exc: object) -> None:
         self.close()
+
+
+def _remove(name: str, dir_fd: int) -> None:
+    with suppress(FileNotFoundError):
+        os.unlink(name, dir_fd=dir_fd)
 
 
 def _holes(manifest: Manifest) -> Bitfield:

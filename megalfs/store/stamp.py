@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.errors import StoreError
 from megalfs.store.files import kind_of
@@ -49,6 +50,10 @@ class Stamp(Struct, frozen=True):
     def of_fd(cls, fd: int) -> Self:
         """The stamp of an open file."""
         return cls.of(os.fstat(fd))
+
+    def again(self, fd: int) -> Stamp:
+        """The current stamp of the open file that had this one. It keeps its inode number, which rclone does not."""
+        return replace(self.of_fd(fd), ino=self.ino)
 
     def is_untouched(self, found: Stamp) -> bool:
         """Whether the current stamp `found` has the same inode, size and mtime. Ignores ctime and device.

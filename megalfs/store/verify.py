@@ -152,7 +152,7 @@ def stamp_holding(
         if size not in {None, before.size}:
             return None
         digest, _ = sha256_of_fd(fd, progress=progress)
-        return before if digest == oid.raw and Stamp.of_fd(fd) == before else None
+        return before if digest == oid.raw and before.again(fd) == before else None
     finally:
         os.close(fd)
 
@@ -176,7 +176,7 @@ def holds_blob(
         settle(os.fstat(fd))
         before = Stamp.of_fd(fd)
         is_right = before.size == blob.size and _reads_right(fd, blob, manifest, progress)
-        return (before, is_right) if before.is_untouched(Stamp.of_fd(fd)) else None
+        return (before, is_right) if before.is_untouched(before.again(fd)) else None
     finally:
         os.close(fd)
 

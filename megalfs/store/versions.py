@@ -28,7 +28,7 @@ from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
-from megalfs.store.files import map_os_errors, nonce, one_spelling, real_path, write_atomic
+from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, one_spelling, real_path, write_atomic
 from megalfs.store.moves import follow_move
 from megalfs.store.removing import remove
 from megalfs.store.state import FileState, place_state
@@ -171,7 +171,13 @@ def lead_to(location: Location, version: Version | None) -> None:
             return
         link.parent.mkdir(parents=True, exist_ok=True)
         beside = link.with_name(f".{link.name[:100]}.{nonce()}.tmp")
-        beside.symlink_to(target)
+        try:
+            beside.symlink_to(target)
+        except OSError as error:
+            if error.errno not in UNSUPPORTED:
+                raise
+            text = f"cannot make a symlink in {location[0]!r}: {os.strerror(error.errno).lower()}"
+            raise StoreError(text, hint="keep needs a disk with symlinks, unlike pull -o DIR") from error
         beside.replace(link)
 
 

@@ -69,6 +69,7 @@ class _TemporaryFile(Struct, eq=False):
     name: str
     target_name: str
     manifest: EncodedManifest | None = None  # unless it follows from the bytes
+    mode: int = 0  # some file systems give all files the same one
 
 
 def write_group(
@@ -203,7 +204,8 @@ def _write(part: _TemporaryFile) -> Stamp:
                 raise IntegrityError(
                     f"the disk changed the bytes of {str(file.target)!r}", hint="check the disk"
                 )
-        return Stamp.of_fd(fd)
+        part.mode = (found := os.fstat(fd)).st_mode
+        return Stamp.of(found)
     finally:
         os.close(fd)
 
@@ -250,7 +252,7 @@ def _equal_target(part: _TemporaryFile) -> Stamp | None:
     file = part.file
     with suppress(OSError), os.fdopen(open_regular(file.target.name, dir_fd=part.dir_fd), "rb") as opened:
         found = os.fstat(opened.fileno())
-        fits = found.st_size == len(file.content) and bool(found.st_mode & stat.S_IXUSR) == file.is_executable
+        fits = found.st_size == len(file.content) and not (found.st_mode ^ part.mode) & stat.S_IXUSR
         if fits and opened.read(found.st_size + 1) == file.content:
             return Stamp.of(found)
     return None

@@ -11,9 +11,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from megalfs.errors import BusyError
-from megalfs.store.stamp import ChangedError, Stamp
+from megalfs.store.stamp import SETTLE_NS, ChangedError, Stamp
 
-PAUSE_NS = 1_000_000_000  # a writer that pauses this long counts as finished
+SECOND_NS = 1_000_000_000
+PAUSE_NS = SECOND_NS  # a writer that pauses this long counts as finished
 POLL_S = 0.05
 
 
@@ -24,11 +25,15 @@ class StillWrittenError(BusyError, ChangedError):
 def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> None:
     """Watches, for up to a second, the files that changed a moment ago and are still open for writing.
 
+    On a file system that stores whole seconds, it also waits until the next write would change their stamps.
+
     Raises:
         StillWrittenError: one of them changed again.
     """
     now_ns = time.time_ns()
     for name, stamp in files:
+        if not stamp.mtime_ns % SECOND_NS and not stamp.ctime_ns % SECOND_NS:
+            _await_tick(stamp.mtime_ns, now_ns)
         if abs(now_ns - stamp.mtime_ns) > PAUSE_NS:
             continue
         path = directory / name
@@ -41,6 +46,13 @@ def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> No
             if time.time_ns() > min(now_ns, stamp.mtime_ns) + PAUSE_NS:
                 break
             time.sleep(POLL_S)
+
+
+def _await_tick(mtime_ns: int, began_ns: int) -> None:
+    """FAT stores only even seconds. A time in the future comes from another clock, and waiting would not help."""
+    tick_ns = SECOND_NS if mtime_ns // SECOND_NS % 2 else 2 * SECOND_NS
+    if mtime_ns <= began_ns + SECOND_NS and (left_ns := mtime_ns + tick_ns + SETTLE_NS - time.time_ns()) > 0:
+        time.sleep(left_ns / SECOND_NS)
 
 
 def _has_changed(path: Path, stamp: Stamp) -> bool:

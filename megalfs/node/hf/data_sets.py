@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from megalfs.errors import MegalfsError
 from megalfs.net.tasks import Tasks
+from megalfs.node.hf.snapshots import show_new
 from megalfs.node.pull.in_memory import UNWRITTEN_BYTES_MAX, MemoryPull, WriteQueue
 from megalfs.node.pull.request import Located
 from megalfs.store.blobs import HashedFile
@@ -144,14 +145,16 @@ class DataSetFiles:
     def _write(self, group: list[tuple[WantedFile, NewFile]]) -> None:
         """Records the clients' copies, and writes the other files. Raises the first error at the end. Blocks."""
         store, copies, missing = self._node.store, [], []
-        for _, file in group:
-            if not os.path.lexists(file.target):
+        for wanted, file in group:
+            is_blob = os.path.lexists(file.target)  # a client without symlinks has moved it to the snapshot
+            copy = file.target if is_blob else self._cache.stray(wanted.repo, wanted.commit.id, wanted.file)
+            if copy is None:
                 missing.append(file)
                 continue
             with suppress(MegalfsError):  # a symlink is left to the scan of the cache
-                manifest, stamp = hash_path(file.target, None, None)
+                manifest, stamp = hash_path(copy, None, None)
                 if manifest.oid == file.oid:
-                    copies.append(HashedFile(str(file.target), manifest, stamp))
+                    copies.append(HashedFile(str(copy), manifest, stamp))
         written, errors = write_group(store, missing, durable=False)
         record_group(store, copies + written, syncs=self._node.settings.durable)
         if errors:
@@ -161,5 +164,4 @@ class DataSetFiles:
         """Links stored files into their snapshots. Blocks."""
         for wanted in requested:
             with suppress(MegalfsError, OSError):
-                if self._cache.blob(wanted.repo, wanted.file).exists():
-                    self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
+                show_new(self._node.store, self._cache, wanted)

@@ -34,6 +34,7 @@ from megalfs.net.tasks import Tasks
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
+from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.hf.wanted import WantedFile
@@ -216,6 +217,7 @@ class HubFiles:
                             target.unlink()  # but a new version has just replaced it
                 if blob.manifests and target.exists():
                     store.adopt(target, store.load_manifest(blob.manifests[0], file.oid))
+                    show_new(store, self._cache, wanted)
             if self._cache.blob(repo, file).exists():
                 self._cache.show(repo, wanted.commit.id, file)
 
@@ -460,6 +462,9 @@ class HubFiles:
         except (MegalfsError, OSError) as error:
             drop_broken_links(blob)
             log.warning("cannot store %s, so it must be downloaded again: %s", wanted.file.path, error)
+        with contextlib.suppress(MegalfsError, OSError):
+            if not is_foreign(self._node.store, real_path(blob)):
+                show_new(self._node.store, self._cache, wanted)
 
     def _begin(self, wanted: WantedFile, request: PullRequest) -> Coming:
         if self._others.are_there:

@@ -52,6 +52,7 @@ from megalfs.node.hf.llama_cpp import chosen_gguf
 from megalfs.node.hf.loaded import LoadedModels
 from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.range_reads import RangeReads, joins_ranges, reads_parts
+from megalfs.node.hf.snapshots import show_new
 from megalfs.node.hf.spoiled import accepted_ranges, keeps_all_bytes
 from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
@@ -609,7 +610,7 @@ class HubGateway:
         with suppress(MegalfsError, OSError):
             if cache.find(repo, commit, file) is None and not cache.has_bytes(repo, file):
                 write_atomic(cache.make_blob(repo, file), content, mode=0o644)
-                cache.show(repo, commit, file)
+                show_new(self._node.store, cache, wanted)
         return content
 
 

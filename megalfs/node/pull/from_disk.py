@@ -21,7 +21,7 @@ from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
-from megalfs.store.link_file import is_own_link, link_file
+from megalfs.store.link_file import has_modes, is_own_link, link_file
 from megalfs.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.store.stamp import ChangedError, stamp_of
 from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
@@ -38,6 +38,7 @@ class FromDisk:
         self._node = node
         self._options = options
         self._stop = stop
+        self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
     def prepare_missing(self, jobs: Sequence[Job]) -> set[Job]:
@@ -258,6 +259,10 @@ class FromDisk:
             found = place.lstat()
             is_wrong = job.is_executable != bool(found.st_mode & stat.S_IXUSR)
             if not is_wrong or not stat.S_ISREG(found.st_mode) or is_found(self._node.store.root, target):
+                return
+            if found.st_dev not in self._has_modes:
+                self._has_modes[found.st_dev] = has_modes(place.parent)
+            if not self._has_modes[found.st_dev]:
                 return
             if found.st_nlink > 1:  # the other hard links keep their mode
                 if not _needs_own_mode(job, place):

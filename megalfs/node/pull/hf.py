@@ -295,10 +295,18 @@ class HfPull:
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
         if (place := cache.stray(repo, commit, file)) is None:
             place = real_path(cache.blob(repo, file))
-            return place if cache.has_bytes(repo, file) and self._is_users_blob(file, place) else None
+            is_users = cache.has_bytes(repo, file) and self._is_users_blob(file, place)
+            return place if is_users and self._uses_blob(file) else None
         if place != real_path(cache.snapshot(repo, commit)) / file.path:
             return place  # the user's symlink leads there
         return place if _size_of(place) != 0 else None
+
+    def _uses_blob(self, file: HfFile) -> bool:
+        """Whether the snapshot links to a file's blob, or will. Otherwise a client may move the blob at any moment."""
+        assert self._listing is not None
+        repo, cache = self._target.repo, self._access.cache
+        shown = cache.snapshot(repo, self._listing.commit.id) / file.path
+        return (exists(shown) and shown.is_symlink()) or cache.has_symlinks(repo)
 
     def _is_users_blob(self, file: HfFile, place: Path) -> bool:
         """Whether a blob is the user's if it differs from the Hub's file. The index also lists published edits."""
@@ -356,6 +364,8 @@ class HfPull:
             if (stray := cache.stray(repo, commit, file)) is not None:
                 found = stray if _size_of(stray) == file.size else None
                 target = shown if theirs is not None else self._stray_target(file, found)
+            elif not self._uses_blob(file):
+                drop_link(target := cache.make_shown(repo, commit, file))
             elif found is None or not cache.is_in_place(found, repo, commit, file):
                 target = cache.begin_blob(repo, commit, file)
             elif file.oid is not None:

@@ -1,0 +1,62 @@
+"""Puts a blob that a node has written into its snapshot.
+
+Without symlinks, the blob moves there. Clients would otherwise copy it, and `hf cache ls` would not count it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from megalfs.store.files import real_path
+from megalfs.store.path_marks import note_writing
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from megalfs.node.hf.wanted import WantedFile
+    from megalfs.store.blobs import Store
+    from megalfs.store.hf_cache import HfCache
+
+
+def show_new(store: Store, cache: HfCache, wanted: WantedFile) -> None:
+    """Links or moves a new blob, if it still exists. Blocks.
+
+    Raises:
+        MegalfsError, OSError: the cache is not writable, or a client is about to move its own copy there.
+    """
+    repo, commit, file = wanted.repo, wanted.commit.id, wanted.file
+    if not cache.blob(repo, file).exists():
+        return
+    if cache.has_symlinks(repo):
+        cache.show(repo, commit, file)
+        return
+    blob, shown = real_path(cache.blob(repo, file).parent) / file.etag, cache.make_shown(repo, commit, file)
+    with _client_lock(cache.directory / ".locks" / repo.folder / f"{file.etag}.lock", blob):
+        if os.path.lexists(shown) or blob.is_symlink():
+            return
+        note_writing(store.root, shown)
+        with store.index.change():
+            blob.rename(shown)
+            if (known := store.index.place_at(blob)) is not None:
+                store.add_place(replace(known[1], path=shown), known[0])
+                store.drop_place(known[0], blob)
+
+
+@contextmanager
+def _client_lock(path: Path, blob: Path) -> Iterator[None]:
+    """Takes the lock that huggingface_hub holds for a download. Raises OSError instead of waiting."""
+    with blob.open("rb") as probe:  # without flock, clients wait until the lock file is gone
+        fcntl.flock(probe, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o664)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(fd)

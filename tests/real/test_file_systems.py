@@ -1,0 +1,135 @@
+"""Real file systems that lack symlinks, hard links, modes, fine times or stable inode numbers."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+from contextlib import ExitStack, closing
+from random import Random
+
+import pytest
+from hf_clients import hf_client
+from processes import Megalfs, wait_until
+from real.parts import BINDFS, EXFAT, MKFS_EXFAT, RCLONE, need
+from stand_in_hub import StandInHub
+
+WEIGHTS = Random(7).randbytes(2 << 20)
+FILES = {"config.json": b"{}", "vae/config.json": b"{}", "run.sh": b"true", "model.safetensors": WEIGHTS}
+NEWER = FILES | {"config.json": b"{ }", "vae/model.safetensors": WEIGHTS[1:]}
+ONLY_EXFAT = pytest.mark.parametrize("disk", ["exfat"], indirect=True)
+
+
+def run(*argv):
+    return subprocess.run(argv, check=True, capture_output=True, text=True).stdout.strip()
+
+
+@pytest.fixture(params=["exfat", "fixed modes", "rclone"])
+def disk(request, tmp_path):
+    if os.geteuid() or not all(map(os.path.exists, ("/dev/fuse", "/dev/loop-control"))):
+        pytest.skip("no FUSE or no loop device (needs root)")
+    mount, source = tmp_path / "disk", tmp_path / "below"
+    mount.mkdir()
+    source.mkdir()
+    exfat = need(EXFAT)  # it also installs fusermount
+    with ExitStack() as stack:
+        if request.param == "exfat":
+            run("truncate", "-s", "1G", image := source / "image")
+            run(need(MKFS_EXFAT) / "mkfs.exfat", image)
+            stack.callback(run, "losetup", "-d", device := run("losetup", "-f", "--show", image))
+            run(exfat / "mount.exfat-fuse", device, mount)
+        elif request.param == "rclone":
+            options = ["--config=", "--vfs-cache-mode=writes", f"--cache-dir={tmp_path / 'rclone'}"]
+            process = subprocess.Popen([need(RCLONE) / "rclone", "mount", *options, source, mount])
+            stack.callback(stack.enter_context(process).kill)
+        else:
+            run(need(BINDFS) / "bindfs", "--chmod-deny", "--perms=a+rwx", source, mount)
+        wait_until(mount.is_mount, "the disk is mounted")
+        stack.callback(run, "umount", "--lazy", mount)
+        yield mount
+
+
+@pytest.fixture
+def hub():
+    with StandInHub().running() as running:
+        yield running
+
+
+@pytest.fixture
+def bob(tmp_path, disk, hub):
+    environ = {"HF_HUB_CACHE": str(disk / "hub"), "MEGALFS_HUB_UPSTREAM": hub.url}
+    with closing(Megalfs(tmp_path / "bob", environ=environ)) as user:
+        yield user
+
+
+def files_in(directory):
+    return {str(each.relative_to(directory)): each.read_bytes() for each in directory.rglob("*.*")}
+
+
+def pull_together(user, *argv):
+    for each in [user.start("pull", *argv) for _ in range(4)]:
+        each.wait()
+        assert each.process.returncode == 0, each.err
+
+
+def test_a_directory_is_pulled_updated_and_removed(new_node, bob, disk):
+    ann = new_node("ann")
+    ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    (ann.directory / "model/vae").mkdir(parents=True)
+    for files in (FILES, NEWER, NEWER):
+        for name, content in files.items():
+            (path := ann.directory / "model" / name).write_bytes(content)
+            path.chmod(0o755 if name in {"run.sh", "model.safetensors"} else 0o644)
+        link = ann.ok("publish", "model", "--json").records[-1]["link"]
+        pull_together(bob, link, "-o", disk / "model")
+        assert files_in(disk / "model") == files
+    bob.ok("verify")
+    bob.ok("rm", disk / "model")
+    assert not files_in(disk)
+
+
+def test_clients_use_a_pulled_model(hub, bob, disk):
+    client = hf_client(bob.directory, hub.url, environ={"HF_HUB_CACHE": str(disk / "hub")})
+    for files in (FILES, NEWER, NEWER):
+        snapshot = disk / "hub/models--acme--minilm/snapshots" / hub.add("acme/minilm", files).commit
+        pull_together(bob, "hf://acme/minilm")
+        assert files_in(snapshot) == files
+    assert len(bob.ok("ls").out.splitlines()) == 1
+    assert str(snapshot) in client.ok("hf", "download", "acme/minilm", HF_HUB_OFFLINE="1")
+    client.ok("hf", "cache", "verify", "acme/minilm", "--fail-on-missing-files", "--fail-on-extra-files")
+
+
+@ONLY_EXFAT
+@pytest.mark.parametrize("version", ["2.x", "0.36"])
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_node_leaves_one_copy_in_the_cache(hub, bob, disk, version, is_local):
+    folder = disk / "hub/models--acme--minilm"
+    files = {name: content for name, content in FILES.items() if "/" not in name}
+    snapshot = folder / "snapshots" / hub.add("acme/minilm", files).commit
+    port = bob.serve("node", "start", "--addr", "127.0.0.1:0").ready["port"]
+    client = hf_client(bob.directory, f"http://127.0.0.1:{port}", version)
+    place = ["--local-dir", "model"] if is_local else ["--cache-dir", disk / "hub"]
+    client.ok(
+        "hf", "download", "acme/minilm", *place, "--max-workers", 1
+    )  # its own probe for symlinks has a race
+    wait_until(lambda: not any((folder / "blobs").iterdir()), "no blob is left")
+    assert files_in(snapshot) == files
+    sent = hub.bytes_sent
+    client.ok("hf", "download", "acme/minilm", "--local-dir", "again")
+    assert hub.bytes_sent == sent
+
+
+@ONLY_EXFAT
+def test_a_quick_edit_is_published(bob, disk):
+    for content in (b"1", b"2", b"3"):
+        (disk / "file").write_bytes(content)
+        assert hashlib.sha256(content).hexdigest() in bob.ok("publish", disk / "file").out
+
+
+@ONLY_EXFAT
+def test_keep_says_that_it_needs_symlinks(hub, bob, disk):
+    hub.add("acme/minilm", FILES)
+    bob.serve("node", "start", "--addr", "127.0.0.1:0")
+    done = bob.run("keep", "hf://acme/minilm", "--dir", disk / "kept", "--wait", "30s")
+    assert done.code == 1
+    assert "needs a disk with symlinks" in done.err
