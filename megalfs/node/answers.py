@@ -91,6 +91,7 @@ class Answers:
     async def _offers(self, asker: Asker, wanted: WantedBlob) -> Held:
         oid, now = Oid(wanted.oid), asyncio.get_running_loop().time
         due_at = now() + BRIEF_HASHING_S
+        self._swarms.close_lost(oid)  # the asker would join it, fail, and turn to the origin
         try:
             held = await for_asker(self._held, asker, oid)
         except NotFoundError:

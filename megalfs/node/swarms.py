@@ -227,17 +227,22 @@ class Swarms:
             active.driver.close()
             active.source.close()
 
+    def close_lost(self, oid: Oid | None = None) -> None:
+        """Closes the swarms whose file was changed or deleted: those of one blob, or all."""
+        for active in list(self._active.values()):
+            try:
+                if oid is None or oid == active.driver.manifest.oid:
+                    active.source.check()
+            except ChangedError:
+                self.withdrawn(active.driver.manifest)
+
     async def close_idle(self) -> None:
         """Periodically closes swarms that have lost their file or have no peers. Runs until cancelled."""
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
+            self.close_lost()
             now = self._loop.time()
             for manifest_id, active in list(self._active.items()):
-                try:
-                    active.source.check()
-                except ChangedError:
-                    self.withdrawn(active.driver.manifest)
-                    continue
                 if active.is_pull or active.driver.session_count:
                     active.idle_since = None
                 elif active.idle_since is None:

@@ -160,3 +160,32 @@ def test_a_hanging_cache_does_not_block_answers(tmp_path, secret, monkeypatch):
 
     asyncio.run(run())
     assert calls == [1]
+
+
+@pytest.mark.parametrize("place", ["blob", "snapshot"])
+def test_a_file_that_a_client_has_replaced_is_not_downloaded_again(tmp_path, hub, secret, monkeypatch, place):
+    """The swarm of the first download still holds the deleted file."""
+    monkeypatch.setattr("megalfs.node.swarms.IDLE_CHECK_S", 3600.0)
+    content = WEIGHTS * 50
+    snapshot = fill_cache(tmp_path / "ann/hub", NAME, hub.add(NAME, {"model.bin": content}))
+
+    async def download(name, holder):
+        peers = (HostPort("127.0.0.1", holder.port),)
+        async with hub_node(tmp_path / name, hub.url, cluster_secret=secret, peers=peers) as node:
+            assert await has(node, holder, content)
+            assert (await get(node, f"/{NAME}/resolve/main/model.bin")).body == content
+
+    async def run():
+        async with hub_node(tmp_path / "ann", hub.url, cluster_secret=secret) as ann:
+            ann.look_after_files()
+            await get(ann, f"/{NAME}/resolve/main/model.bin", method="HEAD")
+            await download("bob", ann)
+            (blob := (snapshot / "model.bin").resolve()).unlink()
+            blob.write_bytes(content)
+            if place == "snapshot":
+                blob.rename(snapshot / "model.bin")
+            ann.found.scan()
+            await download("cy", ann)
+
+    asyncio.run(run())
+    assert hub.bytes_sent < len(content) / 2  # a few bytes may keep a waiting client alive
