@@ -5,11 +5,13 @@ import os
 import sys
 import traceback
 
-from huggingface_hub import constants, scan_cache_dir, snapshot_download
+from huggingface_hub import constants, file_download, scan_cache_dir, snapshot_download
 
 
 def download(*, has_xet, **arguments):
     constants.HF_HUB_DISABLE_XET = not has_xet
+    if os.environ["HF_HUB_DISABLE_SYMLINKS"] == "1":  # old clients do not know the variable
+        file_download.are_symlinks_supported = lambda *_: False
     return snapshot_download(**arguments)
 
 

@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from fnmatch import fnmatch
 from pathlib import Path
+from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -30,7 +31,7 @@ from soak.walk import Walk
 
 BASE, TUNED, GATED = MODELS = ("acme/base", "acme/tuned", "acme/gated")
 CLIENTS = ("2.x", "0.36")
-SCANNED_S = 8  # by then a node has told its neighbours of a new file
+ANNOUNCED_S = 7  # by then a node has told its tracker of a new file, even after a restart of the tracker
 SIZES = (50_000, 1_500_000, 5_000_000)
 PATTERNS = ("*", "*", "*.json", "*.safetensors")
 
@@ -44,9 +45,10 @@ def files_in(directory):
 class User:
     """One machine of the cluster, with a node and two generations of clients."""
 
-    def __init__(self, stack, home, hub, port, neighbour):
+    def __init__(self, stack, home, hub, port, settings):
         self.home, self.address, self.kept = home, f"127.0.0.1:{port}", {}
         self.named = set()  # the models that were loaded through the node, pulled or kept
+        self.forgotten = set()  # the directories that an earlier root has pulled
         environ = {
             "HF_ENDPOINT": hub.url,
             "HF_HOME": str(home / ".cache/huggingface"),
@@ -54,13 +56,13 @@ class User:
             "MEGALFS_HUB_UPSTREAM": hub.url,
             "MEGALFS_HUB_CACHES": str(home / "local"),
             "MEGALFS_CLUSTER_SECRET": str(home.parent / "secret"),
-            "MEGALFS_PEERS": f"127.0.0.1:{neighbour}",
             "MEGALFS_DURABLE": "false",
+            **settings,
         }
         self.megalfs = stack.enter_context(closing(Megalfs(home, environ=environ)))
         self.clients = {}
         for version in CLIENTS:
-            client = hf_client(home, hub.url, version, environ={"HF_TOKEN": READER})
+            client = hf_client(home, hub.url, version, environ={"HF_TOKEN": READER, **settings})
             argv = [client.bin / "python", Path(__file__).with_name("hub_client.py")]
             log = stack.enter_context((home / f"client-{version}.log").open("w"))
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
@@ -74,6 +76,7 @@ class User:
 
     def start(self):
         self.node = self.megalfs.serve("node", "start", "--addr", "127.0.0.1:0", listen=self.address)
+        self.started_at = time.time()
 
     def call(self, version, function, **arguments):
         client = self.clients[version]
@@ -81,6 +84,13 @@ class User:
         answer = json.loads(client.stdout.readline())
         assert "error" not in answer, answer["error"]
         return answer["result"]
+
+    def remove_pulled(self, directory):
+        if directory in self.forgotten:
+            shutil.rmtree(directory)
+            self.forgotten.remove(directory)
+        else:
+            self.megalfs.ok("rm", directory)
 
     def files(self):
         """The files in the cache's snapshots and in the clients' own directories."""
@@ -122,16 +132,27 @@ class Models(Walk):
         (directory / "secret").touch(0o600)
         (directory / "secret").write_text(self.random.randbytes(32).hex())
         ports = [free_port(), free_port()]
-        self.users = [
-            User(stack, directory / "ann", self.hub, *ports),
-            User(stack, directory / "bob", self.hub, *reversed(ports)),
-        ]
+        self.steps.append("setting:")
+        self.has_tracker = self.choose("peers", "tracker") == "tracker"
+        self.has_symlinks = self.choose("symlinks", "copies") == "symlinks"
+        layout = {"HF_HUB_DISABLE_SYMLINKS": "0" if self.has_symlinks else "1"}
+        # Without symlinks, an old client leaves no trace of a file's hash.
+        self.plain_clients = CLIENTS if self.has_symlinks else ("2.x",)
+        settings = [{"MEGALFS_PEERS": f"127.0.0.1:{port}"} for port in reversed(ports)]
+        if self.has_tracker:
+            settings = [{"MEGALFS_TRACKERS": f"http://127.0.0.1:{ports[1]}"}] * 2
+        bob = User(stack, directory / "bob", self.hub, ports[1], settings[1] | layout)
+        self.users = [User(stack, directory / "ann", self.hub, ports[0], settings[0] | layout), bob]
 
     def weights(self):
         return self.random.randbytes(self.random.choice(SIZES))
 
     def history(self, name):
         return self.hub.repositories[f"models/{name}"].history
+
+    def await_tracker(self, since):
+        """Gives the nodes time for an announcement."""
+        wait_until(lambda: not self.has_tracker or time.time() > since + ANNOUNCED_S, "the tracker has heard")
 
     def check_files(self, directory, name, pattern="*"):
         """A node may answer with an earlier commit for a minute."""
@@ -145,10 +166,9 @@ class Models(Walk):
 
     @contextmanager
     def no_second_download(self, user):
-        oids, count = (
-            set().union(*(each.oids(0 if each is user else SCANNED_S) for each in self.users)),
-            len(self.hub.requests),
-        )
+        self.await_tracker(max(each.started_at for each in self.users))
+        age_s, count = ANNOUNCED_S if self.has_tracker else 0, len(self.hub.requests)
+        oids = set().union(*(each.oids(0 if each is user else age_s) for each in self.users))
         yield
         paths = [path for method, path, _ in self.hub.requests[count:] if method == "GET"]
         assert not (again := [oid for oid in oids if any(oid in path for path in paths)]), (
@@ -169,7 +189,7 @@ class Models(Walk):
             else None
         )
         found = user.call(
-            self.choose(*CLIENTS),
+            self.choose(*(CLIENTS if endpoint else self.plain_clients)),
             "download",
             repo_id=name,
             allow_patterns=pattern,
@@ -190,7 +210,8 @@ class Models(Walk):
         user.named.add(name)
         pattern, directory = self.choose(*PATTERNS), self.choose("", f"pulled/{Path(name).name}/")
         with self.no_second_download(user), self.untouched(user):
-            user.megalfs.ok("pull", f"hf://{name}@main/{pattern}", *(["-o", directory] if directory else []))
+            options = ["-o", directory, "--link", self.choose("auto", "copy")] if directory else []
+            user.megalfs.ok("pull", f"hf://{name}@main/{pattern}", *options)
         snapshot = self.folder(user, name) / "snapshots" / self.history(name)[0].commit
         self.check_files(user.home / directory if directory else snapshot, name, pattern)
 
@@ -204,6 +225,78 @@ class Models(Walk):
                 user.megalfs.ok(self.choose("drop"), f"hf://{name}")
             else:
                 user.kept[name] = Path(user.megalfs.ok("keep", f"hf://{name}", "--wait", "30s").out.strip())
+
+    def job(self, user, name):
+        """A job keeps its version, whatever happens to the model meanwhile."""
+        user.named.add(name)
+        run = user.megalfs.ok
+        path = Path(run("keep", f"hf://{name}", "--as", "job", "--wait", "30s").out.strip())
+        self.check_files(path, name)
+        files = files_in(path)
+        for _ in range(3):
+            getattr(self, self.choose("commit", "remove", "keep", "restart", "load", "tidy"))(user, name)
+            assert files_in(path) == files
+        run("drop", "--as", "job")
+
+    def edit(self, user, name):
+        """A cached file is edited. The neighbour gets the Hub's bytes, and `--force` restores them."""
+        (other,) = set(self.users) - {user}
+        if any(each.kept for each in self.users):
+            return  # a kept file may be a hard link, and is restored only later
+        user.named.add(name), other.named.add(name)
+        snapshot = user.call(self.choose(*self.plain_clients), "download", repo_id=name, has_xet=False)
+        path = Path(snapshot, self.choose(*self.history(name)[0].files))
+        edited = b"#" + path.read_bytes()[self.choose(0, 1) :]
+        if self.choose("in place", "replace") == "replace" or path.stat().st_nlink > 1:
+            path.unlink()
+        path.write_bytes(edited)
+        assert user.megalfs.run("verify", f"hf://{name}").code != 0
+        self.download(other, name, f"http://{other.address}")
+        user.megalfs.ok(self.choose("gc", "repair", "ls"))
+        assert path.read_bytes() == edited
+        user.megalfs.ok("pull", f"hf://{name}", "--force")
+        self.check_files(snapshot, name)
+
+    def offline(self, user, name):
+        """A whole model loads without a network, whichever program fetched it."""
+        user.named.add(name)
+        if (how := self.choose("pull", *CLIENTS)) == "pull":
+            user.megalfs.ok("pull", f"hf://{name}")
+        else:
+            user.call(how, "download", repo_id=name, endpoint=f"http://{user.address}", has_xet=True)
+        for version in CLIENTS:
+            found = user.call(version, "download", repo_id=name, local_files_only=True, has_xet=False)
+            self.check_files(found, name)
+        with patch.dict(user.megalfs.environ, HF_HUB_OFFLINE="1"):
+            user.megalfs.ok("pull", f"hf://{name}")
+
+    def update(self, user, name):
+        """A pull updates a directory that a client has filled."""
+        user.named.add(name)
+        if (directory := user.home / "local" / Path(name).name).exists():
+            with self.no_second_download(user):
+                user.megalfs.ok("pull", f"hf://{name}", "-o", directory, "--force")
+            self.check_files(directory, name)
+
+    def reinstall(self, user, _):
+        """The root or its index is lost. The user's files stay."""
+        user.node.stop()
+        if self.choose("root", "index") == "root":
+            shutil.rmtree(user.megalfs.root)
+            user.kept, user.named, user.forgotten = {}, set(), set(user.home.glob("pulled/*"))
+        for path in user.megalfs.root.rglob("index.sqlite*"):
+            path.unlink()
+        with self.untouched(user):
+            user.start()
+
+    def restore(self, user, _):
+        """A directory comes back from a backup, with new inodes."""
+        if (
+            path := (user.home / self.choose(".cache/huggingface/hub", "local", "pulled")).resolve()
+        ).exists():
+            backup = shutil.copytree(path, self.directory / "backup", symlinks=True)
+            shutil.rmtree(path)
+            backup.rename(path)
 
     def together(self, user, name):
         """Both clients, a pull and `gc` use one cache at once."""
@@ -232,8 +325,14 @@ class Models(Walk):
         (other,) = set(self.users) - {user}
         for each in self.users:
             each.named.add(name)
+        self.restart(other, name)  # it would reuse an answer for a minute
         user.megalfs.ok("pull", f"hf://{name}")
+        if len(self.history(name)) == 1 and self.choose("cache", "elsewhere") == "elsewhere":
+            if name not in user.kept:
+                user.megalfs.ok("pull", f"hf://{name}", "-o", f"pulled/{Path(name).name}/")
+            user.call("2.x", "remove", name=name, is_prune=False)
         other.call("2.x", "remove", name=name, is_prune=False)  # or its programs would stay on their commit
+        self.await_tracker(time.time())
         self.hub.is_down = True
         if (how := self.choose("pull", *CLIENTS)) == "pull":
             other.megalfs.ok("pull", f"hf://{name}")
@@ -287,7 +386,7 @@ class Models(Walk):
             case "pulled":
                 if (directory := user.home / "pulled" / Path(name).name).exists():
                     with self.untouched(user):
-                        user.megalfs.ok("rm", directory)
+                        user.remove_pulled(directory)
                     assert not directory.exists()
 
     def move(self, user, _):
@@ -309,6 +408,7 @@ class Models(Walk):
             [self.download, self.load, self.pull, self.remove] * 3
             + [self.keep, self.commit, self.tidy] * 2
             + [self.move, self.restart, self.together, self.interrupt, self.outage, self.visit, self.visit]
+            + [self.job, self.edit, self.offline, self.update, self.reinstall, self.restore]
         )
         step, name = self.random.choice(steps), self.random.choice(MODELS)
         user = self.random.choices(self.users, (3, 1))[0]
@@ -335,7 +435,7 @@ class Models(Walk):
         for name in MODELS:
             user.call("2.x", "remove", name=name, is_prune=False)
         for directory in user.home.glob("pulled/*"):
-            run("rm", directory)
+            user.remove_pulled(directory)
         shutil.rmtree(user.home / "local")
         wait_until(lambda: run("gc") and not run("ls").out, "nothing is listed", timeout_s=15)
         left = [each for each in user.home.rglob("*") if each.is_file() and each.stat().st_size in SIZES]
