@@ -38,7 +38,8 @@ def show_new(store: Store, cache: HfCache, wanted: WantedFile) -> None:
         return
     blob, shown = real_path(cache.blob(repo, file).parent) / file.etag, cache.make_shown(repo, commit, file)
     with _client_lock(cache.directory / ".locks" / repo.folder / f"{file.etag}.lock", blob):
-        if os.path.lexists(shown) or blob.is_symlink():
+        has_client = os.path.lexists(f"{blob}.downloadInProgress")  # llama.cpp takes no lock
+        if has_client or os.path.lexists(shown) or blob.is_symlink():
             return
         note_writing(store.root, shown)
         with store.index.change():

@@ -48,13 +48,15 @@ def test_a_partial_is_not_a_file_of_the_model(tmp_path, hub):
     assert {each.path for each in HfCache(tmp_path).listing(HfRepo.parse(NAME), "main").files} == set(FILES)
 
 
-def test_a_node_moves_a_blob_unless_a_client_holds_its_lock(tmp_path, hub):
+@pytest.mark.parametrize("sign", [f".locks/{FOLDER}/ETAG.lock", f"{FOLDER}/blobs/ETAG.downloadInProgress"])
+def test_a_node_moves_a_blob_unless_a_client_is_downloading_it(tmp_path, hub, sign):
+    """The signs are those of huggingface_hub and of llama.cpp build 9222."""
     model, folder = hub.add(NAME, FILES), tmp_path / "hub" / FOLDER
     etag, shown = (
         model.files["config.json"].etag,
         folder / "snapshots" / model.commit / "unet/model.safetensors",
     )
-    (locks := tmp_path / "hub/.locks" / FOLDER).mkdir(parents=True)
+    (path := tmp_path / "hub" / sign.replace("ETAG", etag)).parent.mkdir(parents=True)
 
     async def run():
         async with hub_node(tmp_path, hub.url) as node:
@@ -63,9 +65,10 @@ def test_a_node_moves_a_blob_unless_a_client_holds_its_lock(tmp_path, hub):
             await until(lambda: node.store.holds(oid_of(WEIGHTS), at=shown))
             assert [each.path for each in node.store.index.places(oid_of(WEIGHTS))] == [shown]
 
-    with (locks / f"{etag}.lock").open("w") as lock:
+    with path.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         asyncio.run(run())
+    path.unlink()
     assert [each.name for each in folder.glob("blobs/*")] == [etag]
 
 
