@@ -108,9 +108,8 @@ class Others:
         self._silent_until: dict[HostPort, float] = {}
         self._holders: dict[str, tuple[HostPort, NodeKey]] = {}  # by folder: it sent the last small file
         self._misses: Counter[tuple[HfRepo, str]] = Counter()  # by commit
-        self._last: tuple[tuple[_HubQuery, bool], bytes] | None = (
-            None  # saves reading a file again for each part
-        )
+        # Saves reading a file again for each part. The flag keeps the cluster's answers from strangers.
+        self._last: tuple[tuple[_HubQuery, bool], bytes] | None = None
 
     def serve(self) -> None:
         """Starts answering other nodes. Does not block."""
