@@ -160,7 +160,7 @@ class HfCache(Struct, frozen=True):
             MegalfsError: the path is refused, or a symlink leads elsewhere.
         """
         shown, blob = self.snapshot(repo, commit) / file.path, self.blob(repo, file)
-        if shown.exists() or not self.has_symlinks(repo):
+        if shown.exists() or not self.may_link:
             return shown
         link = make_parent(self._make(repo, "snapshots"), f"{commit}/{file.path}")
         goal = os.path.relpath(blob, shown.parent)
@@ -169,8 +169,11 @@ class HfCache(Struct, frozen=True):
         with map_os_errors(f"cannot make {str(link)!r}"):
             if link.is_symlink() and not link.exists():  # a client may be about to open a link that works
                 drop_link(link)
-            with suppress(FileExistsError):
+            try:
                 link.symlink_to(goal)
+            except OSError as error:
+                if not isinstance(error, FileExistsError) and self.has_symlinks(repo):
+                    raise
         return shown
 
     def commit(self, repo: HfRepo, revision: str) -> str | None:

@@ -31,10 +31,9 @@ def show_new(store: Store, cache: HfCache, wanted: WantedFile) -> None:
         MegalfsError, OSError: the cache is not writable, or a client is about to move its own copy there.
     """
     repo, commit, file = wanted.repo, wanted.commit.id, wanted.file
-    if not cache.blob(repo, file).exists():
+    if not cache.blob(repo, file).exists() or os.path.lexists(cache.show(repo, commit, file)):
         return
-    if cache.has_symlinks(repo):
-        cache.show(repo, commit, file)
+    if cache.has_symlinks(repo):  # a client is replacing the link
         return
     blob, shown = real_path(cache.blob(repo, file).parent) / file.etag, cache.make_shown(repo, commit, file)
     with _client_lock(cache.directory / ".locks" / repo.folder / f"{file.etag}.lock", blob):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 from contextlib import closing
+from functools import partial
 from random import Random
 
 import pytest
@@ -24,7 +25,7 @@ NAME, FOLDER = "acme/minilm", "models--acme--minilm"
 
 @pytest.fixture
 def hub(monkeypatch):
-    monkeypatch.setattr("megalfs.store.hf_cache._allows_symlinks", lambda *_: False)
+    monkeypatch.setattr("hub_nodes.HfCache", partial(HfCache, may_link=False))
     with StandInHub().running() as running:
         yield running
 
