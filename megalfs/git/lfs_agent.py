@@ -178,16 +178,17 @@ def root_directory() -> str:
 def host_directory(root: str) -> str:
     """This host's own directory in the root (store/root.py). Many hosts may share a root."""
     hosts = root + "/hosts"
-    if not os.path.isdir(hosts):
-        return root
+    return mine if os.path.isdir(hosts) and os.path.isdir(mine := f"{hosts}/{machine_id()}") else root
+
+
+def machine_id() -> str:
+    """As in store/owner.py."""
     import hashlib
 
     text = ""
     for path in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
         text = text or read_text(path).strip()
-    machine = hashlib.sha256(b"megalfs:machine:v1\0" + (text or os.uname().nodename).encode()).hexdigest()
-    mine = f"{hosts}/{machine[:32]}"
-    return mine if os.path.isdir(mine) else root
+    return hashlib.sha256(b"megalfs:machine:v1\0" + (text or os.uname().nodename).encode()).hexdigest()[:32]
 
 
 def read_text(path: str) -> str:
@@ -233,15 +234,10 @@ def start_node(root: str) -> bool:
     The node inherits none of our pipes, because git-lfs waits for EOF on every pipe that it made. A lock marks a start
     in progress, and the node keeps that lock's descriptor open.
     """
-    import fcntl
-
     os.makedirs(root, mode=0o700, exist_ok=True)
-    lock = os.open(root + "/.agent-start", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    if (lock := start_lock(root)) is None:
+        return False
     try:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            return False
         if running_node(root) is not None:
             return False
         child = os.fork()
@@ -251,6 +247,32 @@ def start_node(root: str) -> bool:
         return True
     finally:
         os.close(lock)
+
+
+def start_lock(root: str) -> int | None:
+    """Takes this host's lock for starting a node, and returns its descriptor. None if another process has it."""
+    import fcntl
+
+    lock = os.open(f"{root}/.agent-start-{machine_id()}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        found = os.fstat(lock)
+        os.close(lock)
+        is_taken = isinstance(error, BlockingIOError)
+        return None if is_taken else socket_lock(f"megalfs-start-{found.st_dev}-{found.st_ino}")
+    return lock
+
+
+def socket_lock(name: str) -> int | None:
+    """As `start_lock`, if the file system has no locks. Only one socket can have an abstract name."""
+    sock = _socket.socket(_socket.AF_UNIX)
+    try:
+        sock.bind(f"\0{name}")
+    except OSError:
+        sock.close()
+        return None
+    return sock.detach()
 
 
 def become_node(root: str, lock: int) -> None:

@@ -126,7 +126,8 @@ class SmallObjects:
         self._objects = objects
         self._trackers = trackers
         self._runs: dict[str, _Run] = {}
-        self._ready = objects.directory / "ready"
+        root = node.store.root
+        self._ready = objects.directory / (f"ready-{root.machine}" if root.is_shared else "ready")
         shutil.rmtree(self._ready, ignore_errors=True)
 
     async def close(self) -> None:
