@@ -32,6 +32,7 @@ from megalfs.node.driver import SwarmDriver
 from megalfs.node.hub import PeerHub
 from megalfs.node.questions import HeldManifest
 from megalfs.store.blobs import Store
+from megalfs.store.nfs import is_on_nfs
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.stamp import ChangedError
 
@@ -39,7 +40,8 @@ log = logging.getLogger(__name__)
 
 IDLE_SWARM_S = 60.0
 IDLE_BYTES_PER_S = 1000.0  # a rate decays to this value some seconds after the last byte
-IDLE_CHECK_S = 15.0
+IDLE_CHECK_S = 1.0
+LOST_CHECK_S = 15.0
 # Each swarm holds a file open, and a directory may have thousands. Beyond this number, unused swarms close at once.
 SWARMS_KEPT = 64
 FIRST_REQUEST_S = 5.0  # a leecher has this long to ask a swarm that has begun to seed
@@ -80,6 +82,15 @@ class _Active(Struct, eq=False):
         return any(
             peer.uploading or peer.rate_out > IDLE_BYTES_PER_S for peer in self.driver.swarm.peers(now)
         )
+
+    @property
+    def is_on_nfs(self) -> bool:
+        """Whether the open file would make `rm -r` and `hf cache rm` fail."""
+        return self.source.stamp is not None and is_on_nfs(self.source.fd, self.source.stamp.dev)
+
+    def is_idle(self, now: float) -> bool:
+        """Whether the swarm has no peers. On NFS, only peers that need it count."""
+        return self.is_unused(now) if self.is_on_nfs else not (self.is_pull or self.driver.session_count)
 
     def is_unused(self, now: float) -> bool:
         """Whether no peer needs this swarm now. A peer that needs it later joins again."""
@@ -238,16 +249,21 @@ class Swarms:
 
     async def close_idle(self) -> None:
         """Periodically closes swarms that have lost their file or have no peers. Runs until cancelled."""
+        checked_at = self._loop.time()
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
-            self.close_lost()
             now = self._loop.time()
+            if now - checked_at >= LOST_CHECK_S:
+                checked_at = now
+                self.close_lost()
             for manifest_id, active in list(self._active.items()):
-                if active.is_pull or active.driver.session_count:
+                if not active.is_idle(now):
                     active.idle_since = None
                 elif active.idle_since is None:
                     active.idle_since = now
-                elif now - active.idle_since > IDLE_SWARM_S:
+                elif now - active.idle_since > IDLE_SWARM_S or (
+                    active.is_on_nfs and not active.driver.has_leechers
+                ):
                     self.remove(manifest_id)
 
     def let_go_below(self, directory: Path, inodes: Container[tuple[int, int]]) -> None:

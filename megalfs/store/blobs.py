@@ -29,6 +29,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.batches import FILES_MAX
 from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into, real_path
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
+from megalfs.store.nfs import is_on_nfs, refreshed
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.record_log import LOGGED_BYTES_MAX
@@ -199,10 +200,11 @@ class Store:
     def oid_at(self, path: Path) -> Oid | None:
         """As `at`, for the oid alone: a stat, and one query if the file exists."""
         try:
-            stamp = Stamp.of(os.lstat(path))
+            stamp = Stamp.of(refreshed(path, os.lstat(path)))
         except OSError:
             return None
-        return self.index.oid_at(path.absolute(), stamp)
+        # An automounter gives NFS a new device number each time.
+        return self.index.oid_at(path.absolute(), stamp, any_device=is_on_nfs(path, stamp.dev))
 
     def oid_among(
         self, path: Path, sizes: Mapping[Oid, int | None], progress: Callable[[int], None] | None = None

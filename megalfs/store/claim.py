@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.store.files import nonce
+from megalfs.store.nfs import is_deleted
 from megalfs.store.partial_state import PartialState, overwrite, read_state
 
 if TYPE_CHECKING:
@@ -60,6 +61,11 @@ _listings: dict[tuple[int, int], _Listing] = {}  # by device and inode
 def is_own_file(name: str) -> bool:
     """Whether a file name belongs to a partial, its sidecar or a temporary link."""
     return name.startswith(".") and name.endswith((PART_SUFFIX, STATE_SUFFIX, LINK_SUFFIX))
+
+
+def is_temporary(name: str) -> bool:
+    """Whether a file is no part of its directory's content: it is our own, or is deleted but still open."""
+    return name.startswith(".") and (is_own_file(name) or is_deleted(name))
 
 
 @lru_cache(maxsize=1024)
@@ -171,7 +177,7 @@ def remove_overtaken(targets: Iterable[tuple[Path, Oid]], here: Owner) -> None:
             for name in _sidecars(directory)[0]:
                 own = name.removesuffix(STATE_SUFFIX)
                 state = read_state(directory / name) if _stem_of(name) in finished else None
-                if state is not None and state.owner.is_alive(here) is False:
+                if state is not None and state.owner.is_alive(here, wrote=directory) is False:
                     with suppress(OSError):  # another process has claimed or removed it
                         (directory / name).unlink()
                         (directory / f"{own}{PART_SUFFIX}").unlink()
@@ -179,7 +185,7 @@ def remove_overtaken(targets: Iterable[tuple[Path, Oid]], here: Owner) -> None:
 
 def is_abandoned(path: Path, state: PartialState | None, here: Owner) -> bool:
     """Whether the partial with this sidecar has no live owner. `here` is this process."""
-    is_alive = None if state is None else state.owner.is_alive(here)
+    is_alive = None if state is None else state.owner.is_alive(here, wrote=path.parent)
     return silence_s(path) > HEARTBEAT_S_MAX if is_alive is None else not is_alive
 
 

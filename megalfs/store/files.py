@@ -258,11 +258,16 @@ def leave_to_owner(fd: int, directory: Path) -> None:
             os.fchown(fd, owner.st_uid, owner.st_gid)
 
 
-def rename_new(source: str | Path, target: str | Path, *, dir_fd: int | None = None) -> None:
+def rename_new(
+    source: str | Path, target: str | Path, *, dir_fd: int | None = None, fds: Iterable[int] = ()
+) -> None:
     """Renames without replacing; names are relative to `dir_fd` when there is one.
 
     Three ways, best first: renameat2 (Linux), link and unlink (any POSIX file system with hard links), and a
     check before the rename (file systems with neither, as exFAT and object stores).
+
+    Args:
+        fds: open descriptors of the file. NFS would keep a hidden link for them, whose removal changes the stamp.
 
     Raises:
         FileExistsError: something has the target's name.
@@ -276,7 +281,20 @@ def rename_new(source: str | Path, target: str | Path, *, dir_fd: int | None = N
             raise
         _rename_checked(source, target, dir_fd)
         return
+    for fd in fds:
+        with contextlib.suppress(OSError):
+            _reopen(fd, target, dir_fd)
     os.unlink(source, dir_fd=dir_fd)
+
+
+def _reopen(fd: int, link: str | Path, dir_fd: int | None) -> None:
+    """Moves a descriptor to another hard link of its file, for reading."""
+    new = os.open(link, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=dir_fd)
+    try:
+        if os.path.sameopenfile(new, fd):
+            os.dup2(new, fd, inheritable=False)
+    finally:
+        os.close(new)
 
 
 def _rename_checked(source: str | Path, target: str | Path, dir_fd: int | None) -> None:
@@ -452,7 +470,7 @@ def is_network_file_system(path: Path) -> bool:
     return file_system_of(path) in NETWORK_MAGIC
 
 
-def file_system_of(place: Path | int) -> int | None:
+def file_system_of(place: Path | str | int) -> int | None:
     """The statfs f_type of a path or a descriptor, if the system tells it."""
     import ctypes
 

@@ -95,7 +95,7 @@ def _remove_unfinished_stdin(root: Root, report: GcReport) -> None:
     here = Owner.here(machine_id())
     for path in sorted(root.path.glob("*/.stdin.????????.owner")):
         part, owner = path.with_suffix(".part"), Owner.from_json(read_json(path))
-        is_alive = None if owner is None else owner.is_alive(here)
+        is_alive = None if owner is None else owner.is_alive(here, wrote=path)
         with suppress(OSError):
             if is_alive is None:
                 is_alive = silence_s(part if part.exists() else path) < PARTIAL_AGE_S

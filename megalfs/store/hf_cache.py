@@ -30,7 +30,7 @@ from megalfs.core.hf import MASK, CachedCommit, HfFile, is_commit, is_provisiona
 from megalfs.core.pathrules import path_fault
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
-from megalfs.store.claim import is_own_file
+from megalfs.store.claim import is_temporary
 from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, real_path, write_atomic
 from megalfs.store.stamp import Stamp
 from megalfs.store.target import make_parent
@@ -214,7 +214,7 @@ class HfCache(Struct, frozen=True):
         """The files in a commit's snapshot. The commit may have more."""
         snapshot, found = self.snapshot(repo, commit), []
         for directory, _, names in os.walk(snapshot):
-            for path in (Path(directory, name) for name in sorted(names) if not is_own_file(name)):
+            for path in (Path(directory, name) for name in sorted(names) if not is_temporary(name)):
                 with suppress(OSError):
                     found.append(_shown_file(path, path.relative_to(snapshot).as_posix()))
         return found
@@ -290,7 +290,7 @@ def _regular_files(directory: Path) -> Iterator[os.DirEntry[str]]:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
                 yield from _regular_files(Path(entry.path))
-            elif entry.is_file(follow_symlinks=False) and not is_own_file(entry.name):
+            elif entry.is_file(follow_symlinks=False) and not is_temporary(entry.name):
                 yield entry
 
 

@@ -298,11 +298,12 @@ class Index:
         found = self.place_at(path)
         return found[1] if found is not None and found[0] == oid else None
 
-    def oid_at(self, path: Path, stamp: Stamp) -> Oid | None:
+    def oid_at(self, path: Path, stamp: Stamp, *, any_device: bool = False) -> Oid | None:
         """The blob of a good file that was recorded with exactly this stamp."""
         query = "SELECT oid, dev, ino, size, mtime_ns, ctime_ns FROM places WHERE path = ? AND NOT suspect"
         rows = self._ask(query, (os.fsencode(path),))
-        return Oid(rows[0][0]) if rows and rows[0][1:] == stamp.fields() else None
+        is_same = rows and rows[0][2:] == stamp.fields()[1:] and (any_device or rows[0][1] == stamp.dev)
+        return Oid(rows[0][0]) if is_same else None
 
     def below(self, directory: Path) -> list[tuple[Path, Oid]]:
         """The files below a directory that are recorded to hold a blob."""

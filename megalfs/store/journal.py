@@ -27,7 +27,7 @@ def remove_left_behind(root: Root) -> None:
             owner, parts = Owner.from_json(document.get("owner")), document.get("parts")
             if owner is None or not isinstance(parts, list):
                 continue
-            is_alive = owner.is_alive(here)  # None in another container
+            is_alive = owner.is_alive(here, wrote=path)  # None in another container
             if is_alive or (is_alive is None and silence_s(path) < JOURNAL_AGE_S_MAX):
                 continue
             for part in (Path(str(name)) for name in parts):

@@ -12,6 +12,7 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Self
 
+from megalfs.store.nfs import has_name
 from megalfs.store.stamp import ChangedError, Stamp
 
 if TYPE_CHECKING:
@@ -83,11 +84,21 @@ class OpenBlob:
             )
         if self.stamp is None:
             return
-        status = os.fstat(self.fd)
+        try:
+            status = os.fstat(self.fd)
+        except OSError as error:  # on NFS: another host has deleted or replaced it
+            if self._is_closed:
+                raise
+            self._withdraw()
+            raise ChangedError(f"{str(self.path)!r} is gone or unreadable: {error.strerror}") from error
         found = Stamp.of(status)
         if found != self.stamp:
             # A file without links was deleted or replaced. Keeping it open would keep its blocks allocated.
-            if not status.st_nlink or not self.stamp.is_untouched(found) or not self._is_same(found):
+            if (
+                not has_name(self.fd, status)
+                or not self.stamp.is_untouched(found)
+                or not self._is_same(found)
+            ):
                 self._withdraw()
                 raise ChangedError(f"{str(self.path)!r} changed since it was hashed", hint="publish it again")
             self.stamp = found

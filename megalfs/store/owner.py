@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Self
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from megalfs.store.files import is_network_file_system
+
 if TYPE_CHECKING:
     from megalfs.store.files import Json
 
@@ -52,12 +54,17 @@ class Owner(Struct, frozen=True):
         """The fields by name."""
         return asdict(self)
 
-    def is_alive(self, here: Owner) -> bool | None:
-        """Whether the process still runs; None when `here` cannot see it (another machine or container)."""
+    def is_alive(self, here: Owner, *, wrote: Path | None = None) -> bool | None:
+        """Whether the process still runs; None when `here` cannot see it (another machine or container).
+
+        Args:
+            wrote: where the process left its record. On a network file system, another boot may be a running machine:
+                hosts and containers that start from one image have the same machine id.
+        """
         if self.machine != here.machine:
             return None
         if self.boot != here.boot:
-            return False
+            return None if self.pid > 0 and wrote is not None and is_network_file_system(wrote) else False
         if self.pid_namespace != here.pid_namespace:
             return None
         if self.pid <= 0:

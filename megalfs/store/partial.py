@@ -37,6 +37,7 @@ from megalfs.store.claim import (
     state_name_of,
 )
 from megalfs.store.files import fsync_dir, make_executable, map_os_errors, write_all, write_atomic
+from megalfs.store.nfs import is_on_nfs
 from megalfs.store.partial_state import (
     PartialState,
     append_records,
@@ -419,6 +420,11 @@ class Partial:
         if self.manifest is None:
             self._beat()
 
+    def check_written(self) -> None:
+        """Raises SpaceError or StoreError if the disk has lost writes. A failed proof is then no source's fault."""
+        with map_os_errors(f"cannot write {str(self.path)!r}"):
+            self._behind.flush()
+
     def record_pieces(self, run: Run, buffer: memoryview, claims: Sequence[bytes] | None) -> None:
         """Records pieces of a growing blob. No other thread may record or write until they are written.
 
@@ -518,6 +524,7 @@ class Partial:
         executable: bool = False,
         durable: bool = True,
         named: Callable[[], None] = lambda: None,
+        fds: Sequence[int] = (),
     ) -> Stamp:
         """Renames the complete file to its target. The caller has verified the SHA-256.
 
@@ -526,6 +533,7 @@ class Partial:
             executable: set the x bit wherever the r bit is set.
             durable: bytes and name survive a power cut from now on (fdatasync and fsync of the directory).
             named: called after the rename. On a busy disk, removing the sidecar may take seconds more.
+            fds: other open descriptors of the file, as for `rename_new`.
 
         Returns:
             The stamp of the renamed file.
@@ -537,9 +545,12 @@ class Partial:
         with map_os_errors(f"cannot finish {str(self.target)!r}"):
             if executable:
                 make_executable(self.fd)
-            if durable:
+            # NFS reports a full quota only when it sends the bytes, and a rename waits for that anyway.
+            if durable or is_on_nfs(self.fd, os.fstat(self.fd).st_dev):
                 self._behind.finish()
-            give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd)
+            give_name(
+                self._part_name, self.target, replace=replace, dir_fd=self._directory_fd, fds=(self.fd, *fds)
+            )
             if durable:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))
             stamp = Stamp.of_fd(self.fd)

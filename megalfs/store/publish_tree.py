@@ -64,7 +64,7 @@ def publish_tree(
         UsageError: the directory has no files.
         As `scan` and `publish`.
     """
-    below = scan(directory).files if below is None else below
+    below = scan(directory, refreshes=True).files if below is None else below
     if not below:
         raise UsageError(f"no files below {str(directory)!r}")
 

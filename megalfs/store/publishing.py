@@ -21,10 +21,11 @@ from megalfs.core.link import Link
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.errors import NotFoundError, PolicyError, UsageError
 from megalfs.formats.ids import ManifestId, Oid
-from megalfs.store.files import exists
+from megalfs.store.files import exists, map_os_errors
 from megalfs.store.ignore import exclude_rules, is_ignored
 from megalfs.store.ingest import Published, publish
 from megalfs.store.moves import follow_move
+from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import clear_unpublished, spellings, unpublished_paths
 from megalfs.store.root import is_root
 from megalfs.store.scan import EXCLUDED, Scan, scan
@@ -196,9 +197,11 @@ def _settled_files(path: Path, exclude: Sequence[str], unpublished: Set[str]) ->
     """Scans a directory; None for a file. Raises if a program is still writing."""
     if not path.is_dir():
         if path.is_file():
-            check_not_written(path.parent, [(path.name, Stamp.of(path.stat()))])
+            with map_os_errors(f"cannot read {str(path)!r}"):
+                stamp = Stamp.of(refreshed(path, path.stat()))
+            check_not_written(path.parent, [(path.name, stamp)])
         return None
-    found = scan(path, exclude, unpublished)
+    found = scan(path, exclude, unpublished, refreshes=True)
     if found.left_out and not found.files:
         raise UsageError(f"no files below {str(path)!r}: {left_out_note(found, found.count_left_out())}")
     check_not_written(path, ((file.name, file.stamp) for file in found.files))

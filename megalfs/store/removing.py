@@ -130,7 +130,7 @@ def _check_unchanged(
     def is_unchanged(path: Path, oid: Oid) -> bool:
         if path in noted:
             return noted[path][0].is_unedited(noted[path][1])
-        if store.holds(oid, at=path):
+        if store.oid_at(path) == oid or store.holds(oid, at=path):  # the first call refreshes NFS's cache
             return True
         # A file that was touched, or moved to another disk, is hashed.
         return store.oid_among(real_path(path), {oid: size_of(oid)}) is not None

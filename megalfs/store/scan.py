@@ -1,8 +1,8 @@
 """Lists the files that publishing a directory takes, and those that it leaves out.
 
 Symlinks to files are followed, because model caches consist of them. Symlinks to directories are left out: they may
-form a cycle or lead to a whole home directory. Partials, roots, `.git` and the notes of `hf download --local-dir` are
-skipped silently.
+form a cycle or lead to a whole home directory. Temporary files, roots, `.git` and the notes of
+`hf download --local-dir` are skipped silently.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from msgspec import Struct, field
 
 from megalfs.core.pathrules import escape_for_terminal, path_fault, paths_faults
 from megalfs.errors import PolicyError, UsageError
-from megalfs.store.claim import is_own_file
+from megalfs.store.claim import is_temporary
 from megalfs.store.files import kind_of, map_os_errors
 from megalfs.store.ignore import IGNORE_NAME, IgnoreRule, exclude_rules, is_ignored, near_misses, read_rules
+from megalfs.store.nfs import refreshed
 from megalfs.store.root import is_root
 from megalfs.store.stamp import Stamp
 
@@ -27,7 +28,7 @@ DEPTH_MAX = 64
 FAULTS_SHOWN_MAX = 20
 EXCLUDED = "excluded"
 _HUB_NOTES = "/.cache/huggingface"
-_LEADS_NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
+_LEADS_NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE})
 
 
 class FileFound(Struct, frozen=True, gc=False):
@@ -68,19 +69,26 @@ class Scan(Struct, frozen=True):
         )
 
 
-def scan(directory: Path, exclude: Sequence[str] = (), unpublished: Set[str] = frozenset()) -> Scan:
+def scan(
+    directory: Path,
+    exclude: Sequence[str] = (),
+    unpublished: Set[str] = frozenset(),
+    *,
+    refreshes: bool = False,
+) -> Scan:
     """Reads a directory.
 
     Args:
         exclude: gitignore patterns. They outrank ignore files, and `./x` means `/x`.
         unpublished: absolute paths to leave out.
+        refreshes: bypass the attribute cache of NFS, which costs a request for each file.
 
     Raises:
         PolicyError: names that a pull would refuse, or that differ only in case.
         UsageError: FIFOs, sockets or devices.
     """
     rules = exclude_rules(exclude, directory)
-    scanner = _Scanner(Scan(directory), os.path.realpath(directory), rules, unpublished)
+    scanner = _Scanner(Scan(directory), os.path.realpath(directory), rules, unpublished, refreshes)
     with map_os_errors(f"cannot read {str(directory)!r}"):
         scanner.read(scanner.top, "", [])
     bad_names = [*scanner.bad_names, *paths_faults(file.name for file in scanner.result.files)]
@@ -100,6 +108,7 @@ class _Scanner(Struct):
     top: str  # without symlinks, like the paths in `unpublished`
     exclude: list[IgnoreRule]
     unpublished: Set[str]
+    refreshes: bool
     bad_names: list[str] = field(default_factory=list)
     bad_files: list[str] = field(default_factory=list)
 
@@ -117,7 +126,7 @@ class _Scanner(Struct):
         rules = inherited + self.exclude
         for last, entry in sorted(entries.items()):
             name, is_directory = prefix + last, entry.is_dir(follow_symlinks=False)
-            if last == ".git" or is_own_file(last) or f"/{name}".endswith(_HUB_NOTES):
+            if last == ".git" or is_temporary(last) or f"/{name}".endswith(_HUB_NOTES):
                 continue
             if rules and is_ignored(rules, name, is_directory=is_directory):
                 self.result.left_out[name + "/" * is_directory] = EXCLUDED
@@ -146,7 +155,7 @@ class _Scanner(Struct):
     def _add(self, entry: os.DirEntry[str], name: str) -> None:
         is_link = entry.is_symlink()
         try:
-            found = entry.stat()
+            found = refreshed(entry.path, entry.stat()) if self.refreshes else entry.stat()
         except OSError as error:
             if error.errno in _LEADS_NOWHERE:
                 self.result.left_out[name] = "broken symlink" if is_link else "just deleted"

@@ -17,7 +17,7 @@ from megalfs.store.files import kind_of, map_os_errors, rename_new
 from megalfs.store.stamp import ChangedError, stamp_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
 T = TypeVar("T")
@@ -47,12 +47,15 @@ def check_target(path: Path, *, dir_fd: int | None = None) -> bool:
     raise PolicyError(f"will not replace {str(path)!r}: it is a {kind_of(found.st_mode)}")
 
 
-def give_name(part: str | Path, target: Path, *, replace: bool, dir_fd: int | None = None) -> None:
+def give_name(
+    part: str | Path, target: Path, *, replace: bool, dir_fd: int | None = None, fds: Iterable[int] = ()
+) -> None:
     """Renames a complete file to its target.
 
     Args:
         dir_fd: the target's directory, which `part` is relative to.
         replace: replace an existing target.
+        fds: as for `rename_new`.
 
     Raises:
         PolicyError: the target exists and must not be replaced.
@@ -63,7 +66,7 @@ def give_name(part: str | Path, target: Path, *, replace: bool, dir_fd: int | No
         os.replace(part, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
         return
     try:
-        rename_new(part, name, dir_fd=dir_fd)
+        rename_new(part, name, dir_fd=dir_fd, fds=fds)
     except FileExistsError as error:
         raise in_the_way(target) from error
 

@@ -6,6 +6,7 @@ remove the files that only earlier versions had.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from bisect import bisect_left
 from contextlib import suppress
@@ -14,15 +15,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.core.pathrules import escape_for_terminal, parents_of
-from megalfs.core.tree import TREE_BYTES_MAX, Tree
+from megalfs.core.tree import TREE_BYTES_MAX, Tree, TreeEntry
 from megalfs.errors import MegalfsError, PolicyError, SpaceError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
-from megalfs.store.claim import is_own_file, remove_overtaken
-from megalfs.store.files import map_os_errors, read_json, real_path, write_json
+from megalfs.store.claim import is_own_file, is_temporary, remove_overtaken
+from megalfs.store.files import is_network_file_system, map_os_errors, read_json, real_path, write_json
 from megalfs.store.hf_found import is_of_client
 from megalfs.store.link_file import is_own_link
 from megalfs.store.moves import follow_move
+from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import is_found, move_found, versions_note
 from megalfs.store.target import Directory, make_parent
 
@@ -52,6 +54,7 @@ class TreeDirectory:
         self._name = name
         self.oid = oid
         self.directory: Directory | None = None  # held open from `begin` to `close`
+        self.replaceable: set[str] = set()  # after `begin`: unedited old files that another host pulled
         self._files = {entry.path: entry for entry in tree.entries}
         self._paths = sorted(self._files)
         self._note = versions_note(store.root, self.path)
@@ -82,7 +85,13 @@ class TreeDirectory:
             self._write([*(oid for oid in earlier if oid != self.oid), self.oid])
             self.path.mkdir(parents=True, exist_ok=True)
             self.directory = Directory(self.path)
-        self._remove(self._obstacles(earlier))
+        obstacles = dict(self._obstacles(earlier))
+        # Other hosts may be pulling too, so a file that is removed here could already be their new one.
+        for path in obstacles.keys() & self._files.keys() if self._is_shared() else ():
+            with suppress(OSError, MegalfsError):
+                if self._pulled_at(self.path / path, obstacles.pop(path)) is not None:
+                    self.replaceable.add(path)
+        self._remove(obstacles.items())
 
     def make_targets(self) -> list[Path]:
         """Makes the subdirectories. Returns the path of each file, in the order of the tree.
@@ -139,9 +148,24 @@ class TreeDirectory:
         at = bisect_left(self._paths, inside)
         return at < len(self._paths) and self._paths[at].startswith(inside)
 
+    def _is_shared(self) -> bool:
+        """Whether the other hosts of the root see this directory too."""
+        return self._store.root.is_shared and is_network_file_system(self.path)
+
+    def _last_note(self) -> Path:
+        """The note of the host that pulled here last."""
+        written = {self._note: 0}
+        for host in self._store.root.host.parent.iterdir() if self._is_shared() else ():
+            with suppress(OSError):
+                # Listing a directory makes NFS forget which names it lacked.
+                if self._note.name in os.listdir(notes := host / self._note.parent.name):  # noqa: PTH208
+                    note = notes / self._note.name
+                    written[note] = refreshed(note, note.stat()).st_mtime_ns
+        return max(written, key=written.__getitem__)
+
     def _earlier(self) -> list[Oid]:
         """The versions that were begun here, the latest last."""
-        document = read_json(self._note) or {}
+        document = read_json(self._last_note()) or {}
         oids = document.get("trees")
         if document.get("name") != self._name or not isinstance(oids, list) or not self.path.is_dir():
             return []
@@ -196,11 +220,23 @@ class TreeDirectory:
         """The paths that have other blobs in earlier versions than in this one, with those blobs and their sizes."""
         found: dict[str, dict[Oid, int]] = {}
         for oid in set(earlier) - {self.oid}:
-            with suppress(MegalfsError):
-                for entry in Tree.decode(self._store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries:
+            with suppress(MegalfsError, OSError):
+                for entry in self._entries(oid):
                     if entry.path not in self._files or self._files[entry.path].oid != entry.oid:
                         found.setdefault(entry.path, {})[entry.oid] = entry.size
         return found
+
+    def _entries(self, tree: Oid) -> Iterable[TreeEntry]:
+        """The files of an earlier version. The tree of another host is in the root, but not in this host's index."""
+        if self._store.holds(tree) or not self._store.root.is_shared:
+            return Tree.decode(self._store.read_bytes(tree, bytes_max=TREE_BYTES_MAX)).entries
+        content = self._store.root.blob_path(tree).read_bytes()
+        return Tree.decode(content).entries if hashlib.sha256(content).digest() == tree.raw else ()
+
+    def _pulled_at(self, file: Path, sizes: Mapping[Oid, int]) -> Oid | None:
+        """Which of some blobs a file holds, unless the file is the user's."""
+        oid = self._store.oid_among(file, sizes)
+        return None if oid is None or self._is_users(file) else oid
 
     def _is_users(self, file: Path) -> bool:
         """Whether a file was found, or a Hub client has written it since the last pull."""
@@ -213,10 +249,9 @@ class TreeDirectory:
         for path, sizes in dropped:
             file = self.path / path
             with suppress(OSError, MegalfsError):
-                oid = self._store.oid_among(file, sizes)
                 if path not in self._files and is_own_link(self._store, file):
                     self.directory.remove(file, os.unlink)
-                elif oid is not None and not self._is_users(file):
+                elif (oid := self._pulled_at(file, sizes)) is not None:
                     self.directory.remove(file, os.unlink)
                     removed.append((file, oid))
             folders.update(parents_of(path))  # also if a killed or a simultaneous pull has removed the file
@@ -234,7 +269,7 @@ class TreeDirectory:
 
 
 def _is_users_file(path: str) -> bool:
-    return not is_own_file(path.rpartition("/")[2])
+    return not is_temporary(path.rpartition("/")[2])
 
 
 def forget_directory(root: Root, path: Path) -> None:

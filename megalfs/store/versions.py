@@ -10,10 +10,8 @@ removed.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
-import signal
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,6 +28,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, one_spelling, real_path, write_atomic
 from megalfs.store.moves import follow_move
+from megalfs.store.open_files import is_any_open
 from megalfs.store.removing import remove
 from megalfs.store.state import FileState, place_state
 from megalfs.store.tree_directory import forget_directory
@@ -257,12 +256,8 @@ def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
 
 
 def is_open(version: Version, others: Collection[Version]) -> bool:
-    """Whether a program has opened or mapped a file that only this version has.
-
-    The kernel refuses a write lease while any process has the file open. This test needs neither root nor /proc, and
-    also detects processes in containers.
-    """
-    return any(map(_is_file_open, own_files(version, others).values()))
+    """Whether a program has opened or mapped a file that only this version has."""
+    return is_any_open(own_files(version, others).values())
 
 
 def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path]:
@@ -275,25 +270,6 @@ def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path
 
 def _inode(found: os.stat_result) -> Inode:
     return found.st_dev, found.st_ino
-
-
-def _is_file_open(path: Path) -> bool:
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-    except OSError:
-        return False
-    try:
-        # An open during the lease sends us a signal. SIGIO would end this process; SIGURG is ignored.
-        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except BlockingIOError:
-        return True
-    except OSError:  # NFS and others have no leases: then only `keep_grace` protects a reader
-        return False
-    finally:
-        os.close(fd)
-    return False
 
 
 def remove_version(store: Store, version: Version) -> None:

@@ -51,6 +51,11 @@ class WriteBehind:
                     self._start()
                 self._wake.notify()
 
+    def flush(self) -> None:
+        """Syncs the bytes so far. Raises OSError if any were lost."""
+        self._sync(self._fd)
+        self._check()
+
     def finish(self) -> None:
         """Waits until all bytes are on the disk. Raises OSError."""
         self._stop()

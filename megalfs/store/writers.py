@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from megalfs.errors import BusyError
+from megalfs.store.nfs import is_on_nfs, refreshed
 from megalfs.store.stamp import SETTLE_NS, ChangedError, Stamp
 
 SECOND_NS = 1_000_000_000
@@ -23,7 +24,7 @@ class StillWrittenError(BusyError, ChangedError):
 
 
 def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> None:
-    """Watches, for up to a second, the files that changed a moment ago and are still open for writing.
+    """Watches, for up to a second, the files that changed a moment ago and may still be open for writing.
 
     On a file system that stores whole seconds, it also waits until the next write would change their stamps.
 
@@ -37,7 +38,7 @@ def check_not_written(directory: Path, files: Iterable[tuple[str, Stamp]]) -> No
         if abs(now_ns - stamp.mtime_ns) > PAUSE_NS:
             continue
         path = directory / name
-        while _has_writer(path):
+        while is_on_nfs(path, stamp.dev) or _has_writer(path):
             if _has_changed(path, stamp):
                 raise StillWrittenError(
                     f"cannot publish {str(path)!r}: a program is still writing it",
@@ -57,7 +58,7 @@ def _await_tick(mtime_ns: int, began_ns: int) -> None:
 
 def _has_changed(path: Path, stamp: Stamp) -> bool:
     try:
-        return not stamp.is_untouched(Stamp.of(path.stat()))
+        return not stamp.is_untouched(Stamp.of(refreshed(path, path.stat())))
     except OSError:  # the writer has renamed its temporary file
         return True
 

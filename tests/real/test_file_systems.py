@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 import subprocess
 from contextlib import ExitStack, closing
 from random import Random
@@ -11,12 +12,13 @@ from random import Random
 import pytest
 from hf_clients import hf_client
 from processes import Megalfs, wait_until
-from real.parts import BINDFS, EXFAT, MKFS_EXFAT, RCLONE, need
+from real.parts import BINDFS, EXFAT, FUSE, MKFS_EXFAT, RCLONE, need
 from stand_in_hub import StandInHub
 
 WEIGHTS = Random(7).randbytes(2 << 20)
 FILES = {"config.json": b"{}", "vae/config.json": b"{}", "run.sh": b"true", "model.safetensors": WEIGHTS}
 NEWER = FILES | {"config.json": b"{ }", "vae/model.safetensors": WEIGHTS[1:]}
+ONLY_BINDFS = pytest.mark.parametrize("disk", ["fixed modes"], indirect=True)
 ONLY_EXFAT = pytest.mark.parametrize("disk", ["exfat"], indirect=True)
 
 
@@ -31,13 +33,13 @@ def disk(request, tmp_path):
     mount, source = tmp_path / "disk", tmp_path / "below"
     mount.mkdir()
     source.mkdir()
-    exfat = need(EXFAT)  # it also installs fusermount
+    need(FUSE)
     with ExitStack() as stack:
         if request.param == "exfat":
             run("truncate", "-s", "1G", image := source / "image")
             run(need(MKFS_EXFAT) / "mkfs.exfat", image)
             stack.callback(run, "losetup", "-d", device := run("losetup", "-f", "--show", image))
-            run(exfat / "mount.exfat-fuse", device, mount)
+            run(need(EXFAT) / "mount.exfat-fuse", device, mount)
         elif request.param == "rclone":
             options = ["--config=", "--vfs-cache-mode=writes", f"--cache-dir={tmp_path / 'rclone'}"]
             process = subprocess.Popen([need(RCLONE) / "rclone", "mount", *options, source, mount])
@@ -133,3 +135,37 @@ def test_keep_says_that_it_needs_symlinks(hub, bob, disk):
     done = bob.run("keep", "hf://acme/minilm", "--dir", disk / "kept", "--wait", "30s")
     assert done.code == 1
     assert "needs a disk with symlinks" in done.err
+
+
+@ONLY_BINDFS
+def test_a_deleted_file_that_is_still_open_is_not_published(bob, disk):
+    for name in ("config.json", ".nfs-notes", "token"):
+        (disk / name).write_text(name)
+    with (disk / "token").open():
+        (disk / "token").unlink()
+        assert len(list(disk.iterdir())) == 3
+        assert bob.ok("publish", disk, "--json").records[-1]["files"] == 2
+
+
+@ONLY_BINDFS
+def test_hosts_of_one_root_update_each_others_directory(new_node, disk, tmp_path):
+    """FUSE counts as a network file system. `make test-nfs` has such tests on a real one."""
+    ann, hosts = new_node("ann"), [new_node("one"), new_node("two")]
+    ann.serve("node", "start", "--addr", "127.0.0.1:0")
+    (tmp_path / "shared").mkdir()
+    for host in hosts:
+        (host.directory / "id").write_text(host.directory.name)
+        (host.directory / "tmp").mkdir()
+        script = 'mount --bind id /etc/machine-id && mount --bind tmp /var/tmp && exec "$@"'
+        host.prefix, host.root = ["unshare", "--mount", "sh", "-c", script, "-"], tmp_path / "shared/root"
+    with ExitStack() as stack:
+        run(need(BINDFS) / "bindfs", tmp_path / "shared", tmp_path / "shared")
+        stack.callback(run, "umount", "--lazy", tmp_path / "shared")
+        for host, files in zip([*hosts, hosts[0]], (NEWER, FILES, NEWER), strict=True):
+            (ann.directory / "model/vae").mkdir(parents=True)
+            for name, content in files.items():
+                (ann.directory / "model" / name).write_bytes(content)
+            link = ann.ok("publish", "model", "--json").records[-1]["link"]
+            host.ok("pull", link, "--peer", ann.started[0].address, "-o", disk / "model")
+            assert files_in(disk / "model") == files
+            shutil.rmtree(ann.directory / "model")

@@ -103,6 +103,27 @@ def test_a_resumed_pull_fetches_what_the_disk_has_lost(tmp_path, new_node, thin,
     assert holds(thin.path / "model.bin", content)
 
 
+def test_lost_writes_do_not_refute_a_manifest(tmp_path, monkeypatch) -> None:
+    """NFS drops refused bytes from its cache, so the proof reads zeros."""
+
+    async def run() -> None:
+        async with running(tmp_path / "ann") as ann, running(tmp_path / "bob") as bob:
+            publish(ann, tmp_path / "model.bin", CONTENT)
+            sources = replace(bob.settings, peers=(place(ann),)).sources
+            request = PullRequest(
+                oid=oid_of(CONTENT), target=tmp_path / "got", name="got", size=len(CONTENT), sources=sources
+            )
+            with monkeypatch.context() as patch:
+                patch.setattr(Partial, "write", lambda *_: None)
+                patch.setattr(write_behind, "sync", lose)
+                with pytest.raises(MegalfsError, match="input/output error"):
+                    await Pull(bob, request).run()
+            assert not bob.store.is_refuted(ann.store.manifests(request.oid)[0])
+            assert holds(await Pull(bob, request).run(), CONTENT)
+
+    asyncio.run(run())
+
+
 def test_a_stream_resumes_before_an_unreadable_block(tmp_path, store, monkeypatch) -> None:
     with Partial.create_or_resume(tmp_path / "got", None, root=store.root, oid=oid_of(CONTENT)) as partial:
         partial.write(0, CONTENT)

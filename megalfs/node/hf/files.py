@@ -46,6 +46,7 @@ from megalfs.store.files import real_path, sync_or_remove
 from megalfs.store.hf_found import is_foreign, is_in_cache
 from megalfs.store.hf_links import drop_broken_links
 from megalfs.store.link_file import link_file
+from megalfs.store.nfs import WriteCheck
 from megalfs.store.path_marks import note_writing
 from megalfs.store.stamp import Stamp
 
@@ -308,7 +309,8 @@ class HubFiles:
         tail = size - TAIL_BYTES if start < size - TAIL_BYTES and stop == size else stop
         is_short = stop - start <= LIFE_BYTES and stop < size
         patience_s = AHEAD_S if is_ahead else BRIEF_S if is_short else SILENCE_S
-        async with self._reading(wanted) as reading:
+        async with self._reading(wanted) as reading, contextlib.AsyncExitStack() as stack:
+            writes = stack.enter_context(contextlib.closing(WriteCheck()))
             if oid in self._stalled and not is_ahead:
                 await self._look_ahead(reading, wanted, (start, stop))
             while offset < stop:
@@ -322,6 +324,8 @@ class HubFiles:
                     is_away = is_away or wanted.is_hub_away
                     if is_away and not is_ahead and isinstance(block, FileBlock):
                         block = await _without_reserve(reading, block, until)
+                    if isinstance(block, FileBlock) and writes.applies_to(block.fd):
+                        await in_daemon_thread(writes.wait, block.fd, block.offset, block.size)
                 except (MegalfsError, OSError) as error:
                     if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
                         await self._passing.take_over(wanted, reading.fileno(), offset)

@@ -96,7 +96,8 @@ class KeptCopy:
                 if self._is_free and self._shown.is_symlink():  # its reader saw the blob just before `free`
                     break
                 await asyncio.sleep(pause_s)
-                pause_s = LOOK_S if self._is_free else min(2 * pause_s, LOOK_S_MAX)
+                # On NFS, a late replacement would break another host's read of the client's copy.
+                pause_s = LOOK_S if self._has_client else min(2 * pause_s, LOOK_S_MAX)
         return False
 
     def _put_back(self) -> bool:

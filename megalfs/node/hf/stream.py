@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megalfs.buffers import is_hole
-from megalfs.errors import IntegrityError
+from megalfs.errors import IntegrityError, SpaceError, StoreError
 from megalfs.node.hf.upstream import Upstream
 from megalfs.node.pull.reading import LastByte
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.arriving import ArrivingFile
+from megalfs.store.files import is_network_file_system
 from megalfs.store.partial import Partial
 
 if TYPE_CHECKING:
@@ -97,11 +98,16 @@ class HubStream:
                 self._upstream.close()
                 writer.join()
             self._commit(partial, manifest)
+        except (SpaceError, StoreError):
+            if partial.fd >= 0 and is_network_file_system(self._target.parent):
+                partial.discard()  # it may have gaps, which the next download would send to its client
+            raise
         finally:
             partial.close()
 
     def _commit(self, partial: Partial, manifest: EncodedManifest) -> None:
         if manifest.oid != self._oid:
+            partial.check_written()
             self.refutations += 1
             partial.discard()
             raise IntegrityError(f"the bytes from {self._upstream.name} do not match {self._oid}")

@@ -246,6 +246,8 @@ class Pull:
             if outcome is Outcome.PROVEN:
                 attempt.driver.proven(self._differing.pop(manifest.id, Counter()))
                 await self._commit(attempt)
+            elif outcome is Outcome.REFUTED:
+                await asyncio.to_thread(partial.check_written)
             return outcome
         except MegalfsError:
             outcome = None  # after a failed sync, the proven bytes may be lost, and must not be served

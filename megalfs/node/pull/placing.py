@@ -106,7 +106,8 @@ class Placement:
 
     def commit(self, attempt: Attempt, signatures: Sequence[ManifestSignature]) -> None:
         """Renames and records the file of a proven attempt."""
-        stamp = self._give_name(attempt.partial)
+        with attempt.source.reading() as fd:
+            stamp = self._give_name(attempt.partial, fd)
         store, target = self._node.store, self._recorded_path()
         own = Stamp.of_fd(attempt.source.fileno())
         attempt.source.settle(stamp if own.ino == stamp.ino else own)
@@ -131,12 +132,12 @@ class Placement:
         self._unmark()
         self._is_done = True
 
-    def _give_name(self, partial: Partial) -> Stamp:
+    def _give_name(self, partial: Partial, *fds: int) -> Stamp:
         """Renames the proven file to its target; an identical file from another pull stays there."""
         target = self._request.target
         if is_in_cache(target) and not target.exists():  # or other pulls would take it for a client's file
             mark_pulled(self._node.store.root, target, self._request.oid)
-        return among_other_pulls(target, lambda: self._rename(partial))
+        return among_other_pulls(target, lambda: self._rename(partial, fds))
 
     def _unmark(self) -> None:
         if is_in_cache(self._request.target):
@@ -153,7 +154,7 @@ class Placement:
             note_found(self._node.store.root, path)
         return path
 
-    def _rename(self, partial: Partial) -> Stamp:
+    def _rename(self, partial: Partial, fds: Sequence[int]) -> Stamp:
         request = self._request
 
         def commit(*, replace: bool) -> Stamp:
@@ -162,6 +163,7 @@ class Placement:
                 executable=request.is_executable,
                 durable=partial.will_sync,
                 named=self._named,
+                fds=fds,
             )
 
         try:
