@@ -34,7 +34,7 @@ from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.record_log import LOGGED_BYTES_MAX
 from megalfs.store.sidecars import Sidecars
-from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
+from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle, stamp_of
 from megalfs.store.state import FileState, best_states, place_state
 from megalfs.store.target import check_target
 
@@ -116,6 +116,8 @@ class Store:
         # the stamps of touched files when they were last sampled or hashed
         self._sampled: dict[Path, Stamp] = {}
         self._good_paths: dict[Oid, Path] = {}  # of blobs whose first files were gone or changed
+        self.outdated: dict[Path, Stamp] = {}
+        """Files of earlier versions that have no record here, such as another host's. Pulls may replace them."""
         self.known_tensors: dict[Oid, Sequence[int]] = {}
         """A cache for `bases.similar`: the tensors of each examined blob, 8 bytes per tensor."""
 
@@ -425,6 +427,8 @@ class Store:
         if is_found(self.root, path):
             return False
         if self.oid_at(path) is not None:
+            return True
+        if path in self.outdated and self.outdated[path] == stamp_of(path):
             return True
         found = self.index.place_at(path.absolute())
         blob = self.index.blob(found[0], only=path.absolute()) if found is not None else None

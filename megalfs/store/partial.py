@@ -546,11 +546,11 @@ class Partial:
             if executable:
                 make_executable(self.fd)
             # NFS reports a full quota only when it sends the bytes, and a rename waits for that anyway.
-            if durable or is_on_nfs(self.fd, os.fstat(self.fd).st_dev):
+            is_nfs = is_on_nfs(self.fd, os.fstat(self.fd).st_dev)
+            if durable or is_nfs:
                 self._behind.finish()
-            give_name(
-                self._part_name, self.target, replace=replace, dir_fd=self._directory_fd, fds=(self.fd, *fds)
-            )
+            moved = (self.fd, *fds) if is_nfs else ()
+            give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd, fds=moved)
             if durable:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))
             stamp = Stamp.of_fd(self.fd)

@@ -26,6 +26,7 @@ from megalfs.store.link_file import is_own_link
 from megalfs.store.moves import follow_move
 from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import is_found, move_found, versions_note
+from megalfs.store.stamp import Stamp
 from megalfs.store.target import Directory, make_parent
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class TreeDirectory:
         self._name = name
         self.oid = oid
         self.directory: Directory | None = None  # held open from `begin` to `close`
-        self.replaceable: set[str] = set()  # after `begin`: unedited old files that another host pulled
+        self._replaceable: list[Path] = []  # our entries in `Store.outdated`
         self._files = {entry.path: entry for entry in tree.entries}
         self._paths = sorted(self._files)
         self._note = versions_note(store.root, self.path)
@@ -88,9 +89,12 @@ class TreeDirectory:
         obstacles = dict(self._obstacles(earlier))
         # Other hosts may be pulling too, so a file that is removed here could already be their new one.
         for path in obstacles.keys() & self._files.keys() if self._is_shared() else ():
+            file, sizes = self.path / path, obstacles.pop(path)
             with suppress(OSError, MegalfsError):
-                if self._pulled_at(self.path / path, obstacles.pop(path)) is not None:
-                    self.replaceable.add(path)
+                stamp = Stamp.of(refreshed(file, file.lstat()))
+                if self._pulled_at(file, sizes) is not None:
+                    self._store.outdated[file] = stamp
+                    self._replaceable.append(file)
         self._remove(obstacles.items())
 
     def make_targets(self) -> list[Path]:
@@ -129,6 +133,8 @@ class TreeDirectory:
 
     def close(self) -> None:
         """Closes the directory."""
+        for file in self._replaceable:
+            self._store.outdated.pop(file, None)
         if self.directory is not None:
             self.directory.close()
 

@@ -20,6 +20,8 @@ from stand_in_hub import StandInHub
 pytestmark = pytest.mark.skipif("NFS_EXPORT" not in os.environ, reason="`make test-nfs` starts the server")
 
 WEIGHTS = Random(7).randbytes(3 << 20)
+# All tests share it: a guest process of more than 256 MiB can exceed the host's `vm.max_map_count`.
+LARGE = Random(8).randbytes(34 << 20)
 FILES = {"config.json": b"{}", "vae/config.json": b"[]", "model.safetensors": WEIGHTS}
 NEWER = FILES | {"config.json": b"{ }", "model.safetensors": WEIGHTS[::-1]}
 OLDER = FILES | {"old/file": b"old"}
@@ -164,6 +166,17 @@ def test_an_edit_on_the_other_host_survives(hosts, home, offer, command, host):
     assert (home / "model/config.json").read_bytes() == b"42"
 
 
+def test_an_edit_during_the_other_hosts_update_survives(hosts, home, offer):
+    one, two = hosts
+    one.ok(*offer(FILES))
+    two.environ["MEGALFS_LIMIT_DOWN"] = "300K"
+    pull = two.start(*offer(NEWER))
+    wait_until(lambda: any(home.glob("model/.model.*-state")), "the partial")
+    one.sh("printf 42 > model/model.safetensors")
+    assert pull.wait().code == 9
+    assert (home / "model/model.safetensors").stat().st_size == 2
+
+
 def test_both_hosts_pull_into_one_cache(hosts, home, hub):
     for files in (FILES, NEWER):
         commit = hub.add(MODEL, files).commit
@@ -262,7 +275,7 @@ def small_quota(directory):
 @pytest.mark.parametrize("durable", ["true", "false"])
 @pytest.mark.parametrize("source", ["peer", "small", "hub", "disk"])
 def test_a_full_quota_leaves_no_damaged_file(hosts, home, offer, hub, source, durable):
-    files = {"model.safetensors": Random(1).randbytes(40 << 20)}
+    files = {"model.safetensors": LARGE}
     if source == "small":
         files = {f"{each}.bin": WEIGHTS[each : 500_000 if each % 2 else 60_000] for each in range(12)}
     hub.add(MODEL, files)
@@ -280,7 +293,7 @@ def test_a_full_quota_leaves_no_damaged_file(hosts, home, offer, hub, source, du
 
 @pytest.mark.parametrize("has_peer", [False, True])
 def test_a_node_with_a_full_quota_passes_a_model_through(hosts, home, hub, megalfs, has_peer):
-    hub.add(MODEL, {"model.safetensors": (weights := WEIGHTS * 12)})
+    hub.add(MODEL, {"model.safetensors": LARGE})
     if has_peer:
         hosts[0].environ["MEGALFS_PEERS"] = megalfs.serve("node", "start").address
     with small_quota(home / FOLDER):
@@ -288,18 +301,17 @@ def test_a_node_with_a_full_quota_passes_a_model_through(hosts, home, hub, megal
         for number in range(3):  # the old client does not retry
             got = megalfs.directory / str(number)
             hosts[0].hf(f"download {MODEL} --local-dir {got}", f"http://{node.address}", "0.36")
-            assert sha256((got / "model.safetensors").read_bytes()).digest() == sha256(weights).digest()
+            assert sha256((got / "model.safetensors").read_bytes()).digest() == sha256(LARGE).digest()
         assert "quota" in node.err
         assert not list((home / FOLDER).glob("blobs/[!.]*"))
 
 
 def test_a_loaded_model_is_removed_from_the_cache(hosts, home, hub, megalfs):
-    weights = WEIGHTS * 12
-    hub.add(MODEL, {"model.safetensors": weights})
+    hub.add(MODEL, {"model.safetensors": LARGE})
     hosts[0].environ["MEGALFS_PEERS"] = megalfs.serve("node", "start").address
     hosts[0].hf(f"download {MODEL}", f"http://{hosts[0].node().address}")
     wait_until(lambda: len(list((home / FOLDER / "blobs").iterdir())) == 1, "one copy", timeout_s=40)
-    assert holds(next((home / FOLDER / "snapshots").iterdir()), {"model.safetensors": weights})
+    assert holds(next((home / FOLDER / "snapshots").iterdir()), {"model.safetensors": LARGE})
     hosts[0].hf(f"cache rm -y model/{MODEL}", hub.url)
     assert not (home / FOLDER).exists()
 

@@ -107,8 +107,8 @@ class HubStream:
 
     def _commit(self, partial: Partial, manifest: EncodedManifest) -> None:
         if manifest.oid != self._oid:
-            partial.check_written()
             self.refutations += 1
+            partial.check_written()
             partial.discard()
             raise IntegrityError(f"the bytes from {self._upstream.name} do not match {self._oid}")
         stamp = partial.commit(replace=True, durable=False, named=self._last.named)

@@ -277,7 +277,7 @@ class PullSet:
                 Job(
                     each,
                     target,
-                    is_pointer=entry.path in holder.replaceable,
+                    is_pointer=False,
                     is_executable=entry.is_executable,
                     tree=wanted.oid,
                     below=holder.directory,
