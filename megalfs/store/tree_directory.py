@@ -87,7 +87,7 @@ class TreeDirectory:
             self.path.mkdir(parents=True, exist_ok=True)
             self.directory = Directory(self.path)
         obstacles = dict(self._obstacles(earlier))
-        # Other hosts may be pulling too, so a file that is removed here could already be their new one.
+        # Replace these files later. Removing them now could delete a file that another host has just pulled.
         for path in obstacles.keys() & self._files.keys() if self._is_shared() else ():
             file, sizes = self.path / path, obstacles.pop(path)
             with suppress(OSError, MegalfsError):
@@ -163,7 +163,7 @@ class TreeDirectory:
         written = {self._note: 0}
         for host in self._store.root.host.parent.iterdir() if self._is_shared() else ():
             with suppress(OSError):
-                # Listing a directory makes NFS forget which names it lacked.
+                # Listing a directory refreshes NFS's cache of missing names.
                 if self._note.name in os.listdir(notes := host / self._note.parent.name):  # noqa: PTH208
                     note = notes / self._note.name
                     written[note] = refreshed(note, note.stat()).st_mtime_ns

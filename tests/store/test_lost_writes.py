@@ -80,6 +80,14 @@ def holds(path: Path, content: bytes) -> bool:
     return False
 
 
+def offered(ann, bob, tmp_path) -> PullRequest:
+    publish(ann, tmp_path / "model.bin", CONTENT)
+    sources = replace(bob.settings, peers=(place(ann),)).sources
+    return PullRequest(
+        oid=oid_of(CONTENT), target=tmp_path / "got", name="got", size=len(CONTENT), sources=sources
+    )
+
+
 def lose(_fd: int) -> None:
     raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -108,11 +116,7 @@ def test_lost_writes_do_not_refute_a_manifest(tmp_path, monkeypatch) -> None:
 
     async def run() -> None:
         async with running(tmp_path / "ann") as ann, running(tmp_path / "bob") as bob:
-            publish(ann, tmp_path / "model.bin", CONTENT)
-            sources = replace(bob.settings, peers=(place(ann),)).sources
-            request = PullRequest(
-                oid=oid_of(CONTENT), target=tmp_path / "got", name="got", size=len(CONTENT), sources=sources
-            )
+            request = offered(ann, bob, tmp_path)
             with monkeypatch.context() as patch:
                 patch.setattr(Partial, "write", lambda *_: None)
                 patch.setattr(write_behind, "sync", lose)
@@ -159,11 +163,7 @@ def test_an_excerpt_keeps_its_blocks_up_to_the_first_damaged_one(tmp_path, store
 def test_a_pull_leaves_its_swarm_after_a_failed_sync(tmp_path, monkeypatch) -> None:
     async def run() -> None:
         async with running(tmp_path / "ann") as ann, running(tmp_path / "bob") as bob:
-            publish(ann, tmp_path / "model.bin", CONTENT)
-            sources = replace(bob.settings, peers=(place(ann),)).sources
-            request = PullRequest(
-                oid=oid_of(CONTENT), target=tmp_path / "got", name="got", size=len(CONTENT), sources=sources
-            )
+            request = offered(ann, bob, tmp_path)
             with pytest.raises(MegalfsError, match="cannot finish"):
                 await Pull(bob, request).run()
             assert not bob.swarms.offers(request.oid)
