@@ -40,7 +40,7 @@ from megalfs.net import reach, socks
 from megalfs.net.idle import idle
 from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of, key_of
 from megalfs.net.proxy import Proxy
-from megalfs.net.sockets import bytes_waiting, wait_for_bytes
+from megalfs.net.sockets import bytes_waiting, send_at_once, wait_for_bytes
 from megalfs.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
 
 if TYPE_CHECKING:
@@ -225,6 +225,7 @@ class _NodeConnection(_PlainConnection):
 
             self.sock = open_waiting(address, self._private)
             self.sock.settimeout(self.timeout)
+            send_at_once(self.sock)
         context = contexts_of(self._private, ALPN_HTTP).client
         self.sock = sock = TlsSocket(self.sock, context, None)
         peer = key_of(sock.certificate)

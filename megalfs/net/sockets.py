@@ -128,9 +128,18 @@ def notice_death(sock: socket.socket | TransportSocket, *, is_always_read: bool 
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), options[name])
 
 
+def send_at_once(sock: socket.socket | TransportSocket) -> None:
+    """Turns off Nagle's algorithm, which holds a second short write for the peer's delayed ACK (40 ms).
+
+    asyncio does that only for sockets that were created with an explicit protocol.
+    """
+    with contextlib.suppress(OSError):  # it has ended already
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
 def tune(sock: socket.socket | TransportSocket, options: SocketOptions) -> None:
     """Sets what every connected peer socket has: no Nagle, a short unsent queue."""
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    send_at_once(sock)
     notice_death(sock)
     if TCP_NOTSENT_LOWAT:
         segment_bytes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)

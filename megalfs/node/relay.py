@@ -39,6 +39,7 @@ from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.p2p.stream import Stream
 from megalfs.net.p2p.tls import connect
+from megalfs.net.sockets import send_at_once
 from megalfs.net.tasks import Tasks
 
 log = logging.getLogger(__name__)
@@ -279,6 +280,7 @@ class _End(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
+        send_at_once(transport.get_extra_info("socket"))
         if self.other.transport is None:
             transport.pause_reading()
         else:

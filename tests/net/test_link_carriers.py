@@ -88,6 +88,27 @@ def test_both_ends_are_authenticated(make: Callable[..., Carrier]) -> None:
     run(work)
 
 
+def test_short_frames_wait_for_no_ack() -> None:
+    """With Nagle's algorithm, the first frame of every stream took 40 ms."""
+    ends: list[int] = []
+
+    async def note(stream: Stream) -> None:
+        ends.append(stream.connection.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
+
+    async def handler(stream: Stream) -> None:
+        await note(stream)
+        await stream.accept()
+
+    async def work() -> None:
+        async with listening(TlsPeer(ALICE), handler) as listener:
+            link = await TlsPeer(BOB).dial(listener.address, ALICE.public)
+            await note(await link.open("echo"))
+            await link.close()
+
+    run(work)
+    assert ends == [1, 1]
+
+
 def test_another_key_at_the_address_is_refused(make: Callable[..., Carrier]) -> None:
     async def work() -> None:
         seen: list[Stream] = []

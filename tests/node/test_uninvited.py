@@ -137,6 +137,11 @@ def test_a_relay_joins_each_call_once_and_only_to_a_waiting_node() -> None:
         relay.ring(its, RING_MAGIC + token)
         async with asyncio.timeout(10):
             assert await loop.sock_recv(answering, 1)  # the caller and its address
+            caller.send(b"x")
+            while not (await loop.sock_recv(answering, 256)).endswith(b"x"):
+                pass
+        ends = [each.transport.get_extra_info("socket") for each in relay._joined]
+        assert [each.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) for each in ends] == [1, 1]
         mine, its = pair()
         relay.ring(its, RING_MAGIC + token)
         assert await is_hung_up(mine)

@@ -30,7 +30,7 @@ from megalfs.core.relaying import Ends, server_name
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, NotAuthorisedError, RemoteProtocolError, TemporaryError
 from megalfs.net.p2p.certificates import ALPN, contexts_of, key_of
-from megalfs.net.sockets import connect_again, notice_death
+from megalfs.net.sockets import connect_again, notice_death, send_at_once
 
 Socket = socket.socket  # `Connection.socket` shadows the module
 HANDSHAKE_S_MAX = 10.0
@@ -173,7 +173,7 @@ class Connection(asyncio.Protocol):
         if self._is_lost:
             self._loop.call_soon(self._end, self._reason)
             return
-        self._notice_death(is_always_read=True)
+        self._tune(is_always_read=True)
         self._loop.call_soon(self._deliver)  # bytes that arrived with the handshake
         self.transport.resume_reading()
 
@@ -225,14 +225,15 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Ends the connection now."""
-        self.transport.abort()
+        if not self._is_lost:  # asyncio's `abort` fails after a close that had to flush
+            self.transport.abort()
 
     # --- what the event loop calls ---------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        self._notice_death()
+        self._tune()
         self._made(self)
         self._shake_on()
 
@@ -259,8 +260,9 @@ class Connection(asyncio.Protocol):
 
     # --- internals -------------------------------------------------------------------------------------------
 
-    def _notice_death(self, *, is_always_read: bool = False) -> None:
+    def _tune(self, *, is_always_read: bool = False) -> None:
         if (sock := self.transport.get_extra_info("socket")) is not None:  # on QUIC there is none
+            send_at_once(sock)
             notice_death(sock, is_always_read=is_always_read)
 
     def _shake_on(self) -> None:
