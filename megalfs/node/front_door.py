@@ -21,6 +21,7 @@ import resource
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Collection
+from weakref import WeakSet
 
 from megalfs.core.client_hello import RECORD_HEAD_BYTES, parse_client_hello, record_bytes
 from megalfs.core.places import is_loopback, network_of
@@ -84,6 +85,7 @@ class FrontDoor:
         self._waiting: dict[socket.socket, _Caller] = {}  # connections of still unknown protocol
         self._open: dict[str, list[socket.socket]] = {}  # by address; closed sockets are pruned on accept
         self._share = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // ADDRESS_SHARE
+        self._transports: WeakSet[asyncio.Transport] = WeakSet()  # of HTTP connections, below their TLS
         self._tasks = Tasks()
 
     def listen(self, sock: socket.socket) -> None:
@@ -191,20 +193,42 @@ class FrontDoor:
         try:
             http = await self._http()
             if protocols is None:
-                await self._loop.connect_accepted_socket(http, connection)
+                await self._connect(connection, http)
             else:
-                await self._loop.connect_accepted_socket(
-                    lambda: _Secured(http),
-                    connection,
-                    ssl=self._node_http() if ALPN_HTTP in protocols else await self._https(),
-                    ssl_handshake_timeout=FIRST_WORDS_S_MAX,
-                )
+                context = self._node_http() if ALPN_HTTP in protocols else await self._https()
+                await self._secure(connection, http, context)
         except (OSError, MegalfsError) as error:
-            log.info("a connection cannot be answered: %s", error)
+            log.info("a connection cannot be answered: %s", str(error) or "no request in time")
             connection.close()
         except BaseException:
             connection.close()
             raise
+
+    async def _connect(self, connection: socket.socket, protocol: HttpProtocol) -> asyncio.Transport:
+        transport, _ = await self._loop.connect_accepted_socket(protocol, connection)
+        self._transports.add(transport)
+        return transport
+
+    async def _secure(self, connection: socket.socket, http: HttpProtocol, context: ssl.SSLContext) -> None:
+        """Runs the TLS handshake and waits for the first request. The HTTP server would never time out.
+
+        TLS starts in a second step, which leaves us the transport below it. Closing a TLS transport waits for the
+        client's answer, and so keeps the socket open.
+        """
+        first = _FirstRequest()
+        raw = await self._connect(connection, asyncio.Protocol)
+        try:
+            async with asyncio.timeout(FIRST_WORDS_S_MAX):
+                transport = await self._loop.start_tls(raw, first, context, server_side=True)
+                await first.ended.wait()
+        except BaseException:
+            _abort(raw)
+            raise
+        if transport is not None and not raw.is_closing():
+            server = http()
+            transport.set_protocol(server)
+            server.connection_made(transport)
+            server.data_received(first.head)
 
     def _hang_up(self, connection: socket.socket) -> None:
         self._forget(connection)
@@ -227,6 +251,12 @@ class FrontDoor:
             self._hang_up(connection)
         await self._tasks.close()
 
+    async def abort_http(self) -> None:
+        """Ends the HTTP connections that are left after their server has closed."""
+        for transport in list(self._transports):
+            _abort(transport)
+        await asyncio.sleep(0)  # asyncio closes their sockets in its next step
+
 
 class _Caller:
     """A connection whose protocol is not known yet."""
@@ -237,32 +267,25 @@ class _Caller:
         self.is_watched = False
 
 
-class _Secured(asyncio.Protocol):
-    """Holds an https connection until its first request arrives. The HTTP server would never time out."""
+class _FirstRequest(asyncio.Protocol):
+    """Collects the first bytes of an https connection. `ended` is set by a whole request head, or by the end."""
 
-    def __init__(self, http: HttpProtocol) -> None:
-        self._http = http
-        self._head = b""
-        self._transport: asyncio.Transport
-        self._deadline: asyncio.TimerHandle
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
-        self._deadline = asyncio.get_running_loop().call_later(FIRST_WORDS_S_MAX, transport.abort)
+    def __init__(self) -> None:
+        self.head = b""
+        self.ended = asyncio.Event()
 
     def data_received(self, data: bytes) -> None:
-        self._head += data
-        if not _is_whole(self._head):
-            return
-        self._deadline.cancel()
-        server = self._http()
-        self._transport.set_protocol(server)
-        server.connection_made(self._transport)
-        server.data_received(self._head)
+        self.head += data
+        if _is_whole(self.head):
+            self.ended.set()
 
     def connection_lost(self, _: Exception | None) -> None:
-        self._deadline.cancel()
+        self.ended.set()
+
+
+def _abort(transport: asyncio.Transport) -> None:
+    if transport.get_protocol() is not None:  # asyncio's `abort` fails after a close that had to flush
+        transport.abort()
 
 
 def _is_whole(head: bytes) -> bool:

@@ -67,7 +67,6 @@ from megalfs.node.troubles import Troubles
 
 log = logging.getLogger(__name__)
 
-CLOSE_TIMEOUT_S = 10.0
 SESSIONS_MAX = 256
 # A node that sent wrong bytes is banned for this long; after a restart of either side it may try again.
 BAN_S = 600.0
@@ -195,6 +194,7 @@ class PeerHub:
             TemporaryError: the address does not answer.
             RemoteProtocolError: the peer is not a megalfs node, or it broke the protocol.
         """
+        self._check_open()
         # An address that the user named must be dialled. A peer's claim to listen there proves nothing.
         is_named = reach.is_named(HostPort(host, port))
         for session in self.sessions.values():
@@ -286,6 +286,9 @@ class PeerHub:
                 await self._accept_control(connection)
         except MegalfsError as error:
             log.debug("a connection was refused: %s", error)
+        except asyncio.CancelledError:
+            connection.abort()
+            raise
 
     async def _accept_control(self, connection: Connection) -> None:
         control = Control(connection)
@@ -419,19 +422,21 @@ class PeerHub:
                 session.close("this machine has another address now")
 
     async def close(self) -> None:
-        """Ends all sessions and waits for their readers."""
+        """Ends all sessions, and the connections that are still in their handshake."""
         self.is_closed = True
         self._stop_watching()
         await self.streams.close()
         await self.calls.close()
         for session in list(self.sessions.values()):
             session.close("this node is shutting down")
-        for dialling in list(self._dialling.values()):
+        for dialling in self._dialling.values():
             dialling.cancel()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                await self._tasks.join()
+        await asyncio.gather(self._tasks.close(), *self._dialling.values(), return_exceptions=True)
         self._starter.shutdown(wait=False)
+
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise TemporaryError("this node is shutting down")
 
     # --- handshake -----------------------------------------------------------------------------------
 
@@ -468,6 +473,7 @@ class PeerHub:
         Args:
             host: the source address of an incoming connection; None if we dialled.
         """
+        self._check_open()
         if (peer, hello.instance) == (self.key.public, self.instance):
             raise OwnNodeError("this is our own node")
         now = self._loop.time()

@@ -469,6 +469,7 @@ class PeerNode:
             await asyncio.gather(self._starting, return_exceptions=True)
         if self._http is not None:
             await self._http.close()
+        await self.door.abort_http()
         if self._repos is not None:
             self._repos.close()
 

@@ -106,6 +106,7 @@ def in_house(scene: Callable[[House], Awaitable[None]]) -> None:
                 await scene(house)
         finally:
             await house.door.close()
+            await house.door.abort_http()
 
     asyncio.run(run())
 
@@ -180,16 +181,16 @@ def test_an_https_client_without_a_request_times_out(monkeypatch: pytest.MonkeyP
     context = contexts_of(SigningKey(b"c" * 32), ALPN_HTTP).client
     heard = asyncio.Queue[bytes]()
 
-    class Watched(front_door._Secured):
-        def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            super().connection_made(transport)
+    class Watched(front_door._FirstRequest):
+        def __init__(self) -> None:
+            super().__init__()
             heard.put_nowait(b"")
 
         def data_received(self, data: bytes) -> None:
             super().data_received(data)
             heard.put_nowait(data)
 
-    monkeypatch.setattr(front_door, "_Secured", Watched)
+    monkeypatch.setattr(front_door, "_FirstRequest", Watched)
 
     async def scene(house: House) -> None:
         for said in (b"", REQUEST[:-1]):
