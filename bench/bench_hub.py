@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -43,6 +43,29 @@ CLIENTS = {
     ),
 }
 BERT_LAYER_MIB = 24
+# The work that no node can avoid, in one thread and without a client. It prints its CPU seconds.
+BARE_LOOP = """
+import sys, tempfile, time
+from megalfs.buffers import read_buffer
+from megalfs.net import reach
+from megalfs.net.webseed import Origin
+from megalfs.store.ingest import hash_file
+
+reach.name([sys.argv[1]])
+origin, buffer = Origin(sys.argv[1], proxies={}), read_buffer(4 << 20)
+size = origin.size()
+fill = origin.fill_range(0, size, size)
+
+def receive(offset):
+    while block := buffer[: max(0, offset - file.tell())]:
+        fill(block, lambda _: None)
+        file.write(block)
+
+with tempfile.TemporaryFile(dir=sys.argv[2], buffering=0) as file:
+    before = time.process_time()
+    hash_file(file.fileno(), size, arrived=receive, keeps_up=lambda: True)
+    print(time.process_time() - before)
+"""
 MAKE_BERT = """
 import sys, transformers
 config = transformers.BertConfig(
@@ -132,12 +155,22 @@ class Machines:
             running.append(subprocess.Popen(argv, env=dict(client.environ), stdout=subprocess.DEVNULL))
         codes = [each.wait() for each in running]
         assert not any(codes), f"clients ended with {codes}"
-        seconds = time.perf_counter() - started
+        return time.perf_counter() - started, self._bytes_sent()
+
+    def bare_loop(self, number: int) -> tuple[float, int, float]:
+        """Runs `BARE_LOOP` on a machine; returns the seconds, the bytes that the Hub sent, and the CPU seconds."""
+        url = f"{self.hub}/{MODEL}/resolve/main/model.safetensors"
+        argv = self._hosts[number].command([sys.executable, "-c", BARE_LOOP, url, str(self._directory)])
+        started = time.perf_counter()
+        spent_s = float(subprocess.run(argv, stdout=subprocess.PIPE, check=True).stdout)
+        return time.perf_counter() - started, self._bytes_sent(), spent_s
+
+    def _bytes_sent(self) -> int:
         assert self._server.stdin is not None
         assert self._server.stdout is not None
         self._server.stdin.write("\n")
         self._server.stdin.flush()
-        return seconds, int(self._server.stdout.readline())
+        return int(self._server.stdout.readline())
 
 
 @contextmanager
@@ -174,6 +207,13 @@ def size_of(model: Path) -> int:
     return sum(path.stat().st_size for path in model.iterdir())
 
 
+def quiet_memory(model: Path, *, is_resident: bool) -> AbstractContextManager[None]:
+    """Gives each route the same start: no dirty pages, and free memory that was just used."""
+    os.sync()
+    touch_free_memory(model, 2 * size_of(model))
+    return resident_memory(3 * size_of(model)) if is_resident else nullcontext()
+
+
 def single_round(
     model: Path, client: str, mbit: float, *, is_resident: bool
 ) -> dict[str, tuple[float, int, float]]:
@@ -192,12 +232,12 @@ def single_round(
         }
         for number, (route, settings) in enumerate(routes.items(), start=1):
             pid = None if settings is None else made.start_node(number, settings)
-            os.sync()
-            touch_free_memory(model, 2 * size_of(model))
-            with resident_memory(3 * size_of(model)) if is_resident else nullcontext():
+            with quiet_memory(model, is_resident=is_resident):
                 before = cpu_s(pid)
                 seconds, sent = made.download(NODE if pid else made.hub, [number], client)
                 found[route] = seconds, sent, cpu_s(pid) - before
+        with quiet_memory(model, is_resident=is_resident):
+            found["a bare loop that receives, writes and hashes"] = made.bare_loop(1)
     return found
 
 
