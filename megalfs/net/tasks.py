@@ -1,4 +1,4 @@
-"""Background tasks, and waiting with a timeout.
+"""Background tasks, waiting with a timeout, and work that a cancellation must not cut short.
 
 The event loop does not keep tasks alive, and reports a failed task only when it is garbage collected. `Tasks` holds
 tasks that are not awaited. It logs a failure at once, and `close` cancels the tasks that still run.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from megalfs.errors import MegalfsError
@@ -25,6 +25,29 @@ async def wait_at_most(seconds: float, event: asyncio.Event) -> bool:
             return await event.wait()
     except TimeoutError:
         return False
+
+
+async def to_the_end(work: Awaitable[T], *, hurry: Callable[[], None] = lambda: None) -> T:
+    """Awaits the work without cancelling it. A cancellation calls `hurry`, and is raised once the work has ended."""
+    task, cancelled = asyncio.ensure_future(work), None
+    while not task.done():
+        try:
+            await asyncio.wait({task})
+        except asyncio.CancelledError as error:
+            cancelled = error
+            hurry()
+    if cancelled is None:
+        return task.result()
+    if not task.cancelled():
+        task.exception()  # the caller no longer wants it, so asyncio need not log it
+    raise cancelled
+
+
+async def run_all(works: Iterable[Awaitable[None]]) -> None:
+    """As `asyncio.gather`, but an error or a cancellation is raised only once all works have ended."""
+    for result in await asyncio.gather(*works, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
 
 
 class Tasks:

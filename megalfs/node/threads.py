@@ -25,6 +25,7 @@ from typing import Any, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 from megalfs.errors import CancelledByUserError
+from megalfs.net.tasks import to_the_end
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -118,6 +119,13 @@ class StopSignal(threading.Event):
         """Raises CancelledByUserError once the signal is set. Usable as a callback for progress in bytes."""
         if self.is_set():
             raise CancelledByUserError("stopped", exit_code=143)
+
+    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """As `asyncio.to_thread`. A cancellation sets the signal and waits for the call.
+
+        The caller can then close the files that the call has opened or is using.
+        """
+        return await to_the_end(asyncio.to_thread(function, *args, **kwargs), hurry=self.set)
 
 
 async def in_daemon_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -33,10 +33,12 @@ from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.http import RETRY_AFTER_S_MAX, shown_url
+from megalfs.net.tasks import to_the_end
 from megalfs.net.webseed import LIMIT_S_MAX, PausingLink
 from megalfs.node.driver import SwarmDriver
 from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.prover import Prover
+from megalfs.node.threads import StopSignal
 from megalfs.store.bases import similar
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.partial import Partial
@@ -167,7 +169,7 @@ class Attempt:
         self._changed = changed
         self._came = came
         self._loop = asyncio.get_running_loop()
-        self._stop = threading.Event()
+        self._stop = StopSignal()
         self._local: threading.Thread | None = None
         self._sink = PartialSink(manifest, partial, self._failed)
         self.source = OpenBlob(os.dup(partial.fd), manifest.oid, partial.target)
@@ -225,7 +227,7 @@ class Attempt:
         for run in begun:
             for stretch in self.manifest.parts.within_chunks(*run):
                 wanted.remove(stretch.chunk, 1)
-        reuse = await asyncio.to_thread(
+        reuse = await self._stop.run(
             plan,
             self.manifest,
             self._node.store,
@@ -233,7 +235,7 @@ class Attempt:
             wanted=wanted,
             should_stop=self._stop.is_set,
         )
-        self.driver.bases.here = await asyncio.to_thread(similar, self._node.store, self.manifest)
+        self.driver.bases.here = await self._stop.run(similar, self._node.store, self.manifest)
         of_chunks = self.manifest.parts.of_chunks
         for run in begun:
             self.driver.swarm.reserve(*run)
@@ -349,7 +351,7 @@ class Attempt:
             await asyncio.sleep(min(max(pause_s, self._flush_s_min), FLUSH_INTERVAL_S_MAX))
             self._node.hub.catch_up()
             try:
-                await asyncio.to_thread(self.partial.flush)
+                await to_the_end(asyncio.to_thread(self.partial.flush))
             except BusyError as error:
                 self._fail(error)
                 return

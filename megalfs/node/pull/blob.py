@@ -25,7 +25,7 @@ from megalfs.errors import (
     NotFoundError,
     TemporaryError,
 )
-from megalfs.net.tasks import wait_at_most
+from megalfs.net.tasks import to_the_end, wait_at_most
 from megalfs.node.pull.attempt import Attempt, Outcome
 from megalfs.node.pull.failure import explained, no_source
 from megalfs.node.pull.manifests import Manifests, candidate_of
@@ -152,11 +152,14 @@ class Pull:
             self._node.swarms.totals.failed(error.exit_code)
             raise
         finally:
-            self._file.stop.set()
-            await self._sources.close()
-            if self._file.partial is not None:
-                await asyncio.to_thread(self._file.put_away, self._file.partial)
-            self.bytes_kept = self._file.bytes_kept
+            await to_the_end(self._close())
+
+    async def _close(self) -> None:
+        self._file.stop.set()
+        await self._sources.close()
+        if self._file.is_open:
+            await self._file.stop.run(self._file.close)
+        self.bytes_kept = self._file.bytes_kept
 
     def _view(self, *, local: Candidate | None = None, offered_at: float | None = None) -> plan.PullView:
         request, sources, manifests, now = self.request, self._sources, self._manifests, _now()
@@ -213,7 +216,7 @@ class Pull:
         outcome = await self._attempt_manifest(candidate, manifest)
         if outcome is Outcome.REFUTED and isinstance(manifest, Growing):
             manifests.refuted.add(manifest.id)
-            await asyncio.to_thread(self._file.discard)
+            await self._file.stop.run(self._file.discard)
             manifests.rounds.failed(manifest, self._tally)
         elif outcome is Outcome.REFUTED:
             await manifests.refute(manifest.id)
@@ -224,7 +227,7 @@ class Pull:
         return outcome is Outcome.PROVEN
 
     async def _attempt_manifest(self, candidate: Candidate, manifest: Manifest) -> Outcome:
-        partial = await asyncio.to_thread(self._file.open, manifest)
+        partial = await self._file.stop.run(self._file.open, manifest)
         attempt = Attempt(
             self._node,
             candidate,
@@ -247,9 +250,9 @@ class Pull:
                 attempt.driver.proven(self._differing.pop(manifest.id, Counter()))
                 await self._commit(attempt)
             elif outcome is Outcome.REFUTED:
-                await asyncio.to_thread(partial.check_written)
+                await self._file.stop.run(partial.check_written)
             return outcome
-        except MegalfsError:
+        except BaseException:
             outcome = None  # after a failed sync, the proven bytes may be lost, and must not be served
             raise
         finally:
@@ -264,9 +267,12 @@ class Pull:
                 self._sources.offers.add(attempt.exchanged)
                 # The driver closes first, or it would announce late pieces that are never written.
                 attempt.driver.close()
-            await attempt.close()
-            if is_over:
-                self._node.swarms.remove(manifest.id)
+            try:
+                await to_the_end(attempt.close())
+            finally:
+                if is_over:
+                    self._node.swarms.remove(manifest.id)
+                    attempt.source.close()  # the swarm has it only once the attempt has started
 
     async def _drive(self, attempt: Attempt) -> Outcome:
         """Supplies the attempt with sources until it ends or the plan gives it up."""
@@ -294,7 +300,7 @@ class Pull:
         if isinstance(manifest, Growing):
             self._manifests.rounds.proven(manifest)
         await attempt.stop_writing()
-        await asyncio.to_thread(self._file.commit, attempt, self._manifests.signatures(manifest.id))
+        await self._file.stop.run(self._file.commit, attempt, self._manifests.signatures(manifest.id))
         self._node.swarms.keep_seeding(manifest.id)
         self._node.announcer.wake()
 
@@ -327,7 +333,7 @@ class Pull:
     async def _stream_missing(self, manifest: Manifest) -> bool:
         """Streams the chunks that the partial lacks, then proves it. Returns False if the manifest may be false."""
         sources = self._sources.plain()
-        partial = await asyncio.to_thread(self._file.open, manifest)
+        partial = await self._file.stop.run(self._file.open, manifest)
         try:
             plain = await self._run_plain(partial, sources)
         except IntegrityError as error:
@@ -344,15 +350,15 @@ class Pull:
         """Streams the whole blob into a separate partial, and checks its SHA-256."""
         if not (sources := self._sources.plain()):
             raise self._failure()
-        partial = await asyncio.to_thread(self._file.open_plain)
+        partial = await self._file.stop.run(self._file.open_plain)
         try:
             plain = await self._run_plain(partial, sources)
         except MegalfsError as error:
             raise self._failure(error) from error
         else:
-            await asyncio.to_thread(self._file.commit_plain, plain)
+            await self._file.stop.run(self._file.commit_plain, plain)
         finally:
-            await asyncio.to_thread(self._file.put_away, partial)
+            await self._file.stop.run(self._file.close_plain)
 
     async def _run_plain(self, partial: Partial, sources: Sequence[PlainSource]) -> PlainPull:
         self._plain = plain = PlainPull(

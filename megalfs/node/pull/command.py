@@ -7,7 +7,7 @@ import logging
 import os
 import shlex
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from megalfs.core.tally import Snapshot, Tally
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PartialError, PolicyError, TemporaryError, UsageError
 from megalfs.formats.ids import Oid
+from megalfs.net.tasks import run_all
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
@@ -64,6 +65,7 @@ class PullSet:
         self._short_slots = asyncio.Semaphore(SHORT_PULLS_AT_ONCE)
         self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
         self._trees: list[TreeDirectory] = []
+        self._opened = ExitStack()  # also has the trees that failed to begin
         self._hub_pulls: list[HfPull] = []
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
@@ -84,7 +86,7 @@ class PullSet:
             MegalfsError: the error of a single file, or PartialError if some of several files failed.
         """
         self._targets = targets
-        await asyncio.to_thread(remove_left_behind, self._node.store.root)
+        await self._stop.run(remove_left_behind, self._node.store.root)
         try:
             await self._plan(await self._resolve([t for t in targets if not t.startswith(HF_SCHEME)], names))
             for target in targets:
@@ -96,20 +98,18 @@ class PullSet:
                     )
             await self._run_all()
             for job in [
-                job for job in self._jobs if job.tree is None and await asyncio.to_thread(_is_tree, job)
+                job for job in self._jobs if job.tree is None and await self._stop.run(_is_tree, job)
             ]:
                 await self._unfold_late(job)
             for hub_pull in self._hub_pulls:
-                await asyncio.to_thread(hub_pull.finish)
+                await self._stop.run(hub_pull.finish)
             for each in self._trees:
                 if not any(job.error is not None for job in self._jobs if job.tree == each.oid):
-                    self._notes += await asyncio.to_thread(each.finish)
+                    self._notes += await self._stop.run(each.finish)
                 paths = [entry.path for entry in each.tree.entries]
-                self._notes += await asyncio.to_thread(shard_notes, each.path, paths)
+                self._notes += await self._stop.run(shard_notes, each.path, paths)
         finally:
-            self._stop.set()  # cancelling this task does not stop threads that copy or hash
-            for each in self._trees:
-                each.close()
+            self._opened.close()
         self._raise_failures()
 
     async def _resolve(self, targets: Sequence[str], names: Names) -> list[Wanted]:
@@ -203,7 +203,7 @@ class PullSet:
                 with map_os_errors(f"cannot make the directory {str(target.parent)!r}"):
                     target.parent.mkdir(parents=True, exist_ok=True)
             if each.target is None and os.path.lexists(target):
-                await asyncio.to_thread(follow_move, self._node.store, target)
+                await self._stop.run(follow_move, self._node.store, target)
             is_named = each.target is None or len(wanted) == 1  # not each of a thousand pointer files
             if is_named and not self._node.store.holds(each.oid, at=target):
                 mark_pulled(self._node.store.root, target, each.oid)
@@ -244,29 +244,31 @@ class PullSet:
         path = store.root.blob_path(wanted.oid)
         is_missing = store.at(path) is None
         if is_missing and store.holds(wanted.oid):  # a temporary root finds the trees of the real one
-            await asyncio.to_thread(self._keep_tree, wanted.oid)
+            await self._stop.run(self._keep_tree, wanted.oid)
         elif is_missing:
             pull = Pull(self._node, self._request(wanted, path, is_pointer=True))
             self._helpers.append(pull)
             await pull.run()
-        tree = await asyncio.to_thread(
+        tree = await self._stop.run(
             lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
         )
         is_work_tree = any(
             (parent / ".git").exists() for parent in (directory.absolute(), *directory.absolute().parents)
         )
-        await asyncio.to_thread(self._restrict, wanted.oid, tree)
+        await self._stop.run(self._restrict, wanted.oid, tree)
         for entry in tree.entries:
             fault = work_tree_fault(entry.path) if is_work_tree else None
             if fault is not None:
                 raise PolicyError(f"the tree {wanted.name} is refused in a git work tree: {fault}")
         if self._options.admit is not None:
             await self._options.admit({entry.oid: entry.size for entry in tree.entries})
-        holder = TreeDirectory(store, directory, wanted.name, wanted.oid, tree)
-        await asyncio.to_thread(holder.begin, may_mix=self._options.force, found=self._node.found)
+        holder = self._opened.enter_context(
+            closing(TreeDirectory(store, directory, wanted.name, wanted.oid, tree))
+        )
+        await self._stop.run(holder.begin, may_mix=self._options.force, found=self._node.found)
         sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
         jobs, is_link = [], holder.path != directory
-        for entry, target in zip(tree.entries, await asyncio.to_thread(holder.make_targets), strict=True):
+        for entry, target in zip(tree.entries, await self._stop.run(holder.make_targets), strict=True):
             each = Wanted(
                 oid=entry.oid,
                 name=target.name,
@@ -286,7 +288,7 @@ class PullSet:
             )
         if store.index.directory_at(directory) != wanted.oid:
             mark_pulled(store.root, holder.path, wanted.oid)
-        await asyncio.to_thread(store.record_directory, wanted.oid, directory)
+        await self._stop.run(store.record_directory, wanted.oid, directory)
         self._jobs.extend(jobs)  # all of them or none
         self._trees.append(holder)
 
@@ -308,7 +310,7 @@ class PullSet:
                 job.target.unlink()
             store.drop_place(oid, job.target.absolute())
 
-        await asyncio.to_thread(take_away)
+        await self._stop.run(take_away)
         others = [each for each in self._jobs if each is not job]
         self._jobs = Jobs()
         self._jobs.extend(others)
@@ -359,13 +361,13 @@ class PullSet:
             twins = [job for job in left if firsts.setdefault(job.wanted.oid, job) is not job]
             downloads = [job for job in firsts.values() if self._is_short_download(job)]
             await self._small.download(self._shuffled(downloads), self._run, at_once=SHORT_PULLS_AT_ONCE)
-            await asyncio.gather(*(self._run(job) for job in firsts.values() if not job.is_settled))
+            await run_all(self._run(job) for job in firsts.values() if not job.is_settled)
             left = await self._small.copy(twins)
         except MegalfsError as error:  # a local failure of the index or the disk
             for job in jobs:
                 job.error = job.error if job.is_settled else error
             return
-        await asyncio.gather(*(self._run(job) for job in left))
+        await run_all(map(self._run, left))
 
     async def _run(self, job: Job) -> None:
         slots = self._short_slots if self._is_short_download(job) else self._slots
@@ -373,7 +375,7 @@ class PullSet:
         async with self._turns.setdefault(job.wanted.oid, asyncio.Lock()), slots:
             try:
                 if job.pull is None:
-                    if await asyncio.to_thread(self._disk.settle, job):
+                    if await self._stop.run(self._disk.settle, job):
                         return
                     job.pull = Pull(self._node, self._request_of(job))
                     self._jobs.watch(job)

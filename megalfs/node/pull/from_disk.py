@@ -37,7 +37,7 @@ class FromDisk:
     def __init__(self, node: PeerNode, options: PullOptions, stop: StopSignal) -> None:
         self._node = node
         self._options = options
-        self._stop = stop
+        self.stop = stop
         self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
@@ -101,7 +101,7 @@ class FromDisk:
         real, sizes = real_path(target), {job.wanted.oid: job.wanted.size}
         is_own = is_own_link(store, target)
         needs_copy = is_own and (_is_in_own_tree(job, goal) or _needs_own_mode(job, real))
-        if not needs_copy and store.oid_among(real, sizes, self._stop.go_on) is not None:
+        if not needs_copy and store.oid_among(real, sizes, self.stop.go_on) is not None:
             return self._found_here(job, real.stat().st_size)
         if is_own and (job.tree is not None or not real.exists() or real.is_file()):
             with held_target(target, job.below) as place, map_os_errors(f"cannot replace {str(target)!r}"):
@@ -158,9 +158,9 @@ class FromDisk:
         if group is not None and oid in group.absent:
             return False
         is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
-        if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self._stop.go_on)):
+        if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self.stop.go_on)):
             models = self._node.found
-            if models is None or not models.take_up(oid, self._stop.go_on, may_wait=group is None):
+            if models is None or not models.take_up(oid, self.stop.go_on, may_wait=group is None):
                 if group is not None:
                     group.absent.add(oid)
                 return False
@@ -198,7 +198,7 @@ class FromDisk:
                 durable=self._node.settings.durable,
                 syncs_name=group is None,
                 root=store.root,
-                progress=self._stop.go_on,
+                progress=self.stop.go_on,
             )
         if mode != "sym":
             store.add_place(Place(target.absolute(), stamp), oid)
@@ -238,7 +238,7 @@ class FromDisk:
             if not found.exists():
                 restore_name(found)
             before = stamp_of(found)
-            if take_up_found(store, found, oid, progress=self._stop.go_on, is_shared=True):
+            if take_up_found(store, found, oid, progress=self.stop.go_on, is_shared=True):
                 return True
             if stamp_of(found) == before:
                 break
@@ -267,7 +267,7 @@ class FromDisk:
             if found.st_nlink > 1:  # the other hard links keep their mode
                 if not _needs_own_mode(job, place):
                     return
-                durable, go_on = self._node.settings.durable, self._stop.go_on
+                durable, go_on = self._node.settings.durable, self.stop.go_on
                 link_file(
                     place,
                     place,
@@ -290,7 +290,7 @@ class FromDisk:
             if job.shown is None and is_of_client(job.target):
                 note_found(store.root, job.target)
 
-        return take_up(store, job.target, job.wanted.oid, progress=self._stop.go_on, coming=coming)
+        return take_up(store, job.target, job.wanted.oid, progress=self.stop.go_on, coming=coming)
 
     @staticmethod
     def _found_here(job: Job, size: int) -> bool:

@@ -53,6 +53,7 @@ class Placement:
         self._refuted = refuted
         self._verified: dict[ManifestId, tuple[Manifest, Bitfield]] = {}
         self._is_done = False
+        self._plain: Partial | None = None
         self.partial: Partial | None = None
         self.bytes_kept = 0
         self.stop = StopSignal()
@@ -67,10 +68,11 @@ class Placement:
         return self.partial
 
     def open_plain(self) -> Partial:
-        """A separate partial for a stream without a manifest. The caller passes it to `put_away`."""
+        """A separate partial for a stream without a manifest. `close_plain` ends it."""
         if self.fullest() is None:
             self.discard()
-        return self._open_partial(None)
+        self._plain = self._open_partial(None)
+        return self._plain
 
     def _open_partial(self, manifest: Manifest | None) -> Partial:
         request = self._request
@@ -184,7 +186,24 @@ class Placement:
             return None
         return stamp_holding(self._real_path(), request.oid, size=request.size, progress=self.stop.go_on)
 
-    def put_away(self, partial: Partial) -> None:
+    @property
+    def is_open(self) -> bool:
+        """Whether `close` has work to do."""
+        return self.partial is not None or self._plain is not None
+
+    def close_plain(self) -> None:
+        """Ends the partial of a stream."""
+        plain, self._plain = self._plain, None
+        if plain is not None:
+            self._put_away(plain)
+
+    def close(self) -> None:
+        """Ends all partials."""
+        self.close_plain()
+        if self.partial is not None:
+            self._put_away(self.partial)
+
+    def _put_away(self, partial: Partial) -> None:
         """Closes a partial, unless it became the file. Deletes it if a later pull could not use it."""
         if partial.fd < 0:
             return

@@ -20,7 +20,7 @@ from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net import socks
-from megalfs.net.tasks import wait_at_most
+from megalfs.net.tasks import run_all, to_the_end, wait_at_most
 from megalfs.node.pull.bulk import CONNECTIONS_MAX, BulkPull, BulkTarget, record_or_warn
 from megalfs.node.pull.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
@@ -71,11 +71,13 @@ class SmallJobs:
 
     async def run(self, jobs: Sequence[Job], contents: Mapping[Oid, bytes]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs. `contents` are proven and need no peer."""
-        lacking = await asyncio.to_thread(self._disk.prepare_missing, jobs)
+        lacking = await self._disk.stop.run(self._disk.prepare_missing, jobs)
         lacking.update(await self.copy([job for job in jobs if job not in lacking]))
         given = [job for job in jobs if job in lacking and job.wanted.oid in contents]
         for batch in batches(given, lambda job: job.wanted.oid):
-            await asyncio.to_thread(self._write, [(job, Fetched(contents[job.wanted.oid])) for job in batch])
+            await self._disk.stop.run(
+                self._write, [(job, Fetched(contents[job.wanted.oid])) for job in batch]
+            )
         wanted = [job for job in jobs if job in lacking and not job.is_settled]
         groups: dict[tuple[Sources, bool], list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
@@ -89,7 +91,7 @@ class SmallJobs:
         left: list[Job] = []
         for batch in batches(jobs, lambda job: job.wanted.oid):
             local = LocalGroup(self._node.store, durable=self._node.settings.durable)
-            left += await asyncio.to_thread(local.run, batch, self._disk.settle)
+            left += await self._disk.stop.run(local.run, batch, self._disk.settle)
         return left
 
     async def download(
@@ -106,7 +108,7 @@ class SmallJobs:
         self._pulls.append(pull)
 
         async def write(group: list[tuple[Job, Fetched]]) -> None:
-            await asyncio.to_thread(self._write, group)
+            await self._disk.stop.run(self._write, group)
             if not all(job.is_settled for job, _ in group):
                 waiting.clear()  # the disk may be full
 
@@ -123,10 +125,10 @@ class SmallJobs:
         queue = WriteQueue(write)
         while waiting:
             try:
-                await asyncio.gather(*(work() for _ in range(at_once)))
+                await run_all(work() for _ in range(at_once))
             finally:
                 pull.disconnect()
-                await queue.flush()
+                await to_the_end(queue.flush())
 
     def _write(self, group: Sequence[tuple[Job, Fetched]]) -> None:
         """Writes and records files. The job of a file that fails stays open. Blocks."""
