@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,8 @@ if TYPE_CHECKING:
 # With more unhashed bytes, hashing takes a second thread. Parallel ranges arrive in bursts of about half this size.
 BACKLOG_BYTES_MAX = 128 << 20
 BACKLOG_SHARE_MAX = 1 / 8  # of the file, so that a short file on a fast link gets the second thread too
+
+_hashing: set[ArrivingFile] = set()  # in this process
 
 
 class ArrivingFile:
@@ -40,10 +43,17 @@ class ArrivingFile:
 
     def hash(self, fd: int) -> EncodedManifest:
         """Blocks until the whole file has arrived and is hashed."""
-        return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._keeps_up)
+        _hashing.add(self)
+        try:
+            return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._needs_no_help)
+        finally:
+            _hashing.remove(self)
 
-    def _keeps_up(self) -> bool:
-        return self.arrived - self._awaited <= min(BACKLOG_BYTES_MAX, BACKLOG_SHARE_MAX * self._size)
+    def _needs_no_help(self) -> bool:
+        """Whether one thread keeps up, or other files occupy all cores. A second thread takes 15 MB."""
+        backlog = self.arrived - self._awaited
+        is_short = backlog <= min(BACKLOG_BYTES_MAX, BACKLOG_SHARE_MAX * self._size)
+        return is_short or len(_hashing) >= (os.cpu_count() or 1)
 
     def _wait_for(self, offset: int) -> None:
         with self._moved:

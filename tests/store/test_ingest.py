@@ -111,10 +111,19 @@ def test_the_reader_hashes_alone_until_it_falls_behind(tmp_path, cheap_scan, cou
 
 
 @pytest.mark.parametrize(
-    ("limits", "is_alone"),
-    [({"SHARE_MAX": 1}, True), ({"SHARE_MAX": 1, "BYTES_MAX": MIB}, False), ({}, False)],
+    ("limits", "other_files", "is_alone"),
+    [
+        ({"SHARE_MAX": 1}, 0, True),
+        ({"SHARE_MAX": 1, "BYTES_MAX": MIB}, 0, False),
+        ({}, 2, False),
+        ({}, 3, True),
+    ],
 )
-def test_a_download_with_a_backlog_gets_both_threads(tmp_path, monkeypatch, cheap_scan, limits, is_alone):
+def test_a_download_with_a_backlog_gets_a_free_core(
+    tmp_path, monkeypatch, cheap_scan, limits, other_files, is_alone
+):
+    monkeypatch.setattr(os, "cpu_count", lambda: 4)
+    monkeypatch.setattr("megalfs.store.arriving._hashing", {ArrivingFile(1) for _ in range(other_files)})
     for name, value in limits.items():
         monkeypatch.setattr(f"megalfs.store.arriving.BACKLOG_{name}", value)
     (tmp_path / "file").write_bytes(content := random_bytes(LARGE))
