@@ -375,6 +375,12 @@ class SwarmDriver:
             self._drop_origin(peer)
         self._step()
 
+    def drop_origins(self) -> None:
+        """Ends the web seeds of a complete swarm. Each holds several threads, buffers and connections."""
+        for peer in list(self._web_seeds):
+            self._drop_origin(peer)
+        self._step()
+
     def _drop_origin(self, peer: PeerId) -> None:
         seed = self._web_seeds.pop(peer, None)
         if seed is None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import gc
+import threading
 from pathlib import Path
 
 import pytest
 from helpers_store import MIB, make_store, random_bytes
+from processes import environment, wait_until
+from stand_in_hub import StandInHub
 
 import megalfs
 from megalfs.node import swarms
@@ -67,6 +70,30 @@ def test_a_finished_file_does_not_keep_its_pull(data: Path, monkeypatch: pytest.
     before = count_pulls()
     pull(data)
     assert counts[-1] - before < COUNT // 2
+
+
+def test_a_finished_file_keeps_no_thread_for_its_origin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A swarm goes on seeding. Its four threads for the Hub would each hold a buffer and a connection."""
+    before, counts, summary = set(threading.enumerate()), [], PullSet.summary
+
+    def readers() -> list[threading.Thread]:
+        return [each for each in set(threading.enumerate()) - before if each.name == "megalfs-origin"]
+
+    def at_the_end(pulls: PullSet, seconds: float) -> object:
+        counts.append(len(pulls._node.swarms.drivers()))
+        wait_until(lambda: not readers(), "the threads end")
+        return summary(pulls, seconds)
+
+    monkeypatch.setattr(PullSet, "summary", at_the_end)
+    with StandInHub().running() as hub:
+        hub.add("acme/shards", {f"{number}.bin": random_bytes(5 * MIB, seed=number) for number in range(2)})
+        more = {"HF_ENDPOINT": hub.url, "MEGALFS_DISCOVER": "no"}
+        for name, value in environment(tmp_path, more).items():
+            monkeypatch.setenv(name, value)
+        megalfs.pull("hf://acme/shards", listen="127.0.0.1:0")
+    assert counts == [2]
 
 
 def test_pulled_files_beyond_the_logs_limit_get_sidecars(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
