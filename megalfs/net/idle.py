@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from megalfs.net.tls_socket import TlsSocket
 
 IDLE_S = 5.0  # short, since a NAT may drop an idle connection, and the next request would then hang
-IDLE_MAX = 32
+IDLE_MAX = 64  # eight files at once, each with four connections to the Hub and four to its storage
 
 
 class _Idle(Struct, frozen=True):

@@ -214,6 +214,10 @@ class Attempt:
         self._spare_origin_s = SPARE_ORIGIN_S if self.candidate.is_vouched else 0.0
         self._limit_s_max = RETRY_AFTER_S_MAX  # after a longer one, the client gets the 429 and waits itself
         self._flush_s_min = FLUSH_INTERVAL_S_MAX  # the download survives a killed client
+        self.end_search_on_time()
+
+    def end_search_on_time(self) -> None:
+        """Wakes the pull when the time for finding other nodes has passed."""
         self._loop.call_later(self._find_s, self._changed)
 
     async def start(self, extra_paths: Sequence[Path]) -> None:

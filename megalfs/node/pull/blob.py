@@ -240,6 +240,8 @@ class Pull:
         )
         if self._is_read:
             attempt.read_along()
+        elif isinstance(manifest, Growing) and not self.request.sources.trackers:
+            attempt.end_search_on_time()  # otherwise the trackers' next answer ends it
         self._attempt = attempt
         self._node.peer_listeners[manifest.id] = attempt.peers_announced
         outcome = None

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from adversaries import MIB, Origin, Stage, oid_of, plain_origin
 from machines import Lan, lan
 from processes import Running, wait_until
 
+import megalfs
 from megalfs.config import load
 from megalfs.core.signing import SigningKey
 from megalfs.core.sources import Sources
@@ -274,3 +276,27 @@ def test_a_closing_pull_offers_only_written_pieces(tmp_path: Path) -> None:
         origin.limiter = RateLimiter(40 * MIB)
         reach.name([origin.url("/model")])
         asyncio.run(leave(origin))
+
+
+@pytest.mark.parametrize(("size", "is_one_range"), [(16 * MIB, True), (16 * MIB + 1, False)])
+def test_a_lone_node_reads_a_short_blob_with_one_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_one_range: bool
+) -> None:
+    """No neighbour appears, so no event wakes the pull. It must not wait for its next tick."""
+    monkeypatch.setattr("megalfs.node.pull.blob.TICK_S", 3600.0)
+    monkeypatch.setattr("megalfs.net.lan.Neighbours.announce", Mock())
+    monkeypatch.setattr("megalfs.net.lan.Neighbours.browse", AsyncMock())
+    content = random.Random(1).randbytes(size)
+    link, options = (
+        f"megalfs:{oid_of(content)},size={size}",
+        {"listen": "127.0.0.1:0", "root": tmp_path / "root"},
+    )
+
+    async def run(url: str) -> None:
+        async with asyncio.timeout(60):
+            await megalfs.pull_async(link, tmp_path / "got", origin=url, discover=True, **options)
+
+    with plain_origin({"/model": content}) as origin:
+        asyncio.run(run(origin.url("/model")))
+    assert (tmp_path / "got").read_bytes() == content
+    assert (len(origin.asked) == 1) is is_one_range
