@@ -216,7 +216,7 @@ class FrontDoor:
         client's answer, and so keeps the socket open.
         """
         first = _FirstRequest()
-        raw = await self._connect(connection, asyncio.Protocol)
+        raw = await self._connect(connection, asyncio.Protocol)  # `start_tls` runs before its first read
         try:
             async with asyncio.timeout(FIRST_WORDS_S_MAX):
                 transport = await self._loop.start_tls(raw, first, context, server_side=True)

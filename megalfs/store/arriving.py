@@ -45,12 +45,12 @@ class ArrivingFile:
         """Blocks until the whole file has arrived and is hashed."""
         _hashing.add(self)
         try:
-            return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._needs_no_help)
+            return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._keeps_up)
         finally:
             _hashing.remove(self)
 
-    def _needs_no_help(self) -> bool:
-        """Whether one thread keeps up, or other files occupy all cores. A second thread takes 15 MB."""
+    def _keeps_up(self) -> bool:
+        """Whether one thread is enough. A second one takes 15 MB, and gains nothing if files occupy all cores."""
         backlog = self.arrived - self._awaited
         is_short = backlog <= min(BACKLOG_BYTES_MAX, BACKLOG_SHARE_MAX * self._size)
         return is_short or len(_hashing) >= (os.cpu_count() or 1)

@@ -304,7 +304,7 @@ def hash_file(
 
     Args:
         arrived: for a file that is still being written; blocks until it has the given number of bytes, or raises.
-        keeps_up: whether hashing keeps up with the writer of such a file.
+        keeps_up: whether one thread is enough for such a file.
 
     Raises:
         ChangedError: the file has fewer than `size` bytes.

@@ -104,9 +104,8 @@ def import_bytes(state: SwarmState, rate: float) -> int:
     """The range length for the origin of a growing blob, which sends `rate` over all connections."""
     params = state.params
     if not state.leechers and state.pieces.bytes_total <= params.run_bytes_max:
-        return (
-            state.pieces.bytes_total
-        )  # each further range would cost a round trip, and perhaps a connection
+        # Each further range would cost a round trip, and perhaps a connection.
+        return state.pieces.bytes_total
     size = rate * params.import_run_s / params.import_flights
     size_max = params.import_bytes_max
     if not state.leechers and state.pieces.unasked_bytes > params.import_tail_bytes:
