@@ -43,6 +43,7 @@ def http(request: bytes, context: ssl.SSLContext | None) -> Caller:
     async def call(node: PeerNode, _: PeerNode, stack: contextlib.AsyncExitStack) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
         raw = writer.transport
+        stack.callback(writer.close)
         stack.callback(raw.abort)
         if context is not None:
             await writer.start_tls(context, server_hostname="")
