@@ -15,6 +15,7 @@ from megalfs.core.swarm.picker import (
     depth,
     import_bytes,
     known_run_bytes,
+    origin_run_bytes,
     outruns_nodes,
     pick,
     run_bytes,
@@ -229,7 +230,7 @@ class Fetching:
     def _promise(self, source: Peer, run: Run) -> None:
         """Tells leechers that are nearer than the source that they need not request this run from the source."""
         state = self._state
-        if (state.is_growing and not state.is_beside) or not state.has_leecher_nearer(source.tier):
+        if (state.needs_importer and not state.is_beside) or not state.has_leecher_nearer(source.tier):
             return
         state.promises.add_own(run)
         message = Expecting(self._state.manifest, (run,))
@@ -292,7 +293,9 @@ class Fetching:
             peer.cancelled.append(flight.run)
         took_s = now - flight.asked_at
         if took_s > 0:
-            peer.rate_used = self._state.pieces.bytes_of(flight.run) * (1 + len(peer.flights)) / took_s
+            size = self._state.pieces.bytes_of(flight.run)
+            peer.rate_used = size * (1 + len(peer.flights)) / took_s
+            peer.longest_run_bytes = max(peer.longest_run_bytes, size)
         if not flight.is_granted:
             mean = took_s if self._mean_s is None else self._mean_s
             self._mean_s = mean + MEAN_WEIGHT * (took_s - mean)
@@ -373,13 +376,14 @@ class Fetching:
         if not state.pieces.unasked:
             return
         rate = peer.down.rate(now)
-        size = max(self._run_bytes(rate, now), known_run_bytes(state, peer))
+        shortest = known_run_bytes(state, peer) if peer.kind is NODE else origin_run_bytes(state, rate, now)
+        size = max(self._run_bytes(rate, now), shortest)
         params, rate_total = state.params, self.rate.rate(now)
         wanted = wanted_bytes(params, peer, rate=rate, rate_total=rate_total, size=size)
         flights, bytes_of = peer.flights, state.pieces.bytes_of
         outstanding = sum(bytes_of(part) for flight in flights for part in flight.remaining)
         runs = depth(params, peer, rate=rate, size=size, is_alone=not state.leechers)
-        if state.is_growing and peer.kind is not NODE:
+        if state.needs_importer and peer.kind is not NODE:
             size, runs, wanted = import_bytes(state, rate), params.import_flights, 0.0
         peer.room = max(runs, params.flights_max)
         while len(flights) < runs or (outstanding < wanted and len(flights) < params.flights_max):

@@ -11,7 +11,7 @@ only claims to read, whatever the cause. Untrusted nodes are not ranked, so a cl
 While the importer is slow, other nodes try reading *beside* it, one after another. They start at the end of the blob,
 so nothing is read twice. A node that is much faster has a better route, and becomes the importer. If only the sum is
 much faster, the origin limits each client, and both continue. Otherwise the origin is slow for all, and the importer
-continues alone.
+continues alone. Beside a seeder no node imports, but each may use an origin that is far faster (`picker.py`).
 
 A node that takes over gets a higher *turn*. An importer with a lower turn stops, even if it only seemed to hang.
 """
@@ -87,13 +87,18 @@ class Importing:
             self._look_at = now + LOOK_S
         return self._look_at is not None
 
+    def is_spare(self, now: float) -> bool:
+        """Whether a seeder supplies the blob, and has had its time to show its speed."""
+        return now >= self._spare_at()
+
     def due(self) -> float | None:
-        """The time at which `is_our_turn` or `go_beside` may change without an event."""
+        """The time at which `is_our_turn`, `go_beside` or `is_spare` may change without an event."""
         if self.origin is None or self._state.pieces.is_complete or self.origin.is_paused:
             return None
         if self.is_on:
             return self._told_at + TOLD_S
-        return min(self._due_at(), self._beside_at() if self._look_at is None else self._look_at)
+        beside_at = self._beside_at() if self._look_at is None else self._look_at
+        return min(self._due_at(), beside_at, math.inf if self._state.is_spare else self._spare_at())
 
     def begin(self, now: float) -> None:
         """Makes this node the importer, and stops relying on granting peers."""
@@ -173,6 +178,14 @@ class Importing:
         pieces = self._state.pieces
         piece_s = pieces.bytes_total / max(1, pieces.count) / rate if rate else 0.0
         return self.progress_at + min(PATIENCE_S_MAX, (params.import_s + 2 * piece_s) * (1 + rank))
+
+    def _spare_at(self) -> float:
+        """The time from which the origin may be tried. Never after a peer's import: such a swarm takes one copy."""
+        if self.origin is None or self.is_on or self._state.is_beside:
+            return math.inf
+        if any(peer.origin_turn for peer in self._ours()) or not self._has_holder():
+            return math.inf
+        return self._opened_at + self._state.params.spare_origin_s
 
     def _beside_at(self) -> float:
         """The time at which this node starts reading beside a slow importer."""

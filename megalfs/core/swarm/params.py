@@ -92,8 +92,12 @@ class SwarmParams(Struct, frozen=True):
     """The origin is not used if nodes can finish in this time. Origins cost money, but users notice a longer wait."""
     slow_swarm_s: float = 10.0
     """Replaces `slow_nodes_s` for an untried origin if there are other leechers, since each of them tries the origin
-    with one run.
+    with one run. It also applies while a client reads the file.
     """
+    trial_share: float = 0.01
+    """The largest part of a blob that one run may take from the origin to measure its speed."""
+    spare_origin_s: float = 4.0
+    """A node whose client reads the file relies on a seeder alone for this long. So does any node of a growing blob."""
     origin_factor: float = 2.0
     """The origin is used too if it beats all nodes together by this factor."""
 
@@ -105,7 +109,7 @@ class SwarmParams(Struct, frozen=True):
     import_tail_bytes: int = 192 * MIB
     """`import_bytes_max` also applies to the end of a blob. The proof runs in order, so a late range delays it."""
     import_run_s: float = 0.5
-    """Caps the duration of a range, so that a slow origin delivers the start of the file first."""
+    """Caps the duration of any range from an origin, so that a slow one delivers the start of the file first."""
     import_s: float = 2.0
     """A node stops relying on the importer after this time without a new piece. The transfer time of a piece at the
     importer's reported rate is added.

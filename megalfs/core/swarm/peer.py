@@ -96,8 +96,7 @@ class Peer:
         """The peer is not trusted to read the origin for us."""
         self.origin = OriginState.CLOSED
         """The peer's reported access to the origin."""
-        self.origin_rate = 0
-        self.origin_turn = 0
+        self.origin_rate = self.origin_turn = 0
 
         self.promises: list[Promise] = []
         """Runs that the peer has requested from a far source."""
@@ -121,6 +120,7 @@ class Peer:
         self.delay_mean_s = 0.0
         self.rate_used = 0.0
         """The peer's capacity: bytes per second during its last run, concurrent runs included."""
+        self.longest_run_bytes = 0
         self.link_rate = 0.0  # bytes per second of other blobs from this peer, when it joined
         self.last_end = 0
         """The end of the last requested run. Requests to an origin continue there."""

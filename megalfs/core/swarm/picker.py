@@ -40,13 +40,13 @@ def pick(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
     pieces, availability = state.pieces, state.availability
     if not pieces.unasked:
         return None
-    if availability.is_full_nearer(peer.tier) and not (
-        peer.kind is PeerKind.ORIGIN and (state.is_beside or outruns_nodes(state, peer, now))
-    ):
+    is_origin = peer.kind is PeerKind.ORIGIN
+    is_second = availability.is_full_nearer(peer.tier) or (is_origin and state.is_spare)
+    if is_second and not (is_origin and (state.is_beside or outruns_nodes(state, peer, now))):
         return None
-    if peer.kind is PeerKind.ORIGIN and not state.is_growing:
+    if is_origin and not state.needs_importer:
         return _stretch(state, peer, size, now)
-    if state.is_read or (state.is_growing and peer.kind is PeerKind.ORIGIN):
+    if state.is_read or is_origin:
         return _next(state, peer, size, now)
     if state.leechers:
         return _rarest(state, peer, size, now)
@@ -58,19 +58,43 @@ def outruns_nodes(state: SwarmState, origin: Peer, now: float) -> bool:
 
     Several leechers each read a different part of the origin, and exchange their pieces.
     """
-    if state.is_growing:
+    if state.needs_importer:
         return False
-    params, is_tried = state.params, bool(origin.down.total)
-    nodes = state.nodes()
-    rate = sum(peer.down.rate(now) for peer in nodes)
-    waited_s = max((now - peer.flights[0].asked_at for peer in nodes if peer.flights), default=0.0)
+    params, rate = state.params, _rate_of_nodes(state, now)
+    # Runs end at pieces that are requested elsewhere, so they may never reach the size of a trial.
+    is_tried = max(2 * origin.longest_run_bytes, origin.down.total // 2) > _trial_bytes(state, rate)
+    waited_s = max((now - peer.flights[0].asked_at for peer in state.nodes() if peer.flights), default=0.0)
     left_s = state.pieces.missing_bytes / rate if rate > 0 else waited_s
-    if left_s < (params.slow_swarm_s if state.leechers and not is_tried else params.slow_nodes_s):
+    is_patient = (state.leechers > 0 or state.is_read) and not is_tried
+    if left_s < (params.slow_swarm_s if is_patient else params.slow_nodes_s):
         return False
     if is_tried:
         return origin.rate_used > params.origin_factor * rate
     has_begun = not state.leechers or now - origin.touched_at >= params.slow_nodes_s
     return has_begun and not origin.flights  # one run shows how fast it is
+
+
+def _rate_of_nodes(state: SwarmState, now: float) -> float:
+    return sum([peer.down.rate(now) for peer in state.nodes()], 0.0)
+
+
+def _trial_bytes(state: SwarmState, rate: float) -> float:
+    """The run that shows whether an origin outruns nodes that send `rate`. A short one would measure only latency.
+
+    It is 0 beside fast nodes, and beside other leechers, which all try the origin too.
+    """
+    params = state.params
+    size = params.origin_factor * rate * params.slow_nodes_s
+    if state.leechers or size > params.run_bytes_max:
+        return 0.0
+    return min(size, params.trial_share * state.pieces.bytes_total)
+
+
+def origin_run_bytes(state: SwarmState, rate: float, now: float) -> int:
+    """The shortest run for an origin that sends `rate`. Each run costs a round trip, which may exceed `run_s`."""
+    params = state.params
+    size = max(rate * params.import_run_s / params.lanes, _trial_bytes(state, _rate_of_nodes(state, now)))
+    return int(min(size, params.run_bytes_max, relay_bytes_max(state)))
 
 
 def run_bytes(state: SwarmState, *, rate: float, rate_total: float, sources: int) -> int:

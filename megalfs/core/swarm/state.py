@@ -52,6 +52,13 @@ class SwarmState:
         """A client reads the file while it arrives."""
         self.is_beside = False
         """This node reads the blob's end from the origin, beside the importer."""
+        self.is_spare = False
+        """A seeder supplies the growing blob. The origin is then used as under a manifest: if it is far faster."""
+
+    @property
+    def needs_importer(self) -> bool:
+        """Whether one node reads the origin for all."""
+        return self.is_growing and not self.is_spare
 
     def send(self, peer: Peer, message: SwarmMessage) -> None:
         """Sends a message to a node. Origins get none."""

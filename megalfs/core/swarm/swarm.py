@@ -426,7 +426,11 @@ class Swarm:
         elif importing.is_on and not is_our_turn and not self._state.pieces.is_complete:
             self._stop_importing(now)
         elif importing.go_beside(now) is not self._state.is_beside:
-            self._turn_beside(now)
+            self._state.is_beside, self._state.is_spare = not self._state.is_beside, False
+            self._show_origin(now)
+        if importing.is_spare(now) is not self._state.is_spare:
+            self._state.is_spare = not self._state.is_spare
+            self._show_origin(now)
         self._tell_origin(now)
 
     def _tell_origin(self, now: float) -> None:
@@ -440,7 +444,7 @@ class Swarm:
         assert importing is not None
         assert importing.origin is not None
         importing.begin(now)
-        self._state.is_beside = False
+        self._state.is_beside = self._state.is_spare = False
         self._tell_origin(now)
         self._news.drop()
         self._state.show(importing.origin, ALL)
@@ -448,13 +452,12 @@ class Swarm:
         self._serving.go_on(now)
         self._fetching.feed(importing.origin, now)
 
-    def _turn_beside(self, now: float) -> None:
-        """Starts or stops reading the origin beside the importer."""
+    def _show_origin(self, now: float) -> None:
+        """Starts or stops reading the origin beside the importer or a seeder. Requests in flight continue."""
         importing, state = self._importing, self._state
         assert importing is not None
-        state.is_beside = not state.is_beside
-        if importing.origin is not None:  # requests in flight continue
-            state.show(importing.origin, ALL if state.is_beside else NOTHING)
+        if importing.origin is not None:
+            state.show(importing.origin, ALL if state.is_beside or state.is_spare else NOTHING)
             self._fetching.feed(importing.origin, now)
 
     def _stop_importing(self, now: float) -> None:

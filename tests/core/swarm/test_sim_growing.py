@@ -103,6 +103,14 @@ def test_a_seeder_that_comes_later_relieves_the_origin() -> None:
     assert growing.slowest_s() <= 0.5 * growing.bound_s
 
 
+def test_a_slow_importer_that_has_finished_still_spares_the_origin() -> None:
+    growing = Growing(2, PIECES)
+    growing.world.run_until(BEGIN_S)
+    growing.importer().host.up /= 40
+    growing.world.run(limit=50 * growing.bound_s)
+    assert growing.copies <= 1.001
+
+
 def test_late_nodes_get_the_beginning_from_peers() -> None:
     growing = Growing(NODES[0], PIECES, over_s=0.01 * PIECES)
     growing.run()

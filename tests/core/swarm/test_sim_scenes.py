@@ -267,6 +267,35 @@ def test_a_slow_peer_hides_no_fast_origin(origin: float, copies: float) -> None:
     assert (seconds(leecher) < 0.5 * bound_s) == (origin > 1)
 
 
+@pytest.mark.parametrize("delay_s", [0.03, 0.15])
+def test_a_distant_origin_fills_the_link(delay_s: float) -> None:
+    world = large_pieces(400, 1)
+    world.checked_one_in, world.origin_delay_s = 0, delay_s
+    leecher = world.add(up=RATE, down=5 * RATE)
+    world.connect_origin(leecher, Host(5 * RATE, RATE))
+    world.run(limit=600)
+    assert seconds(leecher) <= 1.05 * world.size / (5 * RATE) + 8 * delay_s
+
+
+@pytest.mark.parametrize("way", ["pulled", "read", "growing"])
+@pytest.mark.parametrize(("origin", "seed"), [(1.0, 1), (20.0, 1), (20.0, 2)])
+def test_a_slow_peer_hides_no_distant_origin(way: str, origin: float, seed: int) -> None:
+    """A run of the first size would arrive no sooner from this origin than from the peer."""
+    world = cdc_world(1200, seed) if way != "growing" else large_pieces(400, seed, is_growing=True)
+    world.checked_one_in, world.origin_delay_s = 0, 0.2
+    world.add_seeder(up=0.3 * RATE, down=RATE)
+    leecher = world.add(up=RATE, down=10 * RATE)
+    leecher.swarm.read_along(way != "pulled")
+    world.connect_all()
+    server = Host(0.3 * origin * RATE, RATE)
+    world.connect_origin(leecher, server)
+    world.run(limit=600)
+    if origin > 1:
+        assert seconds(leecher) <= 0.125 * world.size / (0.3 * RATE)
+    else:
+        assert 0 < server.sent <= 0.02 * world.size
+
+
 def test_a_short_blob_leaves_the_seeder_about_once() -> None:
     copies = []
     for seed in range(1, 9):
