@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import ipaddress
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING
@@ -34,6 +35,11 @@ SERVICE = "_megalfs._tcp.local."
 RESOLVE_MS = 2000
 NEIGHBOURS_MAX = 256
 ADDRESSES_S = 5.0  # the interval of checks for new local addresses, about 0.1 ms each
+SECOND_QUERY_S = 0.15  # zeroconf sends its first query within 120 ms
+USUAL_ANSWER_S = 0.25  # responders wait up to 120 ms (RFC 6762)
+# zeroconf would repeat its goodbye for 0.25 s. A node that misses the goodbye only dials a closed port.
+GOODBYE_S = 0.01
+_PTR, _IN = 12, 1  # the type and class of a DNS question
 
 
 def lan_addresses() -> list[str]:
@@ -85,6 +91,7 @@ class Lan:
         self._tasks = Tasks()
         self._there: set[str] = set()  # the nodes that are announced now
         self._is_full = False  # the warning was logged
+        self._usual_at = -math.inf  # when the answers to the first two queries should be here
 
     async def announce(self, *, port: int, instance: str) -> None:
         """Announces this node on the LAN. A LAN without multicast is not an error."""
@@ -108,7 +115,9 @@ class Lan:
             server=f"megalfs-{instance[:12]}.local.",
         )
         try:
-            await (await self._open()).async_register_service(info)
+            # The name is random, so it needs no probes for a conflict. They would hide this node for over a second.
+            repeats = await (await self._open()).async_register_service(info, cooperating_responders=True)
+            await repeats
         except (OSError, RuntimeError, Error) as error:  # RuntimeError: no interface with IPv4
             log.info("not announced on the LAN: %s", error)
 
@@ -140,6 +149,30 @@ class Lan:
             self._changed(zeroconf, name, is_there=state_change.name != "Removed")
 
         self._browser = AsyncServiceBrowser(opened.zeroconf, SERVICE, handlers=[changed])
+        self._usual_at = math.inf
+        self._tasks.start(self._query_again(opened.zeroconf))
+
+    async def _query_again(self, zeroconf: Zeroconf) -> None:
+        """Asks the nodes that have not answered the first query to answer by multicast.
+
+        The first answers come by unicast. A firewall may drop them, or another process on port 5353 may get them.
+        """
+        from zeroconf import DNSOutgoing, DNSQuestion  # type: ignore[attr-defined]
+
+        try:
+            await asyncio.sleep(SECOND_QUERY_S)
+            query = DNSOutgoing(0)
+            query.add_question(DNSQuestion(SERVICE, _PTR, _IN))
+            for known in zeroconf.cache.get_all_by_details(SERVICE, _PTR, _IN):
+                query.add_answer_at_time(known, 0)
+            zeroconf.async_send(query)
+        finally:
+            self._usual_at = time.monotonic() + USUAL_ANSWER_S
+
+    @property
+    def patience_s(self) -> float:
+        """How long to wait for the answers to the first two queries. Check again afterwards, until it is 0."""
+        return min(max(0.0, self._usual_at - time.monotonic()), USUAL_ANSWER_S)
 
     def _changed(self, zeroconf: Zeroconf, name: str, *, is_there: bool) -> None:
         """Handles a node that joined, changed its addresses, or left."""
@@ -165,8 +198,9 @@ class Lan:
         if browser is not None:
             await browser.async_cancel()
         if opened is not None:
-            with contextlib.suppress(OSError):
-                await opened.async_unregister_all_services()
+            with contextlib.suppress(OSError):  # includes the timeout
+                async with asyncio.timeout(GOODBYE_S):
+                    await opened.async_unregister_all_services()
             await opened.async_close()
 
     def _follow(self) -> None:
@@ -222,7 +256,7 @@ class Lan:
             self._found(places, raw.decode("ascii", "replace"))
 
 
-# The time for answers to a first query. Responders wait up to 120 ms (RFC 6762), and a lost query is repeated.
+# The time for answers if the first queries are lost, and zeroconf repeats them.
 FIRST_ANSWER_S = 2.0
 # A responder delays its answer by a second if it has just sent the same record (RFC 6762, section 6).
 DELAYED_S = 1.2
@@ -245,7 +279,7 @@ class Neighbours:
         self._known: dict[str, Sequence[HostPort]] = {}
         self._listeners: list[Callable[[Sequence[HostPort]], None]] = []
         self._came = asyncio.Event()  # set and replaced when a peer appears
-        self._listening_since = -FIRST_ANSWER_S - DELAYED_S
+        self._listening_since = -math.inf
         self._starting: asyncio.Task[None] | None = None
 
     def announce(self, host: str, port: int) -> None:
@@ -254,10 +288,21 @@ class Neighbours:
         self._starting = asyncio.create_task(self._lan.announce(port=port, instance=self._instance))
 
     async def browse(self, host: str) -> None:
-        """Starts to discover peers on the interface of `host`."""
-        self._lan = self._lan or Lan(host)
-        self._listening_since = time.monotonic()
-        await self._lan.browse(self._found, self._lost)
+        """Starts to discover peers on the interface of `host`. Later calls do nothing."""
+        if self._listening_since == -math.inf:
+            self._lan = self._lan or Lan(host)
+            self._listening_since = time.monotonic()
+            await self._lan.browse(self._found, self._lost)
+
+    @property
+    def patience_s(self) -> float:
+        """How much longer a download should wait for first answers, before it uses an origin."""
+        return 0.0 if self._lan is None else self._lan.patience_s
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether late answers to the first queries may still come."""
+        return time.monotonic() < self._listening_since + FIRST_ANSWER_S + DELAYED_S
 
     def listen(self, listener: Callable[[Sequence[HostPort]], None]) -> None:
         """Calls `listener` with the addresses of all known peers now, and with those of each new peer later."""
@@ -280,12 +325,15 @@ class Neighbours:
             known.update(new)
             yield new
 
-    async def wait(self) -> list[HostPort]:
-        """The peers that answer a first query. Returns at once if browsing began long enough ago."""
-        if (
-            await anext(self.heard(grace_s=0.0), None)
-            and time.monotonic() < self._listening_since + FIRST_ANSWER_S
-        ):
+    async def wait(self, *, has_origin: bool) -> list[HostPort]:
+        """The peers that answer the first queries. Returns at once if browsing began long enough ago.
+
+        Args:
+            has_origin: a server can send the data instead, so a late answer is not worth a wait.
+        """
+        while left_s := self.patience_s:  # noqa: ASYNC110 - the end is known only once the query is sent
+            await asyncio.sleep(left_s)
+        if not (has_origin or self._known) and await anext(self.heard(grace_s=0.0), None) is not None:
             await asyncio.sleep(OTHERS_S)
         return self.places()
 
@@ -296,7 +344,7 @@ class Neighbours:
     async def close(self) -> None:
         """Leaves the LAN."""
         if self._starting is not None:
-            self._starting.cancel()  # announcing takes a second, and is useless for a node that leaves
+            self._starting.cancel()  # it repeats the announcement, which must not follow the goodbye
             await asyncio.gather(self._starting, return_exceptions=True)
         if self._lan is not None:
             await self._lan.close()

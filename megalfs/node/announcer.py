@@ -308,9 +308,13 @@ class Announcer:
         announcement = TrackerAnnouncement(
             host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True
         )
+        goodbyes = (
+            self._hub.unless_overdue(place_of(each), self._announce(each, [announcement]))
+            for each in trackers
+        )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
-                await asyncio.gather(*(self._announce(tracker, [announcement]) for tracker in trackers))
+                await asyncio.gather(*goodbyes, return_exceptions=True)
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
         """Returns the peers that one tracker lists for a blob.
@@ -325,6 +329,24 @@ class Announcer:
                 with contextlib.suppress(UsageError):
                     peers.append(HostPort.parse(str(HostPort(each.host, each.port))))
         return peers
+
+    async def try_asking(
+        self, tracker: str, oid: Oid, *, is_secret: bool, has_origin: bool
+    ) -> list[HostPort]:
+        """As `ask`, but a tracker that fails or may not be asked lists no peer.
+
+        Args:
+            has_origin: a server has the blob too, so an overdue tracker is not awaited.
+        """
+
+        async def listed() -> list[HostPort]:
+            return await self.ask(tracker, oid) if await self.may_ask(tracker, is_secret=is_secret) else []
+
+        try:
+            return await (self._hub.unless_overdue(place_of(tracker), listed()) if has_origin else listed())
+        except MegalfsError as error:
+            log.info("tracker %s: %s", tracker, error)
+            return []
 
     async def may_ask(self, tracker: str, *, is_secret: bool) -> bool:
         """Whether to ask a tracker about a blob. Only a tracker that may read a gated or private model hears of it.

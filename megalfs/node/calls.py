@@ -11,6 +11,7 @@ handler's error is raised at the calling node. Every caller has proven its key a
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Annotated, Any, TypeVar
 
@@ -61,6 +62,10 @@ class Asker(Struct, frozen=True):
     host: str
 
 
+class _Nothing(Struct, frozen=True):
+    pass
+
+
 class _Service(Struct, frozen=True):
     question: type[Any]
     answer: Callable[[Asker, Any], Awaitable[Struct]]
@@ -79,6 +84,7 @@ class Calls:
         self._services: dict[str, _Service] = {}
         self._waiting: dict[Session, dict[int, asyncio.Future[bytes]]] = {}
         self._open_count: dict[Session, int] = {}
+        self.silent_since: dict[Session, float] = {}  # the time of the first call since the last response
         self._last_number = 0
         self._tasks = Tasks()
 
@@ -103,6 +109,7 @@ class Calls:
             self._open_count[session] = self._open_count.get(session, 0) + 1
             self._tasks.start(self._answer(session, message))
             return
+        self.silent_since.pop(session, None)
         waiting = self._waiting.get(session, {}).pop(message.number, None)
         if waiting is None or waiting.done():
             return  # the caller no longer waits
@@ -172,6 +179,11 @@ class Calls:
         except (msgspec.MsgspecError, RecursionError) as error:
             raise RemoteProtocolError(f"{place} sent an invalid response: {error}") from error
 
+    async def ping(self, place: HostPort) -> None:
+        """Returns when a node has answered a call."""
+        with contextlib.suppress(NotFoundError):  # no version has this service
+            await self.ask(place, "ping", _Nothing(), _Nothing)
+
     def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
         """As `threads.wait_for_loop`, on the loop of this node."""
         return wait_for_loop(self._loop, work)
@@ -181,6 +193,7 @@ class Calls:
         waiting = self._waiting.setdefault(session, {})
         answer: asyncio.Future[bytes] = self._loop.create_future()
         waiting[number] = answer
+        self.silent_since.setdefault(session, self._loop.time())
         session.send(Call(number, service, body))
         if session.is_closed:
             self.left(session)
@@ -201,6 +214,7 @@ class Calls:
 
     def left(self, session: Session) -> None:
         """Fails the pending calls of a session that has ended."""
+        self.silent_since.pop(session, None)
         for answer in self._waiting.pop(session, {}).values():
             if not answer.done():
                 answer.set_exception(

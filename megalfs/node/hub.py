@@ -13,10 +13,10 @@ import contextlib
 import logging
 import secrets
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -66,6 +66,7 @@ from megalfs.node.reports import Part, Reports
 from megalfs.node.troubles import Troubles
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 SESSIONS_MAX = 256
 # A node that sent wrong bytes is banned for this long; after a restart of either side it may try again.
@@ -81,6 +82,13 @@ DIAL_GRACE_S = 1.0
 DIAL_GRACE_FACTOR = 4
 KEYS_MET_MAX = 10_000
 SILENT_MAX = 1000
+# A download that has an origin waits this long for a node to answer a dial or a call. A later answer is still used.
+PATIENCE_S = 2.0
+PATIENCE_AGAIN_S = 0.25  # for the next dial to an address that took longer, and failed
+
+
+class OverdueError(TemporaryError):
+    """A node has been silent for so long that an origin should be used."""
 
 
 class SwarmEnd(Protocol):
@@ -161,6 +169,7 @@ class PeerHub:
         self._tasks = Tasks()
         self._dialling: dict[tuple[str, int], asyncio.Task[Session]] = {}
         self._silent: dict[tuple[str, int], TemporaryError] = {}  # addresses whose last dial failed
+        self._due_at: dict[tuple[str, int], float] = {}  # of running dials, and of overdue ones that failed
         self._dial_s = 0.0  # duration of the slowest recent dial
         self._starter = ThreadPoolExecutor(1, thread_name_prefix="megalfs-start")
         self._reports = Reports(self._verified)
@@ -195,14 +204,11 @@ class PeerHub:
             RemoteProtocolError: the peer is not a megalfs node, or it broke the protocol.
         """
         self._check_open()
-        # An address that the user named must be dialled. A peer's claim to listen there proves nothing.
-        is_named = reach.is_named(HostPort(host, port))
-        for session in self.sessions.values():
-            is_known = (host, port) in session.dialled or (not is_named and (host, port) == session.source)
-            if is_known and not session.is_closed:
-                return session
+        if (session := self._session_at(HostPort(host, port))) is not None:
+            return session
         task = self._dialling.get((host, port))
         if task is None:
+            self._due_at[host, port] = self._loop.time() + self.patience_s(HostPort(host, port))
             task = asyncio.create_task(self._dial(host, port))
             self._dialling[host, port] = task
             task.add_done_callback(partial(self._dialled, (host, port)))
@@ -212,14 +218,62 @@ class PeerHub:
                 raise TemporaryError(str(why), hint=why.hint)
         return await asyncio.shield(task)
 
+    def _session_at(self, place: HostPort) -> Session | None:
+        # An address that the user named must be dialled. A peer's claim to listen there proves nothing.
+        is_named, address = reach.is_named(place), (place.host, place.port)
+        for session in self.sessions.values():
+            is_known = address in session.dialled or (not is_named and address == session.source)
+            if is_known and not session.is_closed:
+                return session
+        return None
+
     def _dialled(self, place: tuple[str, int], task: asyncio.Task[Session]) -> None:
         self._dialling.pop(place, None)
         self._silent.pop(place, None)
+        due_at = self._due_at.pop(place)
         error = None if task.cancelled() else task.exception()  # the caller may no longer wait
         if isinstance(error, TemporaryError):
             self._silent[place] = TemporaryError(str(error), hint=error.hint)  # without its traceback
+            if due_at <= self._loop.time():
+                self._due_at[place] = due_at
             if len(self._silent) > SILENT_MAX:
-                del self._silent[next(iter(self._silent))]
+                del self._silent[oldest := next(iter(self._silent))]
+                if oldest not in self._dialling:
+                    self._due_at.pop(oldest, None)
+
+    def patience_s(self, place: HostPort) -> float:
+        """How much longer a download should wait for a node's answer, before it uses an origin.
+
+        The time runs from the oldest dial or call without an answer. So a dead node delays only the first files.
+        """
+        now, address = self._loop.time(), (place.host, place.port)
+        if (session := self._session_at(place)) is not None:
+            return max(0.0, self.calls.silent_since.get(session, now) + PATIENCE_S - now)
+        if address in self._dialling:
+            return max(0.0, self._due_at[address] - now)
+        return PATIENCE_AGAIN_S if address in self._due_at else PATIENCE_S
+
+    async def unless_overdue(self, place: HostPort, work: Coroutine[Any, Any, T]) -> T:
+        """The result of work that asks one node. Raises OverdueError once `patience_s` is over."""
+        task = asyncio.create_task(work)
+        try:
+            while True:
+                left_s = self.patience_s(place)
+                if (await asyncio.wait({task}, timeout=left_s))[0]:
+                    return task.result()
+                if not left_s:
+                    raise OverdueError(f"{place} has not answered in time")
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def without_overdue(self, places: Sequence[HostPort]) -> list[HostPort]:
+        """Calls each node once, and leaves out those that are silent for longer than `patience_s`."""
+        calls = (self.unless_overdue(place, self.calls.ping(place)) for place in places)
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        return [
+            place for place, each in zip(places, results, strict=True) if not isinstance(each, OverdueError)
+        ]
 
     def expect(self, peers: Sequence[HostPort]) -> None:
         """Opens a session and one lane to each peer speculatively, which saves two round trips.

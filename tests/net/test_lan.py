@@ -7,9 +7,11 @@ import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from processes import Megalfs
+from zeroconf import DNSIncoming
 
 from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import NEIGHBOURS_MAX, SERVICE, Lan, Neighbours
@@ -93,6 +95,22 @@ def test_nodes_that_answer_late_are_asked_too(monkeypatch: pytest.MonkeyPatch) -
             assert await anext(heard) == node
 
     asyncio.run(hear())
+
+
+def test_a_second_query_asks_for_multicast_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """zeroconf's first query asks for unicast answers, and its second one comes a second later."""
+    monkeypatch.setattr("zeroconf.asyncio.AsyncServiceBrowser", Mock(return_value=AsyncMock()))
+    monkeypatch.setattr("zeroconf.Zeroconf.async_send", send := Mock())
+
+    async def browse() -> None:
+        neighbours = Neighbours("this node")
+        await neighbours.browse("127.0.0.1")
+        await neighbours.wait(has_origin=True)
+        [packet] = send.call_args.args[0].packets()
+        assert [(each.name, each.unicast) for each in DNSIncoming(packet).questions] == [(SERVICE, False)]
+        await neighbours.close()
+
+    asyncio.run(browse())
 
 
 def test_departed_nodes_do_not_count_towards_the_limit() -> None:

@@ -46,6 +46,7 @@ class PullView(Struct, frozen=True, kw_only=True):
         compared: the manifests that were compared with each other.
         local: a manifest from this root, a caller or an origin.
         growing: the swarm in which one node reads the origin for all.
+        awaits_answer: the LAN, a tracker or a peer has yet to give its first answer, and is not overdue.
         has_failed: a manifest or a bucket has failed.
         is_read: a client reads the file while it arrives.
         size: of the blob in bytes; 0 if it is unknown.
@@ -64,6 +65,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     compared: Set[ManifestId] = frozenset()
     local: Candidate | None = None
     growing: Candidate | None = None
+    awaits_answer: bool = False
     has_origins: bool = False
     has_trackers: bool = False
     is_asking_trackers: bool = False
@@ -161,18 +163,16 @@ def next_step(view: PullView) -> Try | Compare | StreamBlob | Wait | GiveUp:
         return _choose(view)
     hashing_s = HASHING_S + view.size / HASHING_BYTES_PER_S
     is_hashing = PeerAnswer.NOT_YET in view.answers.values() and view.age_s < hashing_s
-    awaits_tracker = view.is_asking_trackers and view.age_s < GATHER_S
-    # With a local manifest, the origin would send bytes before a peer has had the time to offer them.
-    awaits_peer = view.local is not None and view.is_asking and view.age_s < GATHER_S
-    if (is_hashing or awaits_tracker or awaits_peer) and view.has_origins:
+    # The origin would send bytes before a peer has had the time to offer them.
+    if view.has_origins and (is_hashing or (view.awaits_answer and view.age_s < GATHER_S)):
         return Wait()
     if view.local is not None:
         return _try_untrusted(view, view.local)
-    needs_origin = view.has_origins and not view.is_asking
+    needs_origin = view.has_origins and not view.awaits_answer
     may_get_offer = view.idle_s < view.wait_peers_s and _may_find_peer(view, usable=frozenset())
     if view.is_asking_buckets or (may_get_offer and not needs_origin):
         return Wait()
-    if needs_origin and view.growing is not None:
+    if view.has_origins and view.growing is not None:
         return Try(view.growing)
     return StreamBlob() if view.can_stream else GiveUp()
 
@@ -181,7 +181,7 @@ def _choose(view: PullView) -> Try | Compare | Wait:
     best = view.ranked[0]
     if best.trusted_by is not None or (view.is_read and best.is_vouched):
         return Try(best)
-    if view.is_asking and view.offered_s < GATHER_S:
+    if view.is_asking and view.awaits_answer and view.offered_s < GATHER_S:
         return Wait()
     comparable = [each for each in view.ranked if each.has_states]
     if len(comparable) > 1 and any(each.manifest_id not in view.compared for each in comparable):

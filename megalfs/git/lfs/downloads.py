@@ -84,7 +84,6 @@ class Downloads:
         self._objects = objects
         self._whole = WholeDownloads(node, client)
         self.small = SmallObjects(node, objects, intake, self._whole, remotes, trackers)
-        self._is_browsing = False
         # The git-lfs runs that have already waited for peers without finding any.
         self._in_vain: set[str] = set()
         self._running: dict[Oid, _Running] = {}
@@ -261,8 +260,7 @@ class Downloads:
             self._client, remotes.servers, transfer.oid, transfer.size, action=transfer.action
         )
         uses_lan = remotes.is_empty and self._node.settings.discover and not transfer.action
-        if uses_lan and not self._is_browsing:
-            self._is_browsing = True
+        if uses_lan:
             await self._node.neighbours.browse(self._node.host)
         repo = await self._remotes.expect(transfer, [transfer.oid])
         if (other := await self._joinable(transfer.oid)) is not None:

@@ -271,8 +271,11 @@ class SmallObjects:
         """Gets the objects that the peers have. An ordinary pull handles the rest: it can wait and explain errors."""
         now = asyncio.get_running_loop().time()
         if group and now > run.peers_until:
-            found = [*remotes.sources.peers, *await listed_peers(self._node, remotes.sources.trackers, group)]
-            run.peers, run.peers_until = list(dict.fromkeys((*run.peers, *found))), now + PEERS_S
+            has_origin = bool(remotes.servers)
+            listed = await listed_peers(self._node, remotes.sources.trackers, group, has_origin=has_origin)
+            peers = list(dict.fromkeys((*run.peers, *remotes.sources.peers, *listed)))
+            run.peers = await self._node.hub.without_overdue(peers) if has_origin else peers
+            run.peers_until = now + PEERS_S
         if not group or not run.peers:
             return
         await self._remotes.expect(transfer, list(group))

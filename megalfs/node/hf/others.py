@@ -117,8 +117,9 @@ class Others:
 
     @property
     def are_there(self) -> bool:
-        """Whether the settings or the LAN name another node."""
-        return bool(self._node.settings.sources.places or self._node.neighbours.places())
+        """Whether the settings or the LAN name another node. At the start, nodes of the LAN may yet appear."""
+        neighbours = self._node.neighbours
+        return bool(self._node.settings.sources.places or neighbours.places() or neighbours.may_grow)
 
     def restore(self) -> None:
         """Announces the repositories that are marked as public."""
@@ -272,7 +273,9 @@ class Others:
         Args:
             is_private: the candidates are nodes with the repository in a cache. It implies `is_secret`.
             is_secret: only the cluster's trackers are asked.
+            within_s: a time limit, if the caller can do without an answer. Overdue nodes are then skipped.
         """
+        is_optional = within_s is not None
 
         async def ask(holder: tuple[HostPort, NodeKey]) -> Fetched | None:
             with suppress(MegalfsError):
@@ -285,17 +288,18 @@ class Others:
 
         async def ask_all() -> Fetched | None:
             # A node that hangs would delay the others, so this shortcut needs the Hub to fall back on.
-            if (
-                within_s is not None
-                and not is_private
-                and (last := self._holders.get(wanted.folder)) is not None
-            ):
+            if is_optional and not is_private and (last := self._holders.get(wanted.folder)) is not None:
                 if (fetched := await ask(last)) is not None:
                     return fetched
                 self._holders.pop(wanted.folder, None)
             marker = (cached_id if is_private else _id_of)(wanted.folder)
-            places = await self._candidates(marker, is_secret=is_private or is_secret)
-            dials = [asyncio.create_task(self._reach(place, asks, wanted.folder)) for place in places]
+            places = await self._candidates(
+                marker, is_secret=is_private or is_secret, is_optional=is_optional
+            )
+            dials = [
+                asyncio.create_task(self._reach(place, asks, wanted.folder, is_optional=is_optional))
+                for place in places
+            ]
             try:
                 for dial in asyncio.as_completed(dials):
                     if (reached := await dial) and (fetched := await ask(reached)):
@@ -315,20 +319,25 @@ class Others:
         return self._node.calls.from_thread(in_time())
 
     async def _reach(
-        self, place: HostPort, asks: Callable[[NodeKey], bool], folder: str
+        self, place: HostPort, asks: Callable[[NodeKey], bool], folder: str, *, is_optional: bool
     ) -> tuple[HostPort, NodeKey] | None:
         """Returns when a suitable node has answered a call. An open session proves nothing: its node may hang."""
-        if self._node.now() < self._silent_until.get(place, 0.0):
-            return None
-        try:
+        hub = self._node.hub
+
+        async def reach() -> tuple[HostPort, NodeKey] | None:
             async with asyncio.timeout(DIAL_S):
-                key = (await self._node.hub.connect(place.host, place.port)).key
+                key = (await hub.connect(place.host, place.port)).key
             if not asks(key):
                 return None
             async with asyncio.timeout(ANSWER_S):
                 with suppress(NotFoundError):
-                    await self._node.calls.ask(place, "hub", _HubQuery(folder, _NO_NAME, 0), _Part)
+                    await hub.calls.ask(place, "hub", _HubQuery(folder, _NO_NAME, 0), _Part)
             return place, key
+
+        if self._node.now() < self._silent_until.get(place, 0.0):
+            return None
+        try:
+            return await (hub.unless_overdue(place, reach()) if is_optional else reach())
         except TimeoutError:
             self._silent_until[place] = self._node.now() + SILENT_S
         except MegalfsError as error:
@@ -348,20 +357,29 @@ class Others:
             size = part.size
         return bytes(content)
 
-    async def _candidates(self, marker: Oid, *, is_secret: bool) -> list[HostPort]:
+    async def _candidates(self, marker: Oid, *, is_secret: bool, is_optional: bool) -> list[HostPort]:
         """The nodes that may know a repository: from trackers, the settings and the LAN."""
         node = self._node
+
+        async def listed(tracker: str) -> list[HostPort]:
+            async with asyncio.timeout(DIAL_S):
+                may_ask = not is_secret or await self._is_ours(tracker)
+                return await node.announcer.ask(tracker, marker) if may_ask else []
+
+        async def ask(tracker: str) -> list[HostPort]:
+            with suppress(MegalfsError, TimeoutError):
+                asking = listed(tracker)
+                return await (node.hub.unless_overdue(place_of(tracker), asking) if is_optional else asking)
+            return []
+
         at, from_trackers = self._places.get(marker, (0.0, []))
         if not from_trackers or node.now() - at > PLACES_S:
-            from_trackers = []
-            for tracker in node.settings.trackers:
-                with suppress(MegalfsError, TimeoutError):
-                    async with asyncio.timeout(DIAL_S):
-                        if not is_secret or await self._is_ours(tracker):
-                            from_trackers += await node.announcer.ask(tracker, marker)
+            answers = await asyncio.gather(*map(ask, node.settings.trackers))
+            from_trackers = [place for answer in answers for place in answer]
             self._places[marker] = node.now(), from_trackers
-        places = [*self._more, *node.settings.peers, *from_trackers, *node.neighbours.places()]
-        return list(dict.fromkeys(places))[:ASKED_MAX]
+        named = [*self._more, *node.settings.peers, *from_trackers]
+        neighbours = await node.neighbours.wait(has_origin=is_optional or bool(named))
+        return list(dict.fromkeys([*named, *neighbours]))[:ASKED_MAX]
 
     async def _is_ours(self, tracker: str) -> bool:
         """Whether a tracker is this node or a member of its cluster."""

@@ -62,7 +62,6 @@ ORIGIN_PATIENCE_S = 1.0
 # does the cost of reading it twice at a few hundred MB/s.
 FIND_BYTES_PER_S = 64 << 20
 FIND_READ_S = 0.25  # the limit while a client waits for the bytes
-SPARE_ORIGIN_S = 4.0  # a client reads from a cluster member alone, until that has stalled this long
 EXCHANGED_MAX = 200
 READABLE_CHUNKS_MAX = 128  # claims examined in one call of `readable`
 RECONNECT_S_MIN = 0.5
@@ -211,7 +210,7 @@ class Attempt:
         """A client reads the file while it arrives: pieces are fetched in order, and the origin is asked sooner."""
         self.driver.swarm.read_along(True)
         self._find_s = min(self._find_s, FIND_READ_S)
-        self._spare_origin_s = SPARE_ORIGIN_S if self.candidate.is_vouched else 0.0
+        self._spare_origin_s = SwarmParams().spare_origin_s if self.candidate.is_vouched else 0.0
         self._limit_s_max = RETRY_AFTER_S_MAX  # after a longer one, the client gets the 429 and waits itself
         self._flush_s_min = FLUSH_INTERVAL_S_MAX  # the download survives a killed client
         self.end_search_on_time()
@@ -371,13 +370,17 @@ class Attempt:
             dial.is_away = answer not in {PeerAnswer.ASKING, PeerAnswer.OFFERS}
 
     def recruit(
-        self, peers: Sequence[HostPort], *, origins: Mapping[str, Mapping[str, str]], is_alone: bool = False
+        self,
+        peers: Sequence[HostPort],
+        *,
+        origins: Mapping[str, Mapping[str, str]],
+        may_meet_more: Callable[[Set[HostPort]], bool],
     ) -> None:
         """Connects to every peer that offers this manifest, reconnects to lost peers, and adds origins.
 
         Args:
             origins: the request headers for each URL.
-            is_alone: no peer is known, and none can be discovered.
+            may_meet_more: whether nodes other than the given ones may be pulling the blob.
         """
         for session in list(self._node.hub.sessions.values()):
             if session.hello.instance in self._callers:
@@ -392,9 +395,9 @@ class Attempt:
         if not self.driver.swarm.is_complete:
             self.driver.expect(sum(dial.task is not None for dial in self._dials.values()))
         if isinstance(self.manifest, Growing):
-            if not is_alone and not self._has_met_peers(now):
+            if not self._has_met_peers(now, may_meet_more):
                 return
-        elif peers and (self.idle_s < self._spare_origin_s or not self._has_heard_peers(now)):
+        elif peers and (now - self._started_at < self._spare_origin_s or not self._has_heard_peers(now)):
             return
         for url, headers in origins.items():
             if url not in self._origins:
@@ -450,11 +453,16 @@ class Attempt:
             return True
         return all(dial.task is None for dial in self._dials.values())
 
-    def _has_met_peers(self, now: float) -> bool:
-        """Whether the nodes that pull this growing blob have connected, or the time for that has passed."""
+    def _has_met_peers(self, now: float, may_meet_more: Callable[[Set[HostPort]], bool]) -> bool:
+        """Whether the nodes that pull this growing blob have connected, or the time for that has passed.
+
+        A peer that has declined needs no wait. If it begins later, it finds this node in the swarm.
+        """
         dialling = sum(dial.task is not None for dial in self._dials.values())
         is_met = bool(self.driver.session_count) and dialling <= self.driver.session_count
-        return is_met or now - self._started_at >= self._find_s
+        if is_met or now - self._started_at >= self._find_s:
+            return True
+        return not may_meet_more({address for address, dial in self._dials.items() if dial.failures})
 
     async def _join(self, address: HostPort, dial: _Dial) -> None:
         """Dials a peer, joins its session, and waits until the peer leaves. Then sets the delay for the next dial."""

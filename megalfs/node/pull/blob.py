@@ -178,6 +178,7 @@ class Pull:
             compared=manifests.compared,
             local=local,
             growing=manifests.growing() if self._is_read or not (ranked or local) else None,
+            awaits_answer=sources.patience_s() > 0,
             has_origins=bool(sources.origins),
             has_trackers=bool(request.sources.trackers),
             is_asking_trackers=bool(sources.silent_trackers),
@@ -197,7 +198,7 @@ class Pull:
                 offered_at = _now()
             match plan.next_step(view):
                 case plan.Wait():
-                    await self._sleep(plan.GATHER_S)
+                    await self._sleep(min(plan.GATHER_S, self._sources.patience_s() or plan.GATHER_S))
                 case plan.Compare(candidates):
                     await self._manifests.compare(candidates)
                 case plan.Try(candidate):
@@ -282,9 +283,8 @@ class Pull:
             is_paused = attempt.waits_for_origin()
             view = self._view()
             peers = plan.recruits(view, attempt.candidate, is_growing=isinstance(attempt.manifest, Growing))
-            is_alone = not (peers or view.has_trackers or view.uses_lan)
             attempt.hear(view.answers)
-            attempt.recruit(peers, origins=self._sources.origins, is_alone=is_alone)
+            attempt.recruit(peers, origins=self._sources.origins, may_meet_more=self._sources.may_meet_more)
             step = plan.watch(view, attempt.view())
             if isinstance(step, plan.GiveUp):
                 if not is_paused or any(each.manifest_id != attempt.manifest.id for each in view.ranked):
@@ -315,7 +315,7 @@ class Pull:
         try:
             await self._stream_whole()
         except TemporaryError:
-            if self._sources.origins and self._manifests.ranked():
+            if self._sources.origins and await self._gets_offer():
                 return False
             raise
         return True
@@ -327,9 +327,18 @@ class Pull:
             if manifest is None or not await self._stream_missing(manifest):
                 await self._stream_whole()
         except MegalfsError:
-            if self._manifests.ranked():
+            if await self._gets_offer():
                 return False
             raise
+        return True
+
+    async def _gets_offer(self) -> bool:
+        """Whether a peer makes an offer after a stream has failed. It waits for overdue and late peers too."""
+        while not (view := self._view()).ranked:
+            is_lan_early = view.uses_lan and self._node.neighbours.may_grow
+            if not (view.is_asking or is_lan_early) or view.age_s >= view.wait_peers_s:
+                return False
+            await self._sleep(plan.GATHER_S)
         return True
 
     async def _stream_missing(self, manifest: Manifest) -> bool:

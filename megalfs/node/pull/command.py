@@ -328,22 +328,14 @@ class PullSet:
         if options.share and directory is None:  # never the cache, whose files are whole
             directory = self._cwd / target.repo.name.rpartition("/")[2]
         pull = HfPull(self._node, options, target, directory)
-        # Discover LAN peers before any file is downloaded from the Hub.
-        finding = asyncio.ensure_future(self._node.neighbours.wait()) if self._uses_lan else None
         try:
             if directory is not None:
                 with map_os_errors(f"cannot make the directory {str(directory)!r}"):
                     directory.mkdir(parents=True, exist_ok=True)
-            jobs = await in_daemon_thread(pull.begin)
-            if finding is not None and not all(job.target.exists() for job in jobs):
-                await finding
-            self._jobs.extend(jobs)
+            self._jobs.extend(await in_daemon_thread(pull.begin))
             self._hub_pulls.append(pull)
         except MegalfsError as error:
             self._unknown.append((text, error))
-        finally:
-            if finding is not None:
-                finding.cancel()
 
     def _restrict(self, oid: Oid, tree: Tree) -> None:
         """Applies the tree's access list to its files, except for those that are already here. Blocks."""

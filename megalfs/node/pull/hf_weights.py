@@ -59,10 +59,7 @@ class HfWeights(Struct, frozen=True):
             UsageError: there are no safetensors files in LFS, or their index is invalid.
         """
         hub, sources = lookup.access.hub, options.sources | node.settings.sources
-        # A LAN neighbour is of use only if its key is trusted.
-        is_of_use = sources.keys or not node.cluster.is_alone
-        neighbours = node.calls.from_thread(node.neighbours.wait()) if is_of_use else []
-
+        is_of_use = sources.keys or not node.cluster.is_alone  # a LAN neighbour needs a trusted key
         found, is_offline = found_models(node, lookup.access.cache), lookup.access.is_offline
 
         def ranges_of(file: HfFile) -> Ranges:
@@ -78,6 +75,9 @@ class HfWeights(Struct, frozen=True):
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"
                 )
             wait_s = HASHING_S_MAX if wanted.is_hub_away else 0.0
+            neighbours = (
+                node.calls.from_thread(node.neighbours.wait(has_origin=not wait_s)) if is_of_use else []
+            )
             search = trusted_holders(
                 node, file.oid, file.size, sources, neighbours, is_secret=commit.is_restricted, wait_s=wait_s
             )

@@ -92,13 +92,16 @@ class MemoryPull:
         return await self._from_origin(request)
 
     async def _ask_peers(self, request: PullRequest) -> dict[HostPort, PeerAnswer]:
-        """Waits for the first offer, or else for the answers of all trackers and peers."""
+        """Waits for the first offer, or else for all trackers and peers. With a URL, overdue ones are left out."""
         changed = asyncio.Event()
         sources = BlobSources(self._node, request, changed.set)
         sources.start(opens_sessions=False)
         try:
-            while sources.is_asking and not sources.offers.offers():
-                await changed.wait()
+            while not sources.offers.offers():
+                left_s = sources.patience_s() if request.located.origins else sources.is_asking * PEERS_S_MAX
+                if not left_s:
+                    break
+                await wait_at_most(left_s, changed)
                 changed.clear()
             return sources.offers.answers()
         finally:

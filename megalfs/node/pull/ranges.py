@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -208,19 +209,17 @@ async def trusted_holders(
         sources: the keys to trust, and the peers and trackers to ask.
         others: more peers to ask. Being listed here does not make them trusted.
         is_secret: the blob belongs to a gated or private model.
-        wait_s: how long to wait for a trusted peer that is hashing the file.
+        wait_s: how long to wait for a trusted peer that is hashing the file. 0 also skips overdue nodes.
     """
-    asked = {*sources.peers, *others}
-    for tracker in sources.trackers:
-        try:
-            if await node.announcer.may_ask(tracker, is_secret=is_secret):
-                asked.update(await node.announcer.ask(tracker, oid))
-        except MegalfsError as error:
-            log.info("tracker %s: %s", tracker, error)
+    has_origin = not wait_s
+    ask = partial(node.announcer.try_asking, oid=oid, is_secret=is_secret, has_origin=has_origin)
+    asked = {*sources.peers, *others}.union(*await asyncio.gather(*map(ask, sources.trackers)))
     named = {peer for peer in sources.peers if str(peer) not in sources.strangers}
     until = node.now() + wait_s
     while True:
-        answers = await asyncio.gather(*(_offers_of(node, peer, oid) for peer in asked))
+        answers = await asyncio.gather(
+            *(_offers_of(node, peer, oid, has_origin=has_origin) for peer in asked)
+        )
         believed = named | {peer for peer, key, _ in answers if key in sources.keys or node.cluster.has(key)}
         offers = [offer for _, _, found in answers for offer in found or () if offer.is_complete]
         holders = await _best(node, oid, size, offers, sources, believed)
@@ -247,13 +246,14 @@ async def _best(
 
 
 async def _offers_of(
-    node: PeerNode, peer: HostPort, oid: Oid
+    node: PeerNode, peer: HostPort, oid: Oid, *, has_origin: bool
 ) -> tuple[HostPort, NodeKey | None, list[Offer] | None]:
     """The key that a peer has proven, and its offers. They are None while it hashes the file."""
     offers = None
     try:
         with suppress(NotYetError):
-            offers = await ask_offers(node.calls, peer, oid)
+            asking = ask_offers(node.calls, peer, oid)
+            offers = await (node.hub.unless_overdue(peer, asking) if has_origin else asking)
         return peer, (await node.hub.connect(peer.host, peer.port)).key, offers
     except MegalfsError as error:
         log.info("peer %s: %s", peer, error)

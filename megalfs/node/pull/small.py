@@ -6,7 +6,6 @@ Blobs that no peer had are left to the ordinary pull of single files, which can 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
     from megalfs.node.pull.from_disk import FromDisk
     from megalfs.node.pull.job import Job
     from megalfs.node.pull.request import PullRequest
-
-log = logging.getLogger(__name__)
 
 # Other leechers would only delay a pull of two requests.
 REFERRED_FILES_MIN, REFERRED_BYTES_MIN = 2 * OIDS_MAX, 2 * ANSWER_BYTES_MAX
@@ -155,13 +152,20 @@ class SmallJobs:
         node, last = self._node, jobs[-1].wanted.oid
         # Other leechers have the tree too, but only a seeder has the last file.
         asked = [last, *(job.tree or job.wanted.oid for job in jobs)]
-        neighbours = await node.neighbours.wait() if request.uses_lan else []
-        listed = await listed_peers(node, request.sources.trackers, asked, is_secret=request.is_secret)
+        has_origins = bool(request.sources.origins) or all(
+            self._request_of(job).located.origins for job in jobs
+        )
+        neighbours = await node.neighbours.wait(has_origin=has_origins) if request.uses_lan else []
+        listed = await listed_peers(
+            node, request.sources.trackers, asked, is_secret=request.is_secret, has_origin=has_origins
+        )
         peers = list(dict.fromkeys([*request.sources.peers, *neighbours, *listed]))
-        if not peers:
-            return
         if len(peers) > CONNECTIONS_MAX:
             peers = await _holders_first(node, peers, last)
+        if has_origins:
+            peers = await node.hub.without_overdue(peers[:CONNECTIONS_MAX])
+        if not peers:
+            return
         wanted: dict[Oid, list[BulkTarget]] = {}
         for job in jobs:
             may_replace = partial(self._may_replace, job)
@@ -174,9 +178,6 @@ class SmallJobs:
         referrers = (peers if node.settings.discover else listed) if is_large and not socks.server() else []
         if not referrers:
             sizes = _shuffled(sizes, node.swarms.make_rng())
-        has_origins = bool(request.sources.origins) or all(
-            self._request_of(job).located.origins for job in jobs
-        )
         wait_s = min(request.wait_peers_s, BESIDE_ORIGIN_S) if has_origins else request.wait_peers_s
         pull = BulkPull(node, peers, sizes, wanted, wait_s, has_origins=has_origins, referrers=referrers)
         self._pulls.append(pull)
@@ -187,20 +188,17 @@ class SmallJobs:
 
 
 async def listed_peers(
-    node: PeerNode, trackers: Sequence[str], asked: Iterable[Oid], *, is_secret: bool = False
+    node: PeerNode,
+    trackers: Sequence[str],
+    asked: Iterable[Oid],
+    *,
+    has_origin: bool,
+    is_secret: bool = False,
 ) -> list[HostPort]:
     """The peers that trackers list for a sample of the blobs. The sample starts with the first blob."""
     oids = list(dict.fromkeys(asked))
     sample = oids[:: max(1, len(oids) // ORACLES)]
-
-    async def ask(tracker: str, oid: Oid) -> list[HostPort]:
-        try:
-            if await node.announcer.may_ask(tracker, is_secret=is_secret):
-                return await node.announcer.ask(tracker, oid)
-        except MegalfsError as error:
-            log.info("tracker %s: %s", tracker, error)
-        return []
-
+    ask = partial(node.announcer.try_asking, is_secret=is_secret, has_origin=has_origin)
     answers = await asyncio.gather(*(ask(tracker, oid) for oid in sample for tracker in trackers))
     return list(dict.fromkeys(peer for listed in answers for peer in listed))
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING
 
 from megalfs.core.link import S3_SCHEME
 from megalfs.core.node_key import NodeKey
 from megalfs.core.pull.ranking import PeerAnswer
-from megalfs.errors import (
-    MegalfsError,
-)
+from megalfs.core.sources import place_of
+from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.http import HttpClient, shown_url
 from megalfs.net.s3 import Bucket
@@ -62,6 +61,7 @@ class BlobSources:
         self.manifests = {manifest.id: manifest for manifest in request.located.manifests}
         self.size = request.size
         self.silent_trackers = dict.fromkeys(request.sources.trackers, "timed out")  # with the reason
+        self._unasked_trackers = set(request.sources.trackers)  # until the first request ends
         self.bucket_error: MegalfsError | None = None
 
     def start(self, *, opens_sessions: bool) -> None:
@@ -73,8 +73,8 @@ class BlobSources:
             self._node.hub.expect([peer for peer in named.peers if str(peer) not in named.strangers])
         if self._request.uses_lan:
             self._node.neighbours.listen(self.offers.add)
-        if named.trackers:
-            self._tasks.start(self._ask_trackers())
+        for tracker in named.trackers:
+            self._tasks.start(self._ask_tracker(tracker))
         if self._buckets:
             self._tasks.start(self._ask_buckets())
 
@@ -95,6 +95,19 @@ class BlobSources:
         return bool(
             self._buckets or self.silent_trackers or PeerAnswer.ASKING in self.offers.answers().values()
         )
+
+    def patience_s(self) -> float:
+        """The time left for a first answer from the LAN, a tracker or a peer. 0 means that an origin may be used."""
+        if self._request.uses_lan and (left_s := self._node.neighbours.patience_s):
+            return left_s
+        peers = [peer for peer, answer in self.offers.answers().items() if answer is PeerAnswer.ASKING]
+        places = [*map(place_of, self._unasked_trackers), *peers]
+        return next(filter(None, map(self._node.hub.patience_s, places)), 0.0)
+
+    def may_meet_more(self, declined: Set[HostPort]) -> bool:
+        """Whether there is a tracker, or a peer that has not declined the swarm. Overdue ones do not count."""
+        places = [*map(place_of, self._request.sources.trackers), *(self.offers.answers().keys() - declined)]
+        return any(map(self._node.hub.patience_s, places))
 
     @property
     def may_have_blob(self) -> bool:
@@ -148,18 +161,18 @@ class BlobSources:
             self._buckets = []
             self._changed()
 
-    async def _ask_trackers(self) -> None:
+    async def _ask_tracker(self, tracker: str) -> None:
         announcer, pause_s = self._node.announcer, TRACKER_INTERVAL_S_MIN
         while True:
-            for tracker in self._request.sources.trackers:
-                try:
-                    if await announcer.may_ask(tracker, is_secret=self._request.is_secret):
-                        self.offers.add(await announcer.ask(tracker, self._request.oid))
-                    self.silent_trackers.pop(tracker, None)
-                except MegalfsError as error:
-                    if tracker in self.silent_trackers:
-                        self.silent_trackers[tracker] = str(error)
-                    log.info("tracker %s: %s", tracker, error)
+            try:
+                if await announcer.may_ask(tracker, is_secret=self._request.is_secret):
+                    self.offers.add(await announcer.ask(tracker, self._request.oid))
+                self.silent_trackers.pop(tracker, None)
+            except MegalfsError as error:
+                if tracker in self.silent_trackers:
+                    self.silent_trackers[tracker] = str(error)
+                log.info("tracker %s: %s", tracker, error)
+            self._unasked_trackers.discard(tracker)
             self._changed()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, TRACKER_INTERVAL_S_MAX)

@@ -31,6 +31,7 @@ TRUE = Candidate(ManifestId(b"t" * 32), (BOB,), 1 << 30, None, True)
 GROWING = Candidate(ManifestId(b"g" * 32), (), 1 << 30, None, False)
 VOUCHED = replace(TRUE, is_vouched=True)
 TICK_S = 0.25
+AWAITED = {"awaits_answer": True}  # otherwise the sources that have yet to answer are overdue
 
 
 def view(**facts):
@@ -61,17 +62,21 @@ def first_action(known, attempt=None, *, decide=next_step, piece_every_s=1e9):
         ({"has_trackers": True, "wait_answered_s": 0.5, "is_asking_trackers": True}, 10, GiveUp()),
         ({"answers": {BOB: UNREACHABLE}, "wait_answered_s": 0.5}, 10, GiveUp()),
         ({"answers": {BOB: OFFERS}, "ranked": [TRUE]}, 0, Try(TRUE)),
-        ({"answers": {ANN: ASKING, BOB: OFFERS}, "ranked": [TRUE]}, 0.5, Try(TRUE)),
+        ({"answers": {ANN: ASKING, BOB: OFFERS}, "ranked": [TRUE], **AWAITED}, 0.5, Try(TRUE)),
+        ({"answers": {ANN: ASKING, BOB: OFFERS}, "ranked": [TRUE]}, 0, Try(TRUE)),
         ({"has_origins": True}, 0, StreamBlob()),
         ({"has_origins": True, "growing": GROWING}, 0, Try(GROWING)),
         ({"has_origins": True, "growing": GROWING, "local": TRUE}, 0, Try(TRUE)),
-        ({"has_origins": True, "local": TRUE, "answers": {ANN: ASKING}}, 0.5, Try(TRUE)),
+        ({"has_origins": True, "local": TRUE, "answers": {ANN: ASKING}, **AWAITED}, 0.5, Try(TRUE)),
         ({"has_origins": True, "local": TRUE, "answers": {ANN: NOT_YET}}, 3, Try(TRUE)),
-        ({"has_origins": True, "local": TRUE, "is_asking_trackers": True}, 0.5, Try(TRUE)),
-        ({"local": TRUE, "answers": {ANN: ASKING}, "is_asking_trackers": True}, 0, Try(TRUE)),
+        ({"has_origins": True, "local": TRUE, "is_asking_trackers": True, **AWAITED}, 0.5, Try(TRUE)),
+        ({"local": TRUE, "answers": {ANN: ASKING}, "is_asking_trackers": True, **AWAITED}, 0, Try(TRUE)),
         ({"has_origins": True, "growing": GROWING, "answers": {ANN: NOT_YET}}, 3, Try(GROWING)),
         ({"has_origins": True, "answers": {ANN: NOT_YET}, "size": 5000 << 20}, 53, StreamBlob()),
-        ({"has_origins": True, "growing": GROWING, "is_asking_trackers": True}, 0.5, Try(GROWING)),
+        ({"has_origins": True, "growing": GROWING, "answers": {ANN: ASKING}, **AWAITED}, 10, Try(GROWING)),
+        ({"has_origins": True, "growing": GROWING, "answers": {ANN: ASKING}}, 0, Try(GROWING)),
+        ({"has_origins": True, "growing": GROWING, "is_asking_trackers": True}, 0, Try(GROWING)),
+        ({"answers": {ANN: ASKING}}, 10, GiveUp()),
         ({"has_origins": True, "growing": GROWING, "ranked": [VOUCHED], "is_read": True}, 0, Try(VOUCHED)),
         ({"has_origins": True, "growing": GROWING, "ranked": [TRUE], "is_read": True}, 0, Try(GROWING)),
     ],

@@ -282,10 +282,13 @@ def test_a_closing_pull_offers_only_written_pieces(tmp_path: Path) -> None:
 def test_a_lone_node_reads_a_short_blob_with_one_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_one_range: bool
 ) -> None:
-    """No neighbour appears, so no event wakes the pull. It must not wait for its next tick."""
+    """No neighbour appears. The pull waits neither for its next tick, nor for late answers, nor for other pulls."""
+    monkeypatch.setattr("megalfs.net.lan.FIRST_ANSWER_S", 3600.0)
+    monkeypatch.setattr("megalfs.node.pull.attempt.ORIGIN_PATIENCE_S", 3600.0)
+    monkeypatch.setattr("megalfs.node.pull.attempt.FIND_BYTES_PER_S", 1)
     monkeypatch.setattr("megalfs.node.pull.blob.TICK_S", 3600.0)
     monkeypatch.setattr("megalfs.net.lan.Neighbours.announce", Mock())
-    monkeypatch.setattr("megalfs.net.lan.Neighbours.browse", AsyncMock())
+    monkeypatch.setattr("megalfs.net.lan.Lan.browse", AsyncMock())
     content = random.Random(1).randbytes(size)
     link, options = (
         f"megalfs:{oid_of(content)},size={size}",
