@@ -75,9 +75,9 @@ transformers.BertModel(config).bfloat16().save_pretrained(sys.argv[1])
 """
 
 
-def serve(address: str, directory: Path) -> None:
+def serve(address: str, directory: Path, round_trip_s: float) -> None:
     """Runs the Hub; for each line on stdin, prints how many bytes of files it has sent since the last one."""
-    hub = StandInHub(host=address, cdn=address, port=PORT)
+    hub = StandInHub(host=address, cdn=address, port=PORT, round_trip_s=round_trip_s)
     repository = hub.add(MODEL, {path.name: path.read_bytes() for path in directory.iterdir()})
     for path, file in repository.files.items():
         file.entry(path)  # computes the hashes before the clock runs
@@ -91,16 +91,16 @@ def serve(address: str, directory: Path) -> None:
 class Machines:
     """The hosts of one round, and what runs on them; host 0 has the Hub and the tracker."""
 
-    def __init__(self, directory: Path, hosts: list[Host], stack: ExitStack) -> None:
-        self._directory, self._hosts, self._stack = directory, hosts, stack
+    def __init__(self, directory: Path, hosts: list[Host], stack: ExitStack, round_trip_s: float) -> None:
+        self._directory, self.hosts, self._stack = directory, hosts, stack
         self.hub = f"http://{hosts[0].address}:{PORT}"
         argv = [
             sys.executable,
             __file__,
             "--serve",
             hosts[0].address,
-            "--directory",
             str(directory / "model"),
+            str(round_trip_s),
         ]
         self._server = self._start(hosts[0], argv, dict(os.environ), ready="ready")
 
@@ -128,21 +128,30 @@ class Machines:
 
     def start_tracker(self) -> dict[str, str]:
         """Starts a tracker; returns the settings that make a node a member of its cluster."""
-        secret, address = str(self._directory / "secret"), f"{self._hosts[0].address}:{TRACKER_PORT}"
+        secret, address = str(self._directory / "secret"), f"{self.hosts[0].address}:{TRACKER_PORT}"
         command = [*MEGALFS, "--root", str(self._directory / "tracker")]
         subprocess.run([*command, "auth", "new-cluster", secret], capture_output=True, check=True)
         settings = {"MEGALFS_CLUSTER_SECRET": secret}
         argv = [*command, "tracker", "--listen", address, "--json"]
-        self._start(self._hosts[0], argv, {**os.environ, **settings}, ready='"ready"')
+        self._start(self.hosts[0], argv, {**os.environ, **settings}, ready='"ready"')
         return settings | {"MEGALFS_TRACKERS": f"http://{address}"}
+
+    def _environ(self, number: int, settings: dict[str, str]) -> dict[str, str]:
+        home = self._home(number)
+        own = {"MEGALFS_HUB_UPSTREAM": self.hub, "MEGALFS_DISCOVER": "false", "HOME": str(home)}
+        own |= {"MEGALFS_ROOT": str(home / "root"), "HF_HUB_CACHE": str(home / ".cache/huggingface/hub")}
+        return {**os.environ, **own, **settings}
 
     def start_node(self, number: int, settings: dict[str, str]) -> int:
         """Starts the node of one machine; returns its process id."""
-        home = self._home(number)
-        own = {"MEGALFS_HUB_UPSTREAM": self.hub, "MEGALFS_DISCOVER": "false", "HOME": str(home)}
-        own["HF_HUB_CACHE"] = str(home / ".cache/huggingface/hub")
-        argv = [*MEGALFS, "--root", str(home / "root"), "node", "start", "--json"]
-        return self._start(self._hosts[number], argv, {**os.environ, **own, **settings}, ready='"ready"').pid
+        argv = [*MEGALFS, "node", "start", "--json"]
+        return self._start(self.hosts[number], argv, self._environ(number, settings), ready='"ready"').pid
+
+    def pull(self, number: int, settings: dict[str, str]) -> tuple[float, int]:
+        """As `download`, with `megalfs pull` on one machine."""
+        argv, started = self.hosts[number].command([*MEGALFS, "pull", f"hf://{MODEL}"]), time.perf_counter()
+        subprocess.run(argv, env=self._environ(number, settings), capture_output=True, check=True)
+        return time.perf_counter() - started, self._bytes_sent()
 
     def download(self, endpoint: str, numbers: Iterable[int], name: str = "download") -> tuple[float, int]:
         """Runs a client on these machines at once; returns the seconds and the bytes that the Hub sent."""
@@ -151,7 +160,7 @@ class Machines:
         clients = {each: hf_client(self._home(each), endpoint, version, environ=plain) for each in numbers}
         running, started = [], time.perf_counter()
         for number, client in clients.items():
-            argv = self._hosts[number].command([str(client.bin / program), *arguments])
+            argv = self.hosts[number].command([str(client.bin / program), *arguments])
             running.append(subprocess.Popen(argv, env=dict(client.environ), stdout=subprocess.DEVNULL))
         codes = [each.wait() for each in running]
         assert not any(codes), f"clients ended with {codes}"
@@ -160,7 +169,7 @@ class Machines:
     def bare_loop(self, number: int) -> tuple[float, int, float]:
         """Runs `BARE_LOOP` on a machine; returns the seconds, the bytes that the Hub sent, and the CPU seconds."""
         url = f"{self.hub}/{MODEL}/resolve/main/model.safetensors"
-        argv = self._hosts[number].command([sys.executable, "-c", BARE_LOOP, url, str(self._directory)])
+        argv = self.hosts[number].command([sys.executable, "-c", BARE_LOOP, url, str(self._directory)])
         started = time.perf_counter()
         spent_s = float(subprocess.run(argv, stdout=subprocess.PIPE, check=True).stdout)
         return time.perf_counter() - started, self._bytes_sent(), spent_s
@@ -174,13 +183,13 @@ class Machines:
 
 
 @contextmanager
-def machines(model: Path, count: int, mbit: float) -> Iterator[Machines]:
+def machines(model: Path, count: int, mbit: float, round_trip_s: float = 0.0) -> Iterator[Machines]:
     """Creates the Hub's machine, and client machines with empty disks."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-hub-")))
         (directory / "model").symlink_to(model)
         network = stack.enter_context(Network(count + 1, mbit))
-        yield Machines(directory, network.hosts, stack)
+        yield Machines(directory, network.hosts, stack, round_trip_s)
 
 
 def measure(model: Path, count: int, mbit: float, *, has_nodes: bool) -> tuple[float, int]:
@@ -297,11 +306,11 @@ def main() -> None:
     parser.add_argument("--mib", type=int, default=128)
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--serve", help=argparse.SUPPRESS)
-    parser.add_argument("--directory", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--serve", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.serve:
-        serve(options.serve, options.directory)
+        address, directory, round_trip_s = options.serve
+        serve(address, Path(directory), float(round_trip_s))
         return
     if (why := why_not()) is not None:
         raise SystemExit(f"bench_hub: {why}")
