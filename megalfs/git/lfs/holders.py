@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError
 from megalfs.node.pull.offers import ask_offers
+from megalfs.node.pull.small import listed_peers
 
 if TYPE_CHECKING:
     from megalfs.core.sources import Sources
@@ -20,20 +21,18 @@ PEERS_ASKED_MAX = 8
 
 
 async def is_at_peer(node: PeerNode, named: Sources, oid: Oid) -> bool:
-    """Whether a peer reports within `ASK_S_MAX` that it has the whole object."""
+    """Whether a peer reports within `ASK_S_MAX` that it has the whole object. Overdue nodes are skipped."""
 
     async def has_all(peer: HostPort) -> bool:
         with suppress(MegalfsError):
-            return any(offer.is_complete for offer in await ask_offers(node.calls, peer, oid))
+            offers = await node.hub.unless_overdue(peer, ask_offers(node.calls, peer, oid))
+            return any(offer.is_complete for offer in offers)
         return False
 
     asking: list[asyncio.Task[bool]] = []
+    peers = [*named.peers, *await listed_peers(node, named.trackers, [oid], has_origin=True)]
     try:
         async with asyncio.timeout(ASK_S_MAX):
-            peers = list(named.peers)
-            for tracker in named.trackers:
-                with suppress(MegalfsError):
-                    peers += await node.announcer.ask(tracker, oid)
             own = set(map(str, node.own_addresses())) if peers else set()
             others = [peer for peer in dict.fromkeys(peers) if str(peer) not in own]
             asking = [asyncio.create_task(has_all(peer)) for peer in others[:PEERS_ASKED_MAX]]
