@@ -325,15 +325,15 @@ class Neighbours:
             known.update(new)
             yield new
 
-    async def wait(self, *, has_origin: bool) -> list[HostPort]:
+    async def wait(self, *, is_optional: bool) -> list[HostPort]:
         """The peers that answer the first queries. Returns at once if browsing began long enough ago.
 
         Args:
-            has_origin: a server can send the data instead, so a late answer is not worth a wait.
+            is_optional: there is another source, so a late answer is not worth a wait.
         """
         while left_s := self.patience_s:  # noqa: ASYNC110 - the end is known only once the query is sent
             await asyncio.sleep(left_s)
-        if not (has_origin or self._known) and await anext(self.heard(grace_s=0.0), None) is not None:
+        if not (is_optional or self._known) and await anext(self.heard(grace_s=0.0), None) is not None:
             await asyncio.sleep(OTHERS_S)
         return self.places()
 

@@ -105,7 +105,7 @@ def test_a_second_query_asks_for_multicast_answers(monkeypatch: pytest.MonkeyPat
     async def browse() -> None:
         neighbours = Neighbours("this node")
         await neighbours.browse("127.0.0.1")
-        await neighbours.wait(has_origin=True)
+        await neighbours.wait(is_optional=True)
         [packet] = send.call_args.args[0].packets()
         assert [(each.name, each.unicast) for each in DNSIncoming(packet).questions] == [(SERVICE, False)]
         await neighbours.close()

@@ -378,7 +378,7 @@ class Others:
             from_trackers = [place for answer in answers for place in answer]
             self._places[marker] = node.now(), from_trackers
         named = [*self._more, *node.settings.peers, *from_trackers]
-        neighbours = await node.neighbours.wait(has_origin=is_optional or bool(named))
+        neighbours = await node.neighbours.wait(is_optional=is_optional or bool(named))
         return list(dict.fromkeys([*named, *neighbours]))[:ASKED_MAX]
 
     async def _is_ours(self, tracker: str) -> bool:

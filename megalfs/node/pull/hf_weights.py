@@ -76,7 +76,7 @@ class HfWeights(Struct, frozen=True):
                 )
             wait_s = HASHING_S_MAX if wanted.is_hub_away else 0.0
             neighbours = (
-                node.calls.from_thread(node.neighbours.wait(has_origin=not wait_s)) if is_of_use else []
+                node.calls.from_thread(node.neighbours.wait(is_optional=not wait_s)) if is_of_use else []
             )
             search = trusted_holders(
                 node, file.oid, file.size, sources, neighbours, is_secret=commit.is_restricted, wait_s=wait_s

@@ -155,7 +155,8 @@ class SmallJobs:
         has_origins = bool(request.sources.origins) or all(
             self._request_of(job).located.origins for job in jobs
         )
-        neighbours = await node.neighbours.wait(has_origin=has_origins) if request.uses_lan else []
+        has_sources = has_origins or bool(request.sources.peers)
+        neighbours = await node.neighbours.wait(is_optional=has_sources) if request.uses_lan else []
         listed = await listed_peers(
             node, request.sources.trackers, asked, is_secret=request.is_secret, has_origin=has_origins
         )
