@@ -215,6 +215,7 @@ class SwarmDriver:
             is_stranger=not self._hub.cluster.relies_on(session.key),
             # A node with several peers starts with short runs, because they may join and exchange pieces.
             link_rate=session.down.rate(self._loop.time()) if len(self._hub.sessions) == 1 else 0.0,
+            link=session.down,
         )
         self._step()
 

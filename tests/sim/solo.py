@@ -11,6 +11,7 @@ import numpy as np
 from megalfs.core.bitfield import Bitfield, Run, runs_of
 from megalfs.core.messages import HaveAll, HaveRuns, SwarmMessage
 from megalfs.core.swarm.effects import PeerId, Send
+from megalfs.core.swarm.meter import Meter
 from megalfs.core.swarm.params import SwarmParams
 from megalfs.core.swarm.peer import PeerKind
 from megalfs.core.swarm.swarm import Swarm
@@ -62,6 +63,7 @@ class Solo:
         tier: Tier = Tier.ZONE,
         origin: bool = False,
         link_rate: float = 0.0,
+        link: Meter | None = None,
     ) -> PeerId:
         """Connects a peer; `holds` is its drawing, "all", or None if it has announced nothing yet."""
         peer = PeerId(number)
@@ -73,6 +75,7 @@ class Solo:
             instance=number.to_bytes(16, "big"),
             now=self.now,
             link_rate=link_rate,
+            link=link,
         )
         if holds == "all":
             self.hear(peer, HaveAll(MANIFEST))

@@ -92,7 +92,7 @@ class SwarmParams(Struct, frozen=True):
     """The origin is not used if nodes can finish in this time. Origins cost money, but users notice a longer wait."""
     slow_swarm_s: float = 10.0
     """Replaces `slow_nodes_s` for an untried origin if there are other leechers, since each of them tries the origin
-    with one run. It also applies while a client reads the file.
+    with one run. It also applies while a client reads the file, and to a growing blob.
     """
     trial_share: float = 0.01
     """The largest part of a blob that one run may take from the origin to measure its speed."""

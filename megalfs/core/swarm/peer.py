@@ -85,7 +85,7 @@ class Peer:
         self.kind = kind
         self.tier = tier
         self.instance = instance
-        self.down = down
+        self.down = self.link = down  # `link` may count the peer's other blobs too
         self.up = up
         self.touched_at = touched_at
         self.shows = NOTHING

@@ -41,8 +41,8 @@ def pick(state: SwarmState, peer: Peer, size: int, now: float) -> Run | None:
     if not pieces.unasked:
         return None
     is_origin = peer.kind is PeerKind.ORIGIN
-    is_second = availability.is_full_nearer(peer.tier) or (is_origin and state.is_spare)
-    if is_second and not (is_origin and (state.is_beside or outruns_nodes(state, peer, now))):
+    has_better = availability.is_full_nearer(peer.tier) or (is_origin and state.is_spare)
+    if has_better and not (is_origin and (state.is_beside or outruns_nodes(state, peer, now))):
         return None
     if is_origin and not state.needs_importer:
         return _stretch(state, peer, size, now)
@@ -60,31 +60,38 @@ def outruns_nodes(state: SwarmState, origin: Peer, now: float) -> bool:
     """
     if state.needs_importer:
         return False
-    params, rate = state.params, _rate_of_nodes(state, now)
+    params, nodes, link_rate = state.params, state.nodes(), _link_rate(state, now)
+    trial_bytes = _trial_bytes(state, link_rate)
     # Runs end at pieces that are requested elsewhere, so they may never reach the size of a trial.
-    is_tried = max(2 * origin.longest_run_bytes, origin.down.total // 2) > _trial_bytes(state, rate)
-    waited_s = max((now - peer.flights[0].asked_at for peer in state.nodes() if peer.flights), default=0.0)
+    is_tried = max(2 * origin.longest_run_bytes, origin.down.total // 2) > trial_bytes
+    is_frugal = state.is_read or state.is_spare
+    if is_frugal and not is_tried and not trial_bytes:
+        return False
+    rate = sum(peer.down.rate(now) for peer in nodes)
+    waited_s = max((now - peer.flights[0].asked_at for peer in nodes if peer.flights), default=0.0)
     left_s = state.pieces.missing_bytes / rate if rate > 0 else waited_s
-    is_patient = (state.leechers > 0 or state.is_read) and not is_tried
+    is_patient = (state.leechers > 0 or is_frugal) and not is_tried
     if left_s < (params.slow_swarm_s if is_patient else params.slow_nodes_s):
         return False
     if is_tried:
-        return origin.rate_used > params.origin_factor * rate
+        return origin.rate_used > params.origin_factor * link_rate
     has_begun = not state.leechers or now - origin.touched_at >= params.slow_nodes_s
     return has_begun and not origin.flights  # one run shows how fast it is
 
 
-def _rate_of_nodes(state: SwarmState, now: float) -> float:
-    return sum([peer.down.rate(now) for peer in state.nodes()], 0.0)
+def _link_rate(state: SwarmState, now: float) -> float:
+    """What the nodes send of all blobs. Blobs that share a link are each slow, but an origin would gain nothing."""
+    return sum([peer.link.rate(now) for peer in state.nodes()], 0.0)
 
 
-def _trial_bytes(state: SwarmState, rate: float) -> float:
-    """The run that shows whether an origin outruns nodes that send `rate`. A short one would measure only latency.
+def _trial_bytes(state: SwarmState, link_rate: float) -> float:
+    """The run that shows whether an origin outruns the nodes. A short one would measure only its latency.
 
-    It is 0 beside fast nodes, and beside other leechers, which all try the origin too.
+    It is 0 beside fast nodes, and beside other leechers, which all try the origin too. A pull under a manifest then
+    tries a short run, which detects a near origin. Other pulls leave the origin alone.
     """
     params = state.params
-    size = params.origin_factor * rate * params.slow_nodes_s
+    size = params.origin_factor * link_rate * params.slow_nodes_s
     if state.leechers or size > params.run_bytes_max:
         return 0.0
     return min(size, params.trial_share * state.pieces.bytes_total)
@@ -93,7 +100,7 @@ def _trial_bytes(state: SwarmState, rate: float) -> float:
 def origin_run_bytes(state: SwarmState, rate: float, now: float) -> int:
     """The shortest run for an origin that sends `rate`. Each run costs a round trip, which may exceed `run_s`."""
     params = state.params
-    size = max(rate * params.import_run_s / params.lanes, _trial_bytes(state, _rate_of_nodes(state, now)))
+    size = max(rate * params.import_run_s / params.lanes, _trial_bytes(state, _link_rate(state, now)))
     return int(min(size, params.run_bytes_max, relay_bytes_max(state)))
 
 

@@ -103,6 +103,7 @@ class Swarm:
         instance: bytes = b"",
         is_stranger: bool = False,
         link_rate: float = 0.0,
+        link: Meter | None = None,
     ) -> None:
         """Adds a peer to this swarm.
 
@@ -110,11 +111,12 @@ class Swarm:
             instance: the id by which all nodes know this peer.
             is_stranger: the peer is not trusted to read the origin for us.
             link_rate: the bytes per second at which other blobs have just come from this peer.
+            link: counts what this peer sends of all blobs. The caller feeds it.
         """
         assert peer_id not in self._state.peers
         meters = {"down": Meter(now), "up": Meter(now)}
         peer = Peer(peer_id, kind, tier, instance, **meters, touched_at=now, is_stranger=is_stranger)
-        peer.link_rate = link_rate
+        peer.link_rate, peer.link = link_rate, link or peer.down
         self._state.meet(peer)
         importing = self._importing
         if importing is not None and kind is PeerKind.ORIGIN:

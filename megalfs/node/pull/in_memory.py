@@ -98,10 +98,10 @@ class MemoryPull:
         sources.start(opens_sessions=False)
         try:
             while not sources.offers.offers():
-                left_s = sources.patience_s() if request.located.origins else sources.is_asking * PEERS_S_MAX
-                if not left_s:
+                left_s = sources.patience_s()
+                if not (left_s or (sources.is_asking and not request.located.origins)):
                     break
-                await wait_at_most(left_s, changed)
+                await wait_at_most(left_s or PEERS_S_MAX, changed)
                 changed.clear()
             return sources.offers.answers()
         finally:

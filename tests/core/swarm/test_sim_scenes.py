@@ -296,6 +296,21 @@ def test_a_slow_peer_hides_no_distant_origin(way: str, origin: float, seed: int)
         assert 0 < server.sent <= 0.02 * world.size
 
 
+@pytest.mark.parametrize("way", ["read", "growing"])
+@pytest.mark.parametrize("leechers", [1, 2])
+def test_a_fast_peer_spares_even_a_faster_origin(way: str, leechers: int) -> None:
+    world = large_pieces(250, 1, is_growing=way == "growing")
+    world.add_seeder(up=RATE, down=RATE)
+    nodes, server = [world.add(up=RATE, down=10 * RATE) for _ in range(leechers)], Host(10 * RATE, RATE)
+    world.connect_all()
+    world.run_until(1.0)
+    for node in nodes:
+        node.swarm.read_along(way == "read")
+        world.connect_origin(node, server)
+    world.run(limit=600)
+    assert server.sent == 0
+
+
 def test_a_short_blob_leaves_the_seeder_about_once() -> None:
     copies = []
     for seed in range(1, 9):

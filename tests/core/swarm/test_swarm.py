@@ -17,6 +17,7 @@ from megalfs.core.messages import (
     Request,
 )
 from megalfs.core.swarm.effects import Ban, Cancel, Completed, Fetch, PeerId, Send, Serve
+from megalfs.core.swarm.meter import Meter
 from megalfs.core.topology import Tier
 from megalfs.errors import RemoteProtocolError
 
@@ -192,6 +193,19 @@ def test_the_first_runs_stay_short_unless_the_only_peer_is_a_seeder(holdings) ->
     for number, holds in enumerate(holdings):
         solo.join(number, holds, link_rate=1e9)
     assert max(each.count for each in solo.effects(Fetch)) <= 2
+
+
+@pytest.mark.parametrize(("other_bytes", "is_tried"), [(0, True), (20_000_000, False)])
+def test_a_peer_is_not_slow_while_it_sends_other_blobs(other_bytes, is_tried) -> None:
+    solo = Solo(" " * 400)
+    solo.swarm.read_along(True)
+    seeder = solo.join(1, "all", link=(link := Meter(solo.now)))
+    first = solo.effects(Fetch)[0]
+    solo.wait(1.0)
+    solo.deliver(seeder, Run(first.first, first.count))
+    link.add(200_000 + other_bytes, solo.now)
+    origin = solo.join(2, origin=True)
+    assert any(each.peer == origin for each in solo.effects(Fetch)) is is_tried
 
 
 def test_a_requested_run_is_served() -> None:
