@@ -124,8 +124,8 @@ PATIENT = """
 import functools, sys
 from megalfs.cli.main import entry
 from megalfs.node.pull import attempt
-def has_met_peers(self, now, has_met=attempt.Attempt._has_met_peers):
-    return has_met(self, now) and (self.manifest.round > 0 or self.driver.totals.bytes_fetched > 1 << 20)
+def has_met_peers(self, *args, has_met=attempt.Attempt._has_met_peers):
+    return has_met(self, *args) and (self.manifest.round > 0 or self.driver.totals.bytes_fetched > 1 << 20)
 attempt.Attempt._has_met_peers = has_met_peers
 attempt.SwarmParams = functools.partial(attempt.SwarmParams, import_s=20.0)
 del sys.argv[:3]
