@@ -39,7 +39,7 @@ from megalfs.formats.ids import Oid
 from megalfs.net.tasks import wait_at_most
 from megalfs.node.calls import Asker, Digest32, Found, OwnNodeError, Question
 from megalfs.node.events import tell, warn
-from megalfs.node.hub import PeerHub
+from megalfs.node.hub import OverdueError, PeerHub
 from megalfs.node.last_answers import LastAnswers
 from megalfs.node.swarms import Swarms
 from megalfs.node.threads import for_asker
@@ -308,13 +308,14 @@ class Announcer:
         announcement = TrackerAnnouncement(
             host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True
         )
-        goodbyes = (
-            self._hub.unless_overdue(place_of(each), self._announce(each, [announcement]))
-            for each in trackers
-        )
+
+        async def say_goodbye(tracker: str) -> None:
+            with contextlib.suppress(OverdueError):
+                await self._hub.unless_overdue(place_of(tracker), self._announce(tracker, [announcement]))
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
-                await asyncio.gather(*goodbyes, return_exceptions=True)
+                await asyncio.gather(*map(say_goodbye, trackers))
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
         """Returns the peers that one tracker lists for a blob.

@@ -181,7 +181,7 @@ class Calls:
 
     async def ping(self, place: HostPort) -> None:
         """Returns when a node has answered a call."""
-        with contextlib.suppress(NotFoundError):  # no version has this service
+        with contextlib.suppress(NotFoundError):  # no version has this service, so all refuse it at once
             await self.ask(place, "ping", _Nothing(), _Nothing)
 
     def from_thread(self, work: Coroutine[Any, Any, T]) -> T:

@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
+from itertools import compress
 from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct, field
@@ -269,11 +270,15 @@ class PeerHub:
 
     async def without_overdue(self, places: Sequence[HostPort]) -> list[HostPort]:
         """Calls each node once, and leaves out those that are silent for longer than `patience_s`."""
-        calls = (self.unless_overdue(place, self.calls.ping(place)) for place in places)
-        results = await asyncio.gather(*calls, return_exceptions=True)
-        return [
-            place for place, each in zip(places, results, strict=True) if not isinstance(each, OverdueError)
-        ]
+
+        async def is_in_time(place: HostPort) -> bool:
+            try:
+                await self.unless_overdue(place, self.calls.ping(place))
+            except MegalfsError as error:
+                return not isinstance(error, OverdueError)
+            return True
+
+        return list(compress(places, await asyncio.gather(*map(is_in_time, places))))
 
     def expect(self, peers: Sequence[HostPort]) -> None:
         """Opens a session and one lane to each peer speculatively, which saves two round trips.
