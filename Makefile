@@ -108,6 +108,7 @@ bench: $(READY) $(RIVALS)  ## kernels, publish and pull beside their rivals: the
 bench-swarm: $(READY) $(RIVALS)  ## many receivers on shaped links, compared with the theoretical limit; needs root
 	$(BIN)/python bench/bench_swarm.py
 	$(BIN)/python bench/bench_hub.py
+	$(BIN)/python bench/bench_hub_lan.py
 	$(BIN)/python bench/bench_growth.py
 
 sim: $(READY)  ## SIM_SEEDS simulated swarms with loss and crashes; then 64, 1,000 and 10,000 nodes (half an hour)
