@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -41,6 +42,21 @@ async def running(
             yield node
         finally:
             await node.close()
+
+
+@asynccontextmanager
+async def mute(_: Path) -> AsyncIterator[int]:
+    """The port of a node that accepts connections, and makes no handshake."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener.getsockname()[1]
+
+
+@asynccontextmanager
+async def hung(directory: Path) -> AsyncIterator[int]:
+    """The port of a node that opens sessions, and answers no call."""
+    async with running(directory) as node:
+        node.calls._reply = lambda *_: asyncio.Event().wait()
+        yield node.port
 
 
 def place(node: PeerNode, host: str = "127.0.0.1") -> HostPort:

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
@@ -36,10 +38,11 @@ from megalfs.core.tracker import (
 from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
-from megalfs.net.tasks import wait_at_most
+from megalfs.net.tasks import Tasks, wait_at_most
+from megalfs.node.asking import ask_all
 from megalfs.node.calls import Asker, Digest32, Found, OwnNodeError, Question
 from megalfs.node.events import tell, warn
-from megalfs.node.hub import OverdueError, PeerHub
+from megalfs.node.hub import PeerHub
 from megalfs.node.last_answers import LastAnswers
 from megalfs.node.swarms import Swarms
 from megalfs.node.threads import for_asker
@@ -58,6 +61,8 @@ REST_SHARE = 10  # pause as a multiple of the scan time; scanning 50,000 files t
 RETRY_S = 5.0
 LEAVE_S_MAX = 3.0  # a silent tracker must not delay the end of a node
 PEERS_PER_ANSWER_MAX = 50
+# Trackers are asked about this many blobs. A peer with a directory's tree or some of its files likely has them all.
+SAMPLE_BLOBS = 4
 
 
 class _Announced(Struct):
@@ -128,6 +133,10 @@ class Announcer:
         # Trackers that a repository names. Only that repository's blobs are announced to them.
         self.scoped: dict[str, set[Oid]] = {}
         self._sessions: dict[str, Session] = {}  # by tracker. A closed one may mean that it has restarted
+        self._version: object = None  # of the store
+        self._due_at: dict[str, float] = {}  # by tracker. A change empties it
+        self._updating: dict[str, asyncio.Task[None]] = {}
+        self._updates = Tasks()
         self._scan_s = 0.0
         self._troubles = Troubles(self._loop.time)
         self._table_troubles = Troubles(self._loop.time)  # used by threads, under the lock
@@ -145,32 +154,44 @@ class Announcer:
 
     async def run(self) -> None:
         """Announces to every tracker after each change, once per interval, and when a tracker hangs up."""
-        version: object = None
-        next_at = 0.0
+        try:
+            while True:
+                while not self._settings.trackers and not self.scoped:
+                    self._wake.clear()
+                    await self._wake.wait()
+                await self._notice_changes()
+                await self._update_until(self._updates.start(wait_at_most(STORE_POLL_S, self._wake)))
+        finally:
+            await self._updates.close()
+
+    async def _notice_changes(self) -> None:
+        version = await asyncio.to_thread(self._store.version)
+        if version != self._version or self._wake.is_set():
+            self._version = version
+            self._wake.clear()
+            self._due_at.clear()
+
+    async def _update_until(self, pause: asyncio.Task[bool]) -> None:
+        """Updates the trackers that are due. One that has missed a change is due when its running update ends."""
         while True:
-            while not self._settings.trackers and not self.scoped:
-                self._wake.clear()
-                await self._wake.wait()
-            current = await asyncio.to_thread(self._store.version)
-            now = self._loop.time()
-            lost = {tracker: each for tracker, each in self._sessions.items() if each.is_closed}
-            if current != version or self._wake.is_set() or now >= next_at or lost:
-                version = current
-                self._wake.clear()
-                self._sessions.clear()
-                interval_s = await self._announce_to_all()
-                self._spare_busy(lost)
-                next_at = self._loop.time() + interval_s
-                await asyncio.sleep(min(REST_SHARE * self._scan_s, interval_s))
-            await wait_at_most(STORE_POLL_S, self._wake)
+            trackers = dict.fromkeys([*self._settings.trackers, *self.scoped])
+            self._sessions = {key: each for key, each in self._sessions.items() if key in trackers}
+            if due := list(filter(self._is_due, trackers)):
+                await self._start_updates(due)
+                await asyncio.sleep(min(REST_SHARE * self._scan_s, INTERVAL_S))
+            if not any(map(self._is_due, trackers)):
+                await asyncio.wait({pause, *self._updating.values()}, return_when=asyncio.FIRST_COMPLETED)
+            if pause.done():
+                return
 
-    def _spare_busy(self, lost: Mapping[str, Session]) -> None:
-        """Stops watching a tracker that closed its session without a restart. It would evict the next one too."""
-        for tracker, before in lost.items():
-            if (now := self._sessions.get(tracker)) and now.hello.instance == before.hello.instance:
-                del self._sessions[tracker]
+    def _is_due(self, tracker: str) -> bool:
+        has_hung_up = tracker in self._sessions and self._sessions[tracker].is_closed
+        is_time = self._loop.time() >= self._due_at.get(tracker, -math.inf)
+        return tracker not in self._updating and (has_hung_up or is_time)
 
-    async def _announce_to_all(self) -> float:
+    async def _start_updates(self, trackers: Sequence[str]) -> None:
+        """Scans the store once. Each tracker gets its own task, so a silent one delays no other."""
+
         def scan() -> tuple[list[TrackerAnnouncement], list[TrackerAnnouncement]]:
             began = time.thread_time()  # waits for a lock or a core must not lengthen the pause
             found = self._announcements()
@@ -178,14 +199,31 @@ class Announcer:
             return found
 
         public, private = await asyncio.to_thread(scan)
-        intervals = await asyncio.gather(*(self._announce(each, public) for each in self._settings.trackers))
-        for tracker in self._settings.trackers:
-            if await self._is_ours(tracker):
-                await self._announce(tracker, private)
-        intervals += [
-            await self._announce(tracker, _only(public, oids)) for tracker, oids in list(self.scoped.items())
-        ]
-        return min(intervals, default=INTERVAL_S)  # a reload may have removed the last tracker
+        self._due_at |= dict.fromkeys(trackers, self._loop.time() + RETRY_S)
+        self._updating |= {
+            each: self._updates.start(self._update(each, public, private)) for each in trackers
+        }
+
+    async def _update(
+        self, tracker: str, public: Sequence[TrackerAnnouncement], private: Sequence[TrackerAnnouncement]
+    ) -> None:
+        """Sends a tracker what it may know, and sets the time of its next update."""
+        before, intervals = self._sessions.pop(tracker, None), []
+        try:
+            if tracker in self._settings.trackers:
+                intervals.append(await self._announce(tracker, public))
+                if await self._is_ours(tracker):
+                    intervals.append(await self._announce(tracker, private))
+            if (oids := self.scoped.get(tracker)) is not None:
+                intervals.append(await self._announce(tracker, _only(public, oids)))
+        finally:
+            del self._updating[tracker]
+        if tracker in self._due_at:  # otherwise something has changed meanwhile
+            self._due_at[tracker] = self._loop.time() + min(intervals, default=RETRY_S)
+        after = self._sessions.get(tracker)
+        if before and before.is_closed and after and after.hello.instance == before.hello.instance:
+            # It closed its session without a restart, so it is busy and would evict this one too.
+            del self._sessions[tracker]
 
     async def _announce(self, tracker: str, parts: Sequence[TrackerAnnouncement]) -> float:
         """Sends a tracker as many parts as it accepts. Returns the seconds until the next announcement."""
@@ -309,13 +347,10 @@ class Announcer:
             host="", port=self._hub.port, labels=self._swarms.labels, is_leaving=True
         )
 
-        async def say_goodbye(tracker: str) -> None:
-            with contextlib.suppress(OverdueError):
-                await self._hub.unless_overdue(place_of(tracker), self._announce(tracker, [announcement]))
-
+        say_goodbye = partial(self._announce, parts=[announcement])
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_S_MAX):
-                await asyncio.gather(*map(say_goodbye, trackers))
+                await ask_all(self._hub, trackers, say_goodbye, is_optional=True)
 
     async def ask(self, tracker: str, oid: Oid) -> list[HostPort]:
         """Returns the peers that one tracker lists for a blob.
@@ -331,23 +366,39 @@ class Announcer:
                     peers.append(HostPort.parse(str(HostPort(each.host, each.port))))
         return peers
 
-    async def try_asking(
-        self, tracker: str, oid: Oid, *, is_secret: bool, has_origin: bool
+    async def listed_peers(
+        self,
+        trackers: Iterable[str],
+        oids: Iterable[Oid],
+        *,
+        has_origin: bool = False,
+        is_secret: bool = False,
     ) -> list[HostPort]:
-        """As `ask`, but a tracker that fails or may not be asked lists no peer.
+        """The peers that trackers list for a sample of the blobs. The sample starts with the first blob.
+
+        A tracker that fails or may not be asked lists no peer.
 
         Args:
-            has_origin: a server has the blob too, so an overdue tracker is not awaited.
+            has_origin: a server has the blobs too, so an overdue tracker is never awaited.
         """
+        distinct = list(dict.fromkeys(oids))
+        sample = distinct[:: max(1, len(distinct) // SAMPLE_BLOBS)]
 
-        async def listed() -> list[HostPort]:
-            return await self.ask(tracker, oid) if await self.may_ask(tracker, is_secret=is_secret) else []
+        async def listed(tracker: str, oid: Oid) -> list[HostPort]:
+            try:
+                return (
+                    await self.ask(tracker, oid) if await self.may_ask(tracker, is_secret=is_secret) else []
+                )
+            except MegalfsError as error:
+                log.info("tracker %s: %s", tracker, error)
+                return []
 
-        try:
-            return await (self._hub.unless_overdue(place_of(tracker), listed()) if has_origin else listed())
-        except MegalfsError as error:
-            log.info("tracker %s: %s", tracker, error)
-            return []
+        async def lists(tracker: str) -> list[list[HostPort]]:
+            return await asyncio.gather(*(listed(tracker, oid) for oid in sample))
+
+        answers = await ask_all(self._hub, trackers, lists, is_enough=any, is_optional=has_origin)
+        by_blob = zip(*(each for each in answers.values() if isinstance(each, list)), strict=True)
+        return list(dict.fromkeys(peer for of_blob in by_blob for peers in of_blob for peer in peers))
 
     async def may_ask(self, tracker: str, *, is_secret: bool) -> bool:
         """Whether to ask a tracker about a blob. Only a tracker that may read a gated or private model hears of it.

@@ -22,6 +22,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import no_neighbours
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.hf.others import Others, found_models
+from megalfs.node.hub import OverdueError
 from megalfs.node.node import HttpServer, PeerNode, ServiceFactory
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
@@ -67,6 +68,11 @@ async def http_server(node: PeerNode) -> HttpServer:
     return (await asyncio.to_thread(load))(node)
 
 
+def _warn_if_overdue(place: HostPort | str, error: MegalfsError | None) -> None:
+    if isinstance(error, OverdueError):
+        log.warning("%s has not answered in time; a newer version there may be missed", place)
+
+
 async def run_pull(
     targets: Sequence[str],
     options: PullOptions,
@@ -95,11 +101,12 @@ async def run_pull(
     uses_lan = is_on_its_own and settings.discover
     pulls = PullSet(node, options, cwd, uses_lan=uses_lan)
     names = Names(
-        node.calls,
+        node.hub,
         node.record_questions,
         sources,
         chosen=options.sources.keys,
         neighbours=node.neighbours.heard if uses_lan else no_neighbours,
+        asked=(lambda *_: None) if uses_lan else _warn_if_overdue,  # a LAN may have many firewalls
     )
     reporter = asyncio.create_task(_report(pulls, on_progress))
     pull_file: Path | None = None

@@ -45,6 +45,7 @@ from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError, NotAuthorisedError, UsageError
 from megalfs.net.socks import host_name
 from megalfs.net.tasks import Tasks
+from megalfs.node.asking import ask_all
 from megalfs.node.calls import Asker, OwnNodeError
 from megalfs.node.http.callers import may_steer, uid_of
 from megalfs.node.http.requests import read_json
@@ -195,10 +196,10 @@ class FleetService:
     async def _report_to_all(self, state: MachineState) -> float:
         """Reports to all trackers. Returns the seconds until the next report."""
         await self._record_report(Asker(self._node.key.public, self._node.hub.instance, ""), state)
-        answers = await asyncio.gather(
-            *(self._report_to(each, state) for each in self._node.settings.trackers)
-        )
-        return min(answers, default=RETRY_S)
+        report = partial(self._report_to, state=state)
+        answers = await ask_all(self._node.hub, self._node.settings.trackers, report)
+        intervals = (RETRY_S if isinstance(each, MegalfsError) else each for each in answers.values())
+        return min(intervals, default=RETRY_S)
 
     def _troubles(self) -> Iterator[Trouble]:
         """This machine's problems, other than those of its kept names."""
@@ -241,7 +242,7 @@ class FleetService:
             return RETRY_S
         except MegalfsError:  # the announcer already logs this
             self._names_max.pop(tracker, None)  # it may have gone back to an older version
-            return RETRY_S
+            raise
 
     async def _record_report(self, asker: Asker, state: MachineState) -> _ReportAccepted:
         """Records a machine's report under its proven key, so no machine can report for another."""
@@ -319,19 +320,23 @@ class FleetService:
         return replace(page, seen=await asyncio.to_thread(brought_up, seen, own))
 
     async def _ask(self) -> _Known:
-        """Returns the fleet from the first tracker that answers, which may be this node."""
-        failed: MegalfsError | None = None
-        for tracker in self._node.settings.trackers:
+        """Returns the fleet from the first listed tracker that answers, which may be this node."""
+        own = partial(self._known, Asker(self._node.key.public, b"", ""), _FleetQuery())
+
+        async def ask(tracker: str) -> _Known:
             try:
                 return await self._ask_pages(tracker)
             except OwnNodeError:
-                failed = None
-                break
-            except MegalfsError as error:
-                failed = error
+                return await own()
+
+        failed: MegalfsError | None = None
+        for answer in (await ask_all(self._node.hub, self._node.settings.trackers, ask)).values():
+            if isinstance(answer, _Known):
+                return answer
+            failed = answer
         if failed is not None:  # a list of only this machine would look like a complete cluster
             raise failed
-        return await self._known(Asker(self._node.key.public, b"", ""), _FleetQuery())
+        return await own()
 
     async def _page(self, _: web.Request) -> web.Response:
         text = files("megalfs.node").joinpath("page", "status.html").read_text(encoding="utf-8")

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from megalfs.core.keep import HUB_NAMES, without_channel
 from megalfs.errors import MegalfsError, SpaceError, StoreError
 from megalfs.net.lan import no_neighbours
+from megalfs.net.tasks import Tasks
 from megalfs.node.pull.name_lookup import Names, WithdrawnError, newest
 from megalfs.node.threads import in_daemon_thread
 
@@ -44,7 +45,9 @@ class Follower:
         self._troubles = troubles
         self._changed = changed
         self._buckets_at = -BUCKETS_S
-        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._turns = {is_of_hub: asyncio.Semaphore(AT_ONCE) for is_of_hub in (False, True)}
+        self._polled: set[str] = set()  # the names whose poll is still running
+        self._lookups = Tasks()
         self.newest: dict[str, SignedName] = {}
         self.unknown: dict[str, MegalfsError] = {}  # why a name cannot be followed
 
@@ -55,6 +58,12 @@ class Follower:
 
     async def run(self, names: Callable[[], Collection[str]]) -> None:
         """Polls until cancelled."""
+        try:
+            await self._poll(names)
+        finally:
+            await self._lookups.close()
+
+    async def _poll(self, names: Callable[[], Collection[str]]) -> None:
         while True:
             began, cpu_s = self._node.now(), time.thread_time()
             subscribed = names()
@@ -62,7 +71,11 @@ class Follower:
                 del self.newest[name]
             for name in self.unknown.keys() - subscribed:
                 del self.unknown[name]
-            await self.look(subscribed, asks_buckets=began >= self._buckets_at + BUCKETS_S)
+            # One name may take minutes, as a data set or a Hub that hangs does. The others are polled meanwhile.
+            free = [name for name in subscribed if name not in self._polled]
+            self._polled.update(free)
+            poll = self._lookups.start(self.look(free, asks_buckets=began >= self._buckets_at + BUCKETS_S))
+            await asyncio.wait({poll}, timeout=LOOK_S)
             await asyncio.sleep(min(REST_S_MAX, REST_SHARE * (time.thread_time() - cpu_s)))
             # All machines poll at the same moment. A late one would fetch from the publisher what its peers have.
             await asyncio.sleep(LOOK_S - time.time() % LOOK_S)  # noqa: TID251
@@ -73,7 +86,7 @@ class Follower:
         sources = settings.sources
         uses_lan = settings.discover and not sources
         asked = Names(
-            self._node.calls,
+            self._node.hub,
             self._node.record_questions,
             # Only configured keys are trusted. Listing a peer in the settings does not make it trusted.
             replace(sources, strangers=frozenset(map(str, sources.peers))),
@@ -95,17 +108,17 @@ class Follower:
             return await in_daemon_thread(self._hub.newest, name)
         if (main := without_channel(name)) != name:
             try:
-                return await newest(name, self._node.store, names, asks_all=True)
+                return await newest(name, self._node.store, names, is_polling=True, has_fallback=True)
             except MegalfsError as error:
                 # The machine follows the main name unless a trusted key has published the channel.
                 stored = await asyncio.to_thread(self._node.store.names, name)
                 is_open = any(each.key in names.followed and not each.record.is_withdrawn for each in stored)
                 if is_open or isinstance(error, SpaceError | StoreError):
                     raise
-        return await newest(main, self._node.store, names, asks_all=True)
+        return await newest(main, self._node.store, names, is_polling=True)
 
     async def _follow(self, name: str, names: Names) -> None:
-        async with self._turns:
+        async with self._turns[name.startswith(HUB_NAMES)]:
             try:
                 found = await self._newest(name, names)
             except MegalfsError as error:
@@ -116,6 +129,8 @@ class Follower:
                     f"{name} is not followed: {error.line}", topic=("follow", name, error.exit_code)
                 )
                 return
+            finally:
+                self._polled.discard(name)
         if (before := self.unknown.pop(name, None)) is not None:
             self._troubles.end(("follow", name, before.exit_code))
         if self.newest.get(name) != found:

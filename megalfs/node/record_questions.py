@@ -29,6 +29,7 @@ from megalfs.node.questions import (
 )
 
 ASKED_ALONE_MAX = 16  # a node allows 64 open calls per peer, and other calls need some of them
+LATE_S = 30.0  # the next poll gets an answer that came too late for the last one, up to this age
 OLDER_S = 600.0  # try batching again after this time, since an old node may have been upgraded
 
 
@@ -47,6 +48,9 @@ class _Place(Struct, eq=False):
     """The queue of lookups for one remote node."""
 
     pending: list[_PendingName] = field(default_factory=list)
+    late: dict[str, tuple[float, list[bytes]]] = field(
+        default_factory=dict
+    )  # by name, with the time of arrival
     is_busy: bool = False
     older_until: float = 0.0
     alone: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ASKED_ALONE_MAX))
@@ -76,6 +80,8 @@ class RecordQuestions:
             MegalfsError: as `Calls.ask`.
         """
         asked = self._places.setdefault((place, is_any, keys), _Place())
+        if (late := asked.late.pop(name, None)) and self._loop.time() < late[0] + LATE_S:
+            return late[1]
         asked_name = _PendingName(name, known, self._loop.create_future())
         asked.pending.append(asked_name)
         if not asked.is_busy:
@@ -94,6 +100,8 @@ class RecordQuestions:
         try:
             while asked.pending:
                 await asyncio.sleep(0)  # lets concurrent lookups join this batch
+                # Callers give up on a silent node. Their lookups would pile up faster than they time out.
+                asked.pending = [each for each in asked.pending if not each.answer.done()]
                 now, asked.pending = (
                     asked.pending[:NAMES_PER_QUESTION_MAX],
                     asked.pending[NAMES_PER_QUESTION_MAX:],
@@ -125,14 +133,14 @@ class RecordQuestions:
                 return pending
             except MegalfsError as error:
                 for asked_name in pending:
-                    _settle(asked_name, error)
+                    self._settle(asked, asked_name, error)
                 return []
             count = min(max(news.count, 1), len(pending))
             found: dict[int, list[bytes]] = {}
             for number, record in news.records:
                 found.setdefault(number, []).append(record)
             for number, asked_name in enumerate(pending[:count]):
-                _settle(asked_name, found.get(number, []))
+                self._settle(asked, asked_name, found.get(number, []))
             pending = pending[count:]
         return []
 
@@ -142,15 +150,17 @@ class RecordQuestions:
         async with asked.alone:
             wanted = WantedName(asked_name.name, keys, is_any)
             try:
-                _settle(asked_name, (await self._calls.ask(place, "names", wanted, Records)).records)
+                self._settle(
+                    asked, asked_name, (await self._calls.ask(place, "names", wanted, Records)).records
+                )
             except MegalfsError as error:
-                _settle(asked_name, error)
+                self._settle(asked, asked_name, error)
 
-
-def _settle(asked_name: _PendingName, result: list[bytes] | MegalfsError) -> None:
-    if asked_name.answer.done():
-        return  # the caller no longer waits
-    if isinstance(result, MegalfsError):
-        asked_name.answer.set_exception(result)
-    else:
-        asked_name.answer.set_result(result)
+    def _settle(self, asked: _Place, asked_name: _PendingName, result: list[bytes] | MegalfsError) -> None:
+        if isinstance(result, MegalfsError):
+            if not asked_name.answer.done():
+                asked_name.answer.set_exception(result)
+        elif asked_name.answer.done():  # the caller no longer waits
+            asked.late[asked_name.name] = self._loop.time(), result
+        else:
+            asked_name.answer.set_result(result)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING
 
 from megalfs.core.sources import place_of
-from megalfs.errors import MegalfsError
+from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.node.asking import ask_all
 from megalfs.node.calls import OwnNodeError
 
 if TYPE_CHECKING:
@@ -19,7 +21,12 @@ CHECK_S_MAX = 15.0  # a relay first tries for some seconds to dial the node
 
 async def tracker_warnings(node: PeerNode, trackers: Sequence[str]) -> list[str]:
     """One line for each tracker that does not answer, or that neither reaches this node nor relays for it."""
-    return [line for line in await asyncio.gather(*(_check(node, each) for each in trackers)) if line]
+    checks = await ask_all(node.hub, trackers, partial(_check, node), is_enough=lambda line: line is None)
+    return [
+        f"the tracker {tracker} does not answer: {result}" if isinstance(result, MegalfsError) else result
+        for tracker, result in checks.items()
+        if result is not None
+    ]
 
 
 async def _check(node: PeerNode, tracker: str) -> str | None:
@@ -30,8 +37,8 @@ async def _check(node: PeerNode, tracker: str) -> str | None:
             await node.reached.settle_with(place)
     except OwnNodeError:
         return None
-    except (MegalfsError, TimeoutError) as error:
-        return f"the tracker {tracker} does not answer: {str(error) or 'timed out'}"
+    except TimeoutError as error:
+        raise TemporaryError("timed out") from error
     if node.reached.addresses or node.settings.advertise is not None:
         return None
     return f"the tracker {tracker} cannot reach this machine and does not relay; it needs relay = true"

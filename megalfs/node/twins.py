@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 from megalfs.core.fleet import Trouble
 from megalfs.errors import MegalfsError
 from megalfs.formats.ids import Oid
-from megalfs.node.calls import OwnNodeError
 
 if TYPE_CHECKING:
     from megalfs.core.node_key import NodeKey
@@ -37,13 +36,10 @@ def id_of(key: NodeKey) -> Oid:
 async def find_twin(node: PeerNode) -> HostPort | None:
     """Where another machine answers with the key of this node, as far as the trackers know."""
     key = node.key.public
-    for tracker in node.settings.trackers:
+    for place in await node.announcer.listed_peers(node.settings.trackers, [id_of(key)]):
         with suppress(MegalfsError):
-            for place in await node.announcer.ask(tracker, id_of(key)):
-                with suppress(OwnNodeError, MegalfsError):
-                    session = await node.hub.connect(place.host, place.port)
-                    if session.key == key:
-                        return place
+            if (await node.hub.connect(place.host, place.port)).key == key:
+                return place
     return None
 
 

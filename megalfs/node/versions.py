@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from aiohttp import web
@@ -21,6 +22,7 @@ from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.net.socks import host_name
 from megalfs.node.announcer import PEERS_PER_ANSWER_MAX
+from megalfs.node.asking import ask_all
 from megalfs.node.calls import Asker, Digest32
 from megalfs.node.http.callers import uid_of
 from megalfs.node.http.requests import read_json
@@ -135,10 +137,9 @@ class VersionsService:
         wanted = _CompleteQuery(record.oid.raw, record.kind)
         places: dict[HostPort, None] = dict.fromkeys(node.settings.peers)
         is_partial_list = False
-        for tracker in node.settings.trackers:
-            try:
-                listed = await node.announcer.ask(tracker, record.oid)
-            except MegalfsError:
+        ask = partial(node.announcer.ask, oid=record.oid)
+        for listed in (await ask_all(node.hub, node.settings.trackers, ask, is_enough=bool)).values():
+            if isinstance(listed, MegalfsError):
                 is_partial_list = True
             else:
                 places |= dict.fromkeys(listed)

@@ -74,19 +74,19 @@ def test_a_tracker_that_closes_an_idle_session_is_called_back_only_once(tmp_path
             running(tmp_path / "gpu", trackers=(url(head),)) as node,
         ):
             own, watched = node.announcer, []
-            spare = own._spare_busy
+            update = own._update
 
-            def note(lost) -> None:
-                has_called_back = bool(lost and own._sessions)
-                spare(lost)
-                if has_called_back:
+            async def note(tracker, *parts) -> None:
+                is_lost = tracker in own._sessions and own._sessions[tracker].is_closed
+                await update(tracker, *parts)
+                if is_lost and not node.last_answers.all()[0].why:
                     watched.append(dict(own._sessions))
 
             def evict() -> None:  # a round that starts for another reason may hide an eviction
                 for session in list(head.hub.sessions.values()) if own._sessions else ():
                     session.close("evicted: it was idle")
 
-            own._spare_busy = note
+            own._update = note
             await until(lambda: watched or evict())
             assert watched[0] == {}
 

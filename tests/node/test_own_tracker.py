@@ -25,7 +25,9 @@ def test_an_announcement_counts_only_at_another_configured_tracker(tmp_path: Pat
             now = 1000.0
             node.announcer.last_answers = LastAnswers(places_of(node.settings), clock=lambda: now)
             now += 600
-            await node.announcer._announce_to_all()
+            trackers = [*node.settings.trackers, *node.announcer.scoped]
+            await node.announcer._start_updates(trackers)
+            await asyncio.gather(*node.announcer._updating.values())
             assert node.announcer.last_answers.silent() == []
             return node.announcer.last_answers.silent_since
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import MegalfsError
 from megalfs.node.pull.offers import ask_offers
-from megalfs.node.pull.small import listed_peers
 
 if TYPE_CHECKING:
     from megalfs.core.sources import Sources
@@ -30,7 +29,7 @@ async def is_at_peer(node: PeerNode, named: Sources, oid: Oid) -> bool:
         return False
 
     asking: list[asyncio.Task[bool]] = []
-    peers = [*named.peers, *await listed_peers(node, named.trackers, [oid], has_origin=True)]
+    peers = [*named.peers, *await node.announcer.listed_peers(named.trackers, [oid], has_origin=True)]
     try:
         async with asyncio.timeout(ASK_S_MAX):
             own = set(map(str, node.own_addresses())) if peers else set()

@@ -126,10 +126,8 @@ class Prune:
         return None
 
     async def _copies(self, manifest: Manifest) -> int:
-        peers = list(self._request.sources.peers)
-        for tracker in self._request.sources.trackers:
-            with suppress(MegalfsError):
-                peers += await self._node.announcer.ask(tracker, manifest.oid)
+        sources = self._request.sources
+        peers = [*sources.peers, *await self._node.announcer.listed_peers(sources.trackers, [manifest.oid])]
         asked = list(dict.fromkeys(peers))[:PEERS_ASKED_MAX]
         shown = await asyncio.gather(*(self._shown_by(peer, manifest) for peer in asked))
         # One node under two addresses is one copy.

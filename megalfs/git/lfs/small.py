@@ -29,7 +29,6 @@ from megalfs.git.lfs.objects import object_path
 from megalfs.git.lfs.pointers import pointers_of
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.pull.bulk import BulkPull, BulkTarget
-from megalfs.node.pull.small import listed_peers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -272,7 +271,9 @@ class SmallObjects:
         now = asyncio.get_running_loop().time()
         if group and now > run.peers_until:
             has_origin = bool(remotes.servers)
-            listed = await listed_peers(self._node, remotes.sources.trackers, group, has_origin=has_origin)
+            listed = await self._node.announcer.listed_peers(
+                remotes.sources.trackers, group, has_origin=has_origin
+            )
             peers = list(dict.fromkeys((*run.peers, *remotes.sources.peers, *listed)))
             run.peers = await self._node.hub.without_overdue(peers) if has_origin else peers
             run.peers_until = now + PEERS_S

@@ -168,7 +168,7 @@ async def _pull(
     reporting = Tasks()
     reporting.start(_repeat(report))
     try:
-        await pulls.run([str(link)], Names(node.calls, node.record_questions, sources))
+        await pulls.run([str(link)], Names(node.hub, node.record_questions, sources))
         state = "done"
     except BaseException as error:
         is_local = isinstance(error, MegalfsError) and not isinstance(error, _SENDER_ERRORS)

@@ -91,7 +91,7 @@ class SendingNode(PeerNode):
         if settings.discover:
             self.neighbours.announce(host, self.port)
         warnings = await tracker_warnings(self, trackers)
-        has_relay = len(warnings) < len(trackers)
+        has_relay = len(warnings) < len(set(trackers))
         if trackers and not has_relay and not settings.discover:
             raise TemporaryError(warnings[0], hint="name another relay with --tracker URL")
         for line in warnings:

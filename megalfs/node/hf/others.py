@@ -34,6 +34,7 @@ from megalfs.errors import MegalfsError, NotFoundError, RemoteProtocolError, Tem
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import Hub, HubLimitError
+from megalfs.node.asking import ask_all
 from megalfs.node.calls import OwnNodeError
 from megalfs.node.threads import for_asker
 from megalfs.store.files import exists, write_atomic
@@ -362,20 +363,18 @@ class Others:
         node = self._node
 
         async def listed(tracker: str) -> list[HostPort]:
-            async with asyncio.timeout(DIAL_S):
-                may_ask = not is_secret or await self._is_ours(tracker)
-                return await node.announcer.ask(tracker, marker) if may_ask else []
-
-        async def ask(tracker: str) -> list[HostPort]:
-            with suppress(MegalfsError, TimeoutError):
-                asking = listed(tracker)
-                return await (node.hub.unless_overdue(place_of(tracker), asking) if is_optional else asking)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(DIAL_S):
+                    if not is_secret or await self._is_ours(tracker):
+                        return await node.announcer.ask(tracker, marker)
             return []
 
         at, from_trackers = self._places.get(marker, (0.0, []))
         if not from_trackers or node.now() - at > PLACES_S:
-            answers = await asyncio.gather(*map(ask, node.settings.trackers))
-            from_trackers = [place for answer in answers for place in answer]
+            answers = await ask_all(
+                node.hub, node.settings.trackers, listed, is_enough=bool, is_optional=is_optional
+            )
+            from_trackers = [place for each in answers.values() if isinstance(each, list) for place in each]
             self._places[marker] = node.now(), from_trackers
         named = [*self._more, *node.settings.peers, *from_trackers]
         neighbours = await node.neighbours.wait(is_optional=is_optional or bool(named))

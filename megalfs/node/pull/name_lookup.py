@@ -11,9 +11,10 @@ import logging
 import re
 import shlex
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 from msgspec import Struct
 
@@ -27,7 +28,8 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.lan import no_neighbours
 from megalfs.net.s3 import Bucket
-from megalfs.node.calls import Calls
+from megalfs.node.asking import ask_all
+from megalfs.node.hub import OverdueError, PeerHub
 from megalfs.node.pull.hf_target import HF_SCHEME
 from megalfs.node.pull.offers import not_listed
 from megalfs.node.pull.targets import Wanted, file_there, files_below, find_short, read_target
@@ -60,7 +62,7 @@ class Names(Struct, frozen=True):
         asked: called for each node or bucket that was asked, with the error if it did not answer.
     """
 
-    calls: Calls
+    hub: PeerHub
     questions: RecordQuestions
     sources: Sources
     chosen: frozenset[NodeKey] = frozenset()
@@ -124,7 +126,7 @@ async def _short_elsewhere(text: str, names: Names) -> Wanted | None:
         if str(peer) in names.sources.strangers:
             continue
         with suppress(MegalfsError):
-            meant = await names.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
+            meant = await names.hub.calls.ask(peer, "meaning", WantedMeaning(text.lower()), Meant)
             oid = Oid.parse(meant.oid)
             if str(oid).startswith(text.lower()) and name_fault(meant.name) is None:
                 return Wanted(oid=oid, name=meant.name, kind="tree" if meant.kind == "tree" else "blob")
@@ -145,17 +147,21 @@ async def _from_name(text: str, store: Store, names: Names) -> Wanted:
     )
 
 
-async def newest(name: str, store: Store, names: Names, *, asks_all: bool = False) -> SignedName:
+async def newest(
+    name: str, store: Store, names: Names, *, is_polling: bool = False, has_fallback: bool = False
+) -> SignedName:
     """Finds the newest acceptable record of a name, and saves it in the store.
 
     Args:
-        asks_all: ask the LAN for newer records even if one is already known.
+        is_polling: the caller will ask again. So the LAN is asked for newer records even if one is known, and any
+            answer about a known name ends the wait for overdue nodes.
+        has_fallback: treat an unknown name like a known one in that wait.
 
     Raises:
         NotFoundError, TemporaryError: no source knows the name, or no source answered.
         PolicyError: no accepted key signed it, several did and disagree, or it has expired.
     """
-    signed = _choose(name, await _heard(name, store, names, asks_all=asks_all))
+    signed = _choose(name, await _heard(name, store, names, is_polling=is_polling, has_fallback=has_fallback))
     await asyncio.to_thread(_follow, signed, store)
     return signed
 
@@ -184,7 +190,9 @@ def _follow(signed: SignedName, store: Store) -> None:
         store.put_name(signed)
 
 
-async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> list[SignedName]:
+async def _heard(
+    name: str, store: Store, names: Names, *, is_polling: bool, has_fallback: bool
+) -> list[SignedName]:
     """The acceptable records from the store and from other sources. Raises like `newest` if there are none."""
     own = store.root.public_key()
     found = [
@@ -193,17 +201,12 @@ async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> li
         if record.key in names.followed or record.key == own
     ]
     known_here = {signed.key: signed.record.seq for signed in found}
-    asked = _Asked(name, names, store.root, found)
-    for peer in names.sources.peers:
-        found += await asked.ask(peer, is_believed=str(peer) not in names.sources.strangers)
-    if asks_all or not found:
-        async for peers in names.neighbours():
-            for peer in peers:
-                found += await asked.ask(peer)
-            if found and not asks_all:
-                break
-    for tracker in names.sources.trackers:
-        found += await asked.ask(place_of(tracker), is_tracker=True)
+    asked = _Asked(name, names, store.root, found, is_any_enough=has_fallback or (is_polling and bool(found)))
+    # A peer that the user named may be the publisher, and the only one with the newest record.
+    found += await asked.ask(names.sources.peers, "peer", awaits_all=not is_polling)
+    if is_polling or not found:
+        found += await asked.ask_neighbours(asks_all=is_polling)
+    found += await asked.ask(map(place_of, names.sources.trackers), "tracker")
     for origin in names.sources.origins:
         if origin.startswith(S3_SCHEME):
             found += await asked.look(origin)
@@ -221,28 +224,68 @@ async def _heard(name: str, store: Store, names: Names, *, asks_all: bool) -> li
 class _Asked:
     """The answers of all sources that were asked for one name."""
 
-    def __init__(self, name: str, names: Names, root: Root, known: Sequence[SignedName]) -> None:
+    def __init__(
+        self, name: str, names: Names, root: Root, known: Sequence[SignedName], *, is_any_enough: bool
+    ) -> None:
+        """
+        Args:
+            is_any_enough: an answer without a record also ends the wait for overdue nodes.
+        """
         self._root = root
         self._known = [signed.encode() for signed in known]
         self._name = name
         self._names = names
-        self._count = 0
+        self._is_any_enough = is_any_enough
+        self._answered: set[HostPort | str] = set()
         self._errors: dict[HostPort | str, MegalfsError] = {}
         # Untrusted keys that also signed the name, each with the source of its record.
         self.unaccepted: dict[NodeKey, HostPort | str] = {}
 
     async def ask(
-        self, place: HostPort, *, is_believed: bool = False, is_tracker: bool = False
+        self,
+        places: Iterable[HostPort],
+        role: Literal["peer", "neighbour", "tracker"],
+        *,
+        awaits_all: bool = False,
+        is_optional: bool = False,
     ) -> list[SignedName]:
-        """The acceptable records at one node.
+        """The acceptable records at some nodes.
 
-        Args:
-            is_believed: the user named this node, so its own records are accepted under any key.
-            is_tracker: also ask for the records that other nodes announced to it.
+        A tracker also returns the records that other nodes announced to it. The own records of a peer that the user
+        named are accepted under any key.
         """
-        keys = self._names.followed if is_tracker else frozenset[NodeKey]()
-        asking = self._names.questions.ask(place, self._name, keys=keys, is_any=is_tracker, known=self._known)
-        return await self._followed(place, asking, is_believed=is_believed)
+        names, found, is_tracker = self._names, list[SignedName](), role == "tracker"
+        keys = names.followed if is_tracker else frozenset[NodeKey]()
+
+        async def ask(place: HostPort) -> list[SignedName]:
+            records = await names.questions.ask(
+                place, self._name, keys=keys, is_any=is_tracker, known=self._known
+            )
+            is_believed = role == "peer" and str(place) not in names.sources.strangers
+            return self._accepted(place, records, is_believed=is_believed)
+
+        def is_enough(records: list[SignedName]) -> bool:
+            return not awaits_all and (self._is_any_enough or bool(records))
+
+        answers = await ask_all(names.hub, places, ask, is_enough=is_enough, is_optional=is_optional)
+        for place, answer in answers.items():
+            if isinstance(answer, MegalfsError):
+                self._failed(place, answer)
+            else:
+                found += answer
+        return found
+
+    async def ask_neighbours(self, *, asks_all: bool) -> list[SignedName]:
+        """The acceptable records on the LAN. The first node to be discovered may be behind a firewall."""
+        found, overdue = list[SignedName](), list[HostPort]()
+        async for places in self._names.neighbours():
+            found += await self.ask(places, "neighbour", is_optional=True)
+            overdue += [place for place in places if isinstance(self._errors.get(place), OverdueError)]
+            if found and not asks_all:
+                break
+        if found or (self._is_any_enough and self._answered):
+            return found
+        return await self.ask(overdue, "neighbour")
 
     async def look(self, url: str) -> list[SignedName]:
         """The acceptable records in a bucket."""
@@ -250,19 +293,23 @@ class _Asked:
         def look() -> list[bytes]:
             return Bucket(url).records(self._name, self._names.followed)
 
-        return await self._followed(url, in_daemon_thread(look))
-
-    async def _followed(
-        self, place: HostPort | str, asking: Awaitable[list[bytes]], *, is_believed: bool = False
-    ) -> list[SignedName]:
-        self._count += 1
         try:
-            signed = [SignedName.parse(record, name=self._name) for record in await asking]
+            return self._accepted(url, await in_daemon_thread(look))
         except MegalfsError as error:
-            log.info("%s: %s", place, error)
-            self._errors[place] = error
-            self._names.asked(place, error)
+            log.info("%s: %s", url, error)
+            self._failed(url, error)
             return []
+
+    def _failed(self, place: HostPort | str, error: MegalfsError) -> None:
+        self._errors[place] = error
+        self._names.asked(place, error)
+
+    def _accepted(
+        self, place: HostPort | str, records: Sequence[bytes], *, is_believed: bool = False
+    ) -> list[SignedName]:
+        signed = [SignedName.parse(record, name=self._name) for record in records]
+        self._answered.add(place)
+        self._errors.pop(place, None)
         self._names.asked(place, None)
         trusted = [each for each in signed if each.key in self._names.followed]
         if trusted or (is_believed and not self._names.chosen):
@@ -280,7 +327,7 @@ class _Asked:
                 f"'{shown}' is published, but under no key that you accepted: {', '.join(found[:SHOWN_MAX])}",
                 hint=f"if you trust that key: --key {next(iter(self.unaccepted))}, or trusted_keys in the settings",
             )
-        if not self._count:
+        if not (self._answered or self._errors):
             return NotFoundError(
                 f"no file, link, oid or known name: '{shown}'",
                 hint=_hint(self._name, "name a node that knows it with --peer or --tracker"),
@@ -289,7 +336,7 @@ class _Asked:
         if errors and all(isinstance(error, NotAuthorisedError) for error in errors):
             refusing = [error for place, error in self._errors.items() if isinstance(place, str)]
             return (refusing or [not_listed(self._root, "every node that was asked for the name")])[0]
-        if len(errors) == self._count and all(error.is_retryable for error in errors):
+        if not self._answered and all(error.is_retryable for error in errors):
             return TemporaryError(f"no source could be asked for the name '{shown}': {errors[-1]}")
         given = f"on the machine that has the file, run megalfs publish PATH --name {shlex.quote(shown)}"
         return NotFoundError(

@@ -14,7 +14,6 @@ import threading
 import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -212,8 +211,10 @@ async def trusted_holders(
         wait_s: how long to wait for a trusted peer that is hashing the file. 0 also skips overdue nodes.
     """
     has_origin = not wait_s
-    ask = partial(node.announcer.try_asking, oid=oid, is_secret=is_secret, has_origin=has_origin)
-    asked = {*sources.peers, *others}.union(*await asyncio.gather(*map(ask, sources.trackers)))
+    listed = await node.announcer.listed_peers(
+        sources.trackers, [oid], is_secret=is_secret, has_origin=has_origin
+    )
+    asked = {*sources.peers, *others, *listed}
     named = {peer for peer in sources.peers if str(peer) not in sources.strangers}
     until = node.now() + wait_s
     while True:

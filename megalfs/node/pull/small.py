@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -41,8 +41,6 @@ REFERRED_FILES_MIN, REFERRED_BYTES_MIN = 2 * OIDS_MAX, 2 * ANSWER_BYTES_MAX
 HOLDER_S, MORE_HOLDERS_S = 2.0, 0.25  # the waits for the first offer among many peers, and for further ones
 _HOLDING = PeerAnswer.OFFERS, PeerAnswer.NOT_YET
 RUNS_MIN = 64
-# Trackers are asked about this many blobs. A peer with a directory's tree or some of its files likely has them all.
-ORACLES = 4
 BESIDE_ORIGIN_S = 0.5  # how long a lost peer is retried if an origin has the files too
 
 
@@ -157,8 +155,8 @@ class SmallJobs:
         )
         has_sources = has_origins or bool(request.sources.peers)
         neighbours = await node.neighbours.wait(is_optional=has_sources) if request.uses_lan else []
-        listed = await listed_peers(
-            node, request.sources.trackers, asked, is_secret=request.is_secret, has_origin=has_origins
+        listed = await node.announcer.listed_peers(
+            request.sources.trackers, asked, is_secret=request.is_secret, has_origin=has_origins
         )
         peers = list(dict.fromkeys([*request.sources.peers, *neighbours, *listed]))
         if len(peers) > CONNECTIONS_MAX:
@@ -186,22 +184,6 @@ class SmallJobs:
         if pull.desertion is not None and not request.sources.origins and not request.located.origins:
             for job in jobs:  # or each of 10,000 files would wait for the lost peers again
                 _done(job, pull.desertion)
-
-
-async def listed_peers(
-    node: PeerNode,
-    trackers: Sequence[str],
-    asked: Iterable[Oid],
-    *,
-    has_origin: bool,
-    is_secret: bool = False,
-) -> list[HostPort]:
-    """The peers that trackers list for a sample of the blobs. The sample starts with the first blob."""
-    oids = list(dict.fromkeys(asked))
-    sample = oids[:: max(1, len(oids) // ORACLES)]
-    ask = partial(node.announcer.try_asking, is_secret=is_secret, has_origin=has_origin)
-    answers = await asyncio.gather(*(ask(tracker, oid) for oid in sample for tracker in trackers))
-    return list(dict.fromkeys(peer for listed in answers for peer in listed))
 
 
 async def _holders_first(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> list[HostPort]:

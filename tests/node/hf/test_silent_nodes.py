@@ -1,14 +1,12 @@
 """A peer or a tracker that says nothing does not hold up a download from the Hub. Its late answer is still used."""
 
 import asyncio
-import socket
-from contextlib import asynccontextmanager
 
 import pytest
 from adversaries import MIB, model_bytes
 from hub_nodes import get, hub_node, oid_of
 from msgspec.structs import replace
-from nodes import until
+from nodes import hung, mute, until
 from stand_in_hub import StandInHub
 
 from megalfs.config import Settings
@@ -89,21 +87,6 @@ async def in_parts(home, hub, **settings):
         ).shards
         assert await asyncio.to_thread(shard.ranges.read, MIB, 100) == FILES["model.safetensors"][MIB:][:100]
         shard.ranges.close()
-
-
-@asynccontextmanager
-async def mute(_):
-    """It accepts connections, and makes no handshake."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        yield listener.getsockname()[1]
-
-
-@asynccontextmanager
-async def hung(home):
-    """It opens sessions, and answers no call."""
-    async with hub_node(home) as node:
-        node.calls._reply = lambda *_: asyncio.Event().wait()
-        yield node.port
 
 
 @pytest.mark.parametrize("load", [through_a_node, by_pull, in_parts])

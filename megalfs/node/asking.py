@@ -1,0 +1,68 @@
+"""Asks several nodes the same question at once, so that a silent one does not delay the work."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, TypeVar
+
+from megalfs.core.sources import place_of
+from megalfs.errors import MegalfsError
+from megalfs.formats.hostport import HostPort
+from megalfs.node.hub import OverdueError, PeerHub
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+Node = TypeVar("Node", str, HostPort)  # a tracker's URL, or an address
+
+
+async def ask_all(
+    hub: PeerHub,
+    nodes: Iterable[Node],
+    ask: Callable[[Node], Coroutine[Any, Any, T]],
+    *,
+    is_enough: Callable[[T], bool] = lambda _: True,
+    is_optional: bool = False,
+) -> dict[Node, T | MegalfsError]:
+    """Returns each node's answer or error, in the given order.
+
+    Once an answer is enough, an overdue node gets an OverdueError. It first has twice the time that this answer took,
+    since all nodes are slow on a slow link.
+
+    Args:
+        is_optional: the caller can do without any answer, so an overdue node is never awaited.
+    """
+    now = asyncio.get_running_loop().time
+    began = now()
+    until = began if is_optional else math.inf
+
+    async def answer_of(node: Node) -> T | MegalfsError:
+        nonlocal until
+        try:
+            answer = await ask(node)
+        except MegalfsError as error:
+            log.info("%s: %s", node, error)
+            return error
+        if is_enough(answer):
+            until = min(until, 2 * now() - began)
+        return answer
+
+    places = {node: place_of(node) if isinstance(node, str) else node for node in nodes}
+    tasks = {node: asyncio.create_task(answer_of(node)) for node in places}
+    try:
+        while pending := {task: places[node] for node, task in tasks.items() if not task.done()}:
+            left_s = max(until - now(), *map(hub.patience_s, pending.values()))
+            timeout = None if left_s == math.inf else left_s
+            await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            if not left_s:
+                break
+        return {
+            node: task.result() if task.done() else OverdueError(f"{places[node]} has not answered in time")
+            for node, task in tasks.items()
+        }
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
