@@ -5,7 +5,8 @@
 
 An answer may end once it reaches `ANSWER_BYTES_MAX`. The remaining oids are then unanswered.
 
-`BulkPlan` assigns blobs to peers in order. A peer that lacks a blob is not asked for it again.
+`BulkPlan` assigns blobs to peers in order. A peer that lacks a blob is not asked for it again. A peer with
+nothing left to send repeats the rest of a request that lags at another peer.
 
 A peer may refer us to a leecher that has asked it for the same blob (`referrals.py`). That blob is postponed: the
 leecher may send it first. If it does not, the blob is requested as any other, so a referral can only cause a delay.
@@ -15,10 +16,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from typing import Generic, TypeVar
+
+from msgspec import Struct
 
 from megalfs.errors import RemoteProtocolError, UsageError
 from megalfs.formats.ids import DIGEST_BYTES, Oid
@@ -34,6 +37,10 @@ NOT_HERE = (1 << 32) - 1
 DIRECT_BYTES_MIN = 256 << 10
 DIRECT_S = 0.25
 DIRECT_DELAYS = 4
+# A request lags if it is older than LAG_S, and arrives at less than LAG_SHARE of an idle peer's rate. A peer counts as
+# UNKNOWN_BYTES_PER_S until it has sent an answer of DIRECT_BYTES_MIN: a shorter one measures only the round trip.
+LAG_S, LAG_SHARE = 1.0, 1 / 4
+UNKNOWN_BYTES_PER_S = 1 << 20
 
 Peer = TypeVar("Peer", bound=Hashable)
 
@@ -76,6 +83,14 @@ def direct_bytes(size: int, *, took_s: float, delay_s: float) -> int:
     return max(DIRECT_BYTES_MIN, int(size * wanted_s / max(took_s, wanted_s / 2)))
 
 
+class _Request(Struct, Generic[Peer], eq=False):
+    peer: Peer
+    oids: list[Oid]
+    taken_at: float
+    bytes_received: int = 0
+    repeated_at: float = -math.inf
+
+
 class BulkPlan(Generic[Peer]):
     """Tracks the missing blobs and the peers that may have them. `sizes` are in bytes.
 
@@ -95,7 +110,9 @@ class BulkPlan(Generic[Peer]):
         self._rank = {oid: rank for rank, oid in enumerate(sizes)}
         self._heaps: dict[Peer, list[int]] = {peer: [] for peer in self.peers}  # ranks, with stale entries
         self._refused: dict[Oid, set[Peer]] = {}
-        self._asked: dict[Oid, tuple[Peer, list[Oid]]] = {}  # the peer and request of each requested blob
+        self._asked: dict[Oid, _Request[Peer]] = {}
+        self._requests: list[_Request[Peer]] = []  # until they end, oldest first
+        self._rates: dict[Peer, float] = {}
         self._postponed: set[Oid] = set()
         self._referred_at: deque[tuple[float, Oid]] = deque()  # oldest first, with stale entries
         self._leechers: dict[Peer, deque[Oid]] = {}  # the blobs to request from each, with stale entries
@@ -107,11 +124,32 @@ class BulkPlan(Generic[Peer]):
         """Whether every blob is received or left over."""
         return not self._waiting and not self._asked and not self._postponed
 
-    def take(self, peer: Peer) -> list[Oid]:
+    def take(self, peer: Peer, now: float = 0.0) -> list[Oid]:
         """Returns the next oids to request from a peer; none if it is gone or lacks all waiting blobs."""
         taken = self._one_request(self._waiting_for(peer)) if peer in self.peers else []
-        self._asked.update(dict.fromkeys(taken, (peer, taken)))
+        if taken:
+            self._requests.append(request := _Request(peer, taken, now))
+            self._asked.update(dict.fromkeys(taken, request))
         return taken
+
+    def take_lagging(self, peer: Peer, now: float) -> list[Oid]:
+        """Returns the rest of another peer's request that lags, from its end. The blobs stay with that request."""
+        rate_min = LAG_SHARE * self._rates.get(peer, UNKNOWN_BYTES_PER_S)
+        for request in self._requests:
+            if request.peer == peer or now < max(request.taken_at, request.repeated_at) + LAG_S:
+                continue
+            missing = [oid for oid in request.oids if self._asked.get(oid) is request]
+            oids = [oid for oid in reversed(missing) if peer not in self._refused.get(oid, ())]
+            # The next blob may have almost arrived.
+            if oids and request.bytes_received + self.sizes[missing[0]] < rate_min * (now - request.taken_at):
+                request.repeated_at = now
+                return oids
+        return []
+
+    def measured(self, peer: Peer, size: int, *, took_s: float) -> None:
+        """Records that a peer has sent an answer of `size` bytes."""
+        if size >= DIRECT_BYTES_MIN and took_s > 0:
+            self._rates[peer] = size / took_s
 
     def _waiting_for(self, peer: Peer) -> Iterator[Oid]:
         heap = self._heaps[peer]
@@ -135,7 +173,9 @@ class BulkPlan(Generic[Peer]):
         if oid in self._received:
             return False
         self._received.add(oid)
-        if self._asked.pop(oid, None) is None and oid not in self._waiting and oid not in self._postponed:
+        if (request := self._asked.pop(oid, None)) is not None:
+            request.bytes_received += self.sizes[oid]
+        elif oid not in self._waiting and oid not in self._postponed:
             with suppress(ValueError):
                 self.leftover.remove(oid)
         self._waiting.discard(oid)
@@ -145,18 +185,26 @@ class BulkPlan(Generic[Peer]):
     def refused(self, peer: Peer, oid: Oid) -> None:
         """Records that the peer lacks the blob or sent wrong bytes."""
         self._refused.setdefault(oid, set()).add(peer)
-        asked = self._asked.get(oid)
-        if asked is not None and asked[0] == peer:
+        if (request := self._asked.get(oid)) is None:
+            if oid in self._waiting and self._is_hopeless(oid):  # the refused request was a repeat
+                self._waiting.remove(oid)
+                self.leftover.append(oid)
+        elif request.peer == peer:
             self._put_back_asked([oid])
+        else:
+            request.repeated_at = -math.inf  # the next idle peer need not wait for this one
 
-    def unanswered(self, taken: list[Oid], *, besides: Container[Oid] = ()) -> None:
+    def unanswered(self, taken: list[Oid], *, besides: Collection[Oid] = ()) -> None:
         """Ends a request, or shortens it to `besides`. Its other unanswered blobs wait for any peer again.
 
         Args:
             taken: the same list object that `take` returned.
         """
-        still_asked = (oid for oid in taken if self._asked.get(oid, (None, None))[1] is taken)
-        self._put_back_asked([oid for oid in still_asked if oid not in besides])
+        if (request := next((each for each in self._requests if each.oids is taken), None)) is None:
+            return
+        self._put_back_asked([oid for oid in taken if self._asked.get(oid) is request and oid not in besides])
+        if not besides:
+            self._requests.remove(request)
 
     def gone(self, peer: Peer) -> None:
         """Drops a peer and requeues the blobs that were requested from it."""
@@ -165,7 +213,7 @@ class BulkPlan(Generic[Peer]):
         hopeless = [oid for oid in self._waiting if self._is_hopeless(oid)]
         self._waiting.difference_update(hopeless)
         self.leftover += hopeless
-        self._put_back_asked([oid for oid, (asked, _) in self._asked.items() if asked == peer])
+        self._put_back_asked([oid for oid, request in self._asked.items() if request.peer == peer])
         if not self.peers:
             self.resume(math.inf)
 

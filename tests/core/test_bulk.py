@@ -12,6 +12,7 @@ from megalfs.core.bulk import (
     ANSWER_BYTES_MAX,
     BULK_BYTES_MAX,
     DIRECT_BYTES_MIN,
+    LAG_S,
     NOT_HERE,
     OIDS_MAX,
     BulkPlan,
@@ -132,6 +133,43 @@ def test_a_late_blob_from_a_dropped_peer_is_not_requested_again() -> None:
     assert plan.leftover == []
 
 
+def test_an_idle_peer_repeats_a_stalled_request_from_its_end() -> None:
+    plan = plan_of("123", "abc")
+    stalled = plan.take("a", 10.0)
+    plan.came(oid(1))
+    assert plan.take_lagging("b", 10.0 + LAG_S / 2) == plan.take_lagging("a", 20.0) == []
+    repeated = plan.take_lagging("b", 20.0)
+    assert shown(repeated) == "32"
+    assert plan.take_lagging("c", 20.0) == [], "one peer at a time repeats a request"
+    plan.came(oid(3))
+    plan.refused("b", oid(2))
+    plan.unanswered(repeated)
+    assert plan.take_lagging("b", 20.0) == plan.take("c") == []
+    assert shown(plan.take_lagging("c", 20.0)) == "2"
+    plan.came(oid(2))
+    assert plan.is_done
+    plan.unanswered(stalled)
+    assert plan.is_done
+
+
+def test_a_requeued_blob_is_left_over_when_its_repeat_is_refused() -> None:
+    plan = plan_of("1", "ab")
+    plan.take("a", 0.0)
+    assert shown(plan.take_lagging("b", 20.0)) == "1"
+    plan.refused("a", oid(1))
+    plan.refused("b", oid(1))
+    assert (plan.is_done, shown(plan.leftover)) == (True, "1")
+
+
+@pytest.mark.parametrize(("idle_rate", "is_repeated"), [(50e3, False), (150e3, False), (1e6, True)])
+def test_a_slow_request_is_repeated_only_by_a_much_faster_peer(idle_rate: float, is_repeated: bool) -> None:
+    plan = BulkPlan({oid(number): 100_000 for number in range(40)}, "ab")
+    plan.measured("b", 1_000_000, took_s=1_000_000 / idle_rate)
+    for each in plan.take("a", 0.0)[:5]:  # 50 kB/s
+        plan.came(each)
+    assert bool(plan.take_lagging("b", 10.0)) is is_repeated
+
+
 def test_refusals_keep_the_order() -> None:
     plan = BulkPlan({oid(number): BULK_BYTES_MAX for number in range(10)}, "ab")
     for _ in range(2):
@@ -224,6 +262,8 @@ class Crowd:
             for peer in "abcd"[: self.rng.randint(1, 4)]
         }
         self.plan = BulkPlan(dict.fromkeys(blobs, BULK_BYTES_MAX), self.has)
+        for peer in self.has:
+            self.plan.measured(peer, BULK_BYTES_MAX, took_s=self.rng.choice([0.01, 1]))
         self.came: set[Oid] = set()
         self.asked: dict[Oid, str] = {}
         self.loses = self.rng.choice([0, 0.3])
@@ -236,14 +276,16 @@ class Crowd:
             for _ in range(2):
                 self.clock.at(0, self.ask, peer)
         while self.clock.step():
-            pass
+            assert self.clock.now < 100_000, "the plan never ends"
 
     def ask(self, peer: str) -> None:
         """Sends a request on one connection, and the next when the exchange has ended."""
         if self.plan.is_done or peer not in self.plan.peers:
             return
         self.plan.resume(self.clock.now - 3)
-        taken = self.plan.take(peer)
+        taken = self.plan.take(peer, self.clock.now)
+        repeated = [] if taken else self.plan.take_lagging(peer, self.clock.now)
+        assert not any(blob in self.came or self.asked.get(blob) == peer for blob in repeated)
         for blob in self.plan.unreferred(taken):
             if self.rng.random() < self.refers:
                 self.plan.refer(blob, leecher := self.rng.choice("xy"), self.clock.now)
@@ -253,7 +295,7 @@ class Crowd:
             assert blob not in self.asked, "two peers are asked for one blob"
             assert blob not in self.came, "a received blob is requested again"
             self.asked[blob] = peer
-        now, is_lost = self.clock.now, False
+        now, is_lost, taken = self.clock.now, False, taken or repeated
         for blob in taken:  # an answer has its blobs in order, and may break off
             now, is_lost = now + self.rng.randint(0, 2), is_lost or self.rng.random() < self.loses
             if not is_lost:
@@ -278,6 +320,7 @@ class Crowd:
         if self.asked.get(blob) == peer:
             del self.asked[blob]
         if blob in self.has[peer]:
+            self.asked.pop(blob, None)
             self.came.add(blob)
             self.plan.came(blob)
         else:

@@ -16,6 +16,7 @@ from megalfs.core.sources import Sources
 from megalfs.errors import TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
+from megalfs.net.bulk import BulkConnection
 from megalfs.node.api import run_pull
 from megalfs.node.fleet import FleetService
 from megalfs.node.hf.kept_models import HubNames
@@ -305,3 +306,32 @@ def test_a_change_during_an_update_is_announced_without_a_poll(tmp_path, monkeyp
                 await until(lambda: knows(head, "x"))
 
     asyncio.run(run())
+
+
+def test_small_files_come_from_another_peer_if_one_stalls_in_its_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr("megalfs.core.bulk.LAG_S", PATIENCE_S)
+    ask, open_, has_stalled = BulkConnection.ask, BulkConnection.open, threading.Event()
+
+    async def run():
+        async with (
+            running(tmp_path / "head", is_tracker=True) as head,
+            cluster(tmp_path, place(head)) as (_, _, settings),
+            running(tmp_path / "stalling") as stalling,
+        ):
+
+            def ask_or_stall(connection, oids):
+                if str(place(stalling)) in connection.url:
+                    has_stalled.set()
+                    connection.stop.wait()
+                return ask(connection, oids)
+
+            def open_in_turn(connection):
+                assert str(place(stalling)) in connection.url or has_stalled.wait(60)
+                return open_(connection)
+
+            monkeypatch.setattr(BulkConnection, "ask", ask_or_stall)
+            monkeypatch.setattr(BulkConnection, "open", open_in_turn)
+            assert await pull(tmp_path / "ann", "m", settings | {"peers": (place(stalling),)}) == FILES
+
+    asyncio.run(run())
+    assert has_stalled.is_set()

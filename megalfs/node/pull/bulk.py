@@ -56,6 +56,7 @@ RECORDING_SHARE = 0.1
 # The backoff for a peer that had none of the requested blobs, or did not answer.
 REST_S_MIN = 0.25
 REST_S_MAX = 2.0
+LAG_POLL_S = 0.25  # an idle connection looks this often for a request that lags
 CUT_S_MAX = 0.5  # a thread that is still connecting cannot be interrupted, and ends by itself
 # The duration of the slowest answer that a connection accepts. After this much silence, no answer will come.
 SILENCE_S_MAX = TIMEOUT_S + (ANSWER_BYTES_MAX + BULK_BYTES_MAX) / BYTES_PER_S_MIN
@@ -205,10 +206,10 @@ class BulkPull:
                 try:
                     connection.open()  # connect first, so that an unreachable peer reserves no blobs
                     self.introduce(peer)
-                    opened_at, oids = time.monotonic(), self._take(peer)
+                    opened_at, (oids, is_repeat) = time.monotonic(), self._take(peer)
                     if time.monotonic() - opened_at > REST_S_MIN:
                         connection.close()  # the peer may have closed it, and a POST is not repeated
-                    has_progressed = bool(oids) and self._ask(peer, connection, oids)
+                    has_progressed = bool(oids) and self._ask(peer, connection, oids, is_repeat=is_repeat)
                 except TemporaryError as error:
                     log.info("%s: %s", peer, error)
                     if time.monotonic() > max(patient_until_s, self._leechers.sent_at + self.wait_s):
@@ -255,29 +256,35 @@ class BulkPull:
         with self.changed:
             return not self.stop.is_set() and not self.plan.is_done and peer in self.plan.peers
 
-    def _take(self, peer: HostPort) -> list[Oid]:
-        """The blobs to request next. Empty if the pull is done or no longer needs this peer."""
+    def _take(self, peer: HostPort) -> tuple[list[Oid], bool]:
+        """The blobs to request next, and whether another peer has that request too. Empty if the peer is not needed."""
         with self.changed:
+            changed_at = time.monotonic()
             while self._is_wanted(peer):
-                if oids := self.plan.take(peer):
-                    return oids
-                due = time.monotonic() - self._leechers.patience_s
+                now = time.monotonic()
+                if oids := self.plan.take(peer, now):
+                    return oids, False
+                if oids := self.plan.take_lagging(peer, now):
+                    return oids, True
+                due = now - self._leechers.patience_s
                 if (referred_at := self.plan.postponed_at) is None:
-                    if not self.changed.wait(SILENCE_S_MAX):
+                    if self.changed.wait(LAG_POLL_S):
+                        changed_at = time.monotonic()
+                    elif now > changed_at + SILENCE_S_MAX:
                         raise TemporaryError(f"no peer answered within {SILENCE_S_MAX:.0f} s")
                 elif referred_at <= due:
                     self.plan.resume(due)
                     self.changed.notify_all()
                 else:
                     self.changed.wait(referred_at - due)
-        return []
+        return [], False
 
-    def _ask(self, peer: HostPort, connection: BulkConnection, taken: list[Oid]) -> bool:
+    def _ask(self, peer: HostPort, connection: BulkConnection, taken: list[Oid], *, is_repeat: bool) -> bool:
         """Sends one request. Returns whether the next one may follow at once."""
         answered = came = 0
         try:
             began = time.monotonic()
-            if not (oids := self._leechers.refer(peer, taken)):
+            if not (oids := taken if is_repeat else self._leechers.refer(peer, taken)):
                 return True
             sent_at = time.monotonic()
             for oid, content in connection.ask(oids):
@@ -289,6 +296,7 @@ class BulkPull:
             if came:
                 size, took_s = sum(self.sizes[oid] for oid in oids[:answered]), time.monotonic() - sent_at
                 self._leechers.answered(peer, size, took_s=took_s, delay_s=sent_at - began)
+                self.plan.measured(peer, size, took_s=took_s)
         finally:
             with self.changed:
                 self.plan.unanswered(taken)
