@@ -406,18 +406,18 @@ class Fetching:
         """Recalls the oldest run that still waits in another peer's queue. Returns True while a recall is open.
 
         This peer gets the request only after the other one confirms. Requesting at once fetched 6 % of all bytes twice
-        at N = 16.
+        at N = 16. A run that is already in the other peer's socket is never confirmed, so a recall expires.
         """
         before = now - self._state.params.recall_factor * self.expected_s()
         oldest: Flight | None = None
         for flight, other in self._unbegun.items():
-            if flight.recalled_for == peer.id:
+            if flight.recalled_for == peer.id and now < flight.recalled_at + self._hedge_s():
                 return True
             if oldest is None and flight.recalled_for is None and flight.asked_at <= before:
                 oldest = flight if other.tier >= peer.tier and peer.holds_all(flight.run) else None
         if oldest is None:
             return False
-        oldest.recalled_for = peer.id
+        oldest.recalled_for, oldest.recalled_at = peer.id, now
         self._state.effects.append(Cancel(self._unbegun[oldest].id, *oldest.run))
         return True
 

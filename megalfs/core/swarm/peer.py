@@ -54,6 +54,7 @@ class Flight:
         self.has_begun = has_begun
         self.recalled_for: PeerId | None = None
         """The idle peer that gets the run if the recall is confirmed."""
+        self.recalled_at = 0.0
 
 
 class Promise:

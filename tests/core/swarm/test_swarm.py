@@ -611,6 +611,19 @@ def test_a_run_that_has_begun_meanwhile_is_not_fetched_twice() -> None:
     assert solo.effects(Fetch) == []
 
 
+def test_a_recall_that_is_never_confirmed_does_not_stop_the_endgame() -> None:
+    """The slow peer has put the run into its socket, so it cannot give it back."""
+    solo = Solo(" ", **ONE)
+    slow, idle = solo.join(1, "x"), solo.join(2)
+    solo.wait(0.4)
+    solo.hear(idle, HaveRuns(MANIFEST, (Run(0, 1),)))
+    assert solo.effects(Fetch) == [Fetch(slow, 0, 1)]
+    for _ in range(10):
+        solo.swarm.progressed(slow, 8192, now=solo.now)
+        solo.wait(0.25)
+    assert solo.effects(Fetch) == [Fetch(idle, 0, 1)]
+
+
 def test_a_run_recalled_for_a_peer_that_left_is_requested_again() -> None:
     solo, busy, idle = waiting()
     solo.swarm.disconnected(idle, now=solo.now)
