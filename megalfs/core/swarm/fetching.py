@@ -34,6 +34,7 @@ class Fetching:
     def __init__(self, state: SwarmState, now: float) -> None:
         self._state = state
         self._mean_s: float | None = None
+        self._last_s: dict[PeerId, float] = {}  # the duration of each peer's last run
         self._due: float | None = None
         self._unbegun: dict[Flight, Peer] = {}  # requests queued at nodes, oldest first
         self.rate = Meter(now)
@@ -154,6 +155,7 @@ class Fetching:
         """Releases all requests of a peer that left."""
         for flight in list(peer.flights):
             self._release(peer, flight)
+        self._last_s.pop(peer.id, None)
 
     def give_back(self, peer: Peer) -> None:
         """Cancels all requests to this peer. Their pieces are wanted again."""
@@ -194,7 +196,7 @@ class Fetching:
 
     def expected_s(self) -> float:
         """The mean time from request to arrival, or an initial guess."""
-        return self._mean_s if self._mean_s is not None else self._state.params.timeout_s_initial / 8
+        return self._mean_s if self._mean_s is not None else self._first_guess_s()
 
     # -- inside
 
@@ -291,7 +293,7 @@ class Fetching:
     def _note_end(self, peer: Peer, flight: Flight, now: float) -> None:
         if not flight.has_begun:  # a run of an earlier pull had these pieces, and the answer is still to come
             peer.cancelled.append(flight.run)
-        took_s = now - flight.asked_at
+        self._last_s[peer.id] = took_s = now - flight.asked_at
         if took_s > 0:
             size = self._state.pieces.bytes_of(flight.run)
             peer.rate_used = size * (1 + len(peer.flights)) / took_s
@@ -367,9 +369,15 @@ class Fetching:
         self._back_off(peer, params.snub_s_min * 2.0**peer.snubs, now)
         peer.snubs += 1
 
-    def _hedge_s(self) -> float:
-        params = self._state.params
-        return max(params.hedge_s_min, params.hedge_factor * self.expected_s())
+    def _hedge_s(self, idle: Peer | None = None) -> float:
+        """The age of a run that is late. Slow peers raise the mean, so an idle seeder goes by its own last run."""
+        params, expected_s = self._state.params, self.expected_s()
+        if idle is not None and idle.kind is NODE and not idle.is_leecher:
+            expected_s = min(expected_s, max(self._last_s.get(idle.id, 0.0), self._first_guess_s()))
+        return max(params.hedge_s_min, params.hedge_factor * expected_s)
+
+    def _first_guess_s(self) -> float:
+        return self._state.params.timeout_s_initial / 8
 
     def _fill(self, peer: Peer, now: float) -> None:
         state = self._state
@@ -401,6 +409,8 @@ class Fetching:
         """Lets a peer without new pieces take over runs that are queued elsewhere."""
         if not self._recall(peer, now) and not self._state.pieces.unasked:
             self._hedge(peer, now)
+        if not peer.flights and (hedge_s := self._hedge_s(peer)) < self._hedge_s():
+            self._look_again(now + hedge_s)
 
     def _recall(self, peer: Peer, now: float) -> bool:
         """Recalls the oldest run that still waits in another peer's queue. Returns True while a recall is open.
@@ -411,7 +421,7 @@ class Fetching:
         before = now - self._state.params.recall_factor * self.expected_s()
         oldest: Flight | None = None
         for flight, other in self._unbegun.items():
-            if flight.recalled_for == peer.id and now < flight.recalled_at + self._hedge_s():
+            if flight.recalled_for == peer.id and now < flight.recalled_at + self._hedge_s(peer):
                 return True
             if oldest is None and flight.recalled_for is None and flight.asked_at <= before:
                 oldest = flight if other.tier >= peer.tier and peer.holds_all(flight.run) else None
@@ -432,7 +442,7 @@ class Fetching:
     def _hedge(self, peer: Peer, now: float) -> None:
         """Asks an idle peer for the oldest run that has waited too long elsewhere."""
         is_faster = peer.kind is not NODE and outruns_nodes(self._state, peer, now)
-        hedge_s = self._state.params.hedge_s_min if is_faster else self._hedge_s()
+        hedge_s = self._state.params.hedge_s_min if is_faster else self._hedge_s(peer)
         flights = [flight for other in self._state.peers.values() for flight in other.flights]
         late = sorted((flight for flight in flights if flight.asked_at + hedge_s <= now), key=_asked_at)
         run = self._hedge_run(peer, late, now)

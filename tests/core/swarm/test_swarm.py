@@ -624,6 +624,33 @@ def test_a_recall_that_is_never_confirmed_does_not_stop_the_endgame() -> None:
     assert solo.effects(Fetch) == [Fetch(idle, 0, 1)]
 
 
+@pytest.mark.parametrize("seeder_s", [0.01, 8.0])
+def test_an_idle_seeder_judges_a_late_run_by_its_own_speed(seeder_s: float) -> None:
+    """All earlier runs came from a slow peer, so their mean says nothing about the seeder."""
+
+    def wait(seconds: float) -> None:
+        for _ in range(100):
+            for peer in (slow, seeder):
+                solo.swarm.progressed(peer, 8192, now=solo.now)
+            solo.wait(seconds / 100)
+
+    solo = Solo("   ", **ONE)
+    slow = seeder = solo.join(1, "xxx")
+    first, *others = [Run(each.first, each.count) for each in solo.effects(Fetch)]
+    assert len(others) == 2
+    wait(8.0)
+    solo.deliver(slow, first)
+    for run in others:
+        assert solo.swarm.receiving(slow, *run, now=solo.now)
+    seeder = solo.join(2)
+    solo.hear(seeder, HaveAll(MANIFEST))
+    [hedged] = solo.effects(Fetch)
+    assert hedged.peer == seeder
+    wait(seeder_s)
+    solo.deliver(seeder, Run(hedged.first, hedged.count))
+    assert len(solo.effects(Fetch)) == (seeder_s < 1)
+
+
 def test_a_run_recalled_for_a_peer_that_left_is_requested_again() -> None:
     solo, busy, idle = waiting()
     solo.swarm.disconnected(idle, now=solo.now)
