@@ -20,6 +20,15 @@ def test_each_leecher_serves_two_others() -> None:
     assert "".join(ask(table, each) for each in "abcdefgh") == "-aabbccd"
 
 
+def test_a_leecher_that_is_first_for_many_blobs_serves_one_other() -> None:
+    table = ReferralTable()
+    ask(table, "a", "12345678")
+    assert "".join(ask(table, each) for each in "bcdef") == "abbcc"
+    for each in "bcdef":
+        ask(table, each, [f"{each}{number}" for number in range(8)])
+    assert "".join(ask(table, each, "2") for each in "bcdef") == "aabbc"
+
+
 def test_each_blob_has_its_own_tree() -> None:
     table = ReferralTable()
     assert ask(table, "a", "12") == "--"
