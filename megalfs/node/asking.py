@@ -28,8 +28,8 @@ async def ask_all(
 ) -> dict[Node, T | MegalfsError]:
     """Returns each node's answer or error, in the given order.
 
-    Once an answer is enough, an overdue node gets an OverdueError. It first has twice the time that this answer took,
-    since all nodes are slow on a slow link.
+    Once an answer is enough, the result for an overdue node is an OverdueError. All nodes are slow on a slow link, so
+    the wait lasts at least twice as long as that answer took.
 
     Args:
         is_optional: the caller can do without any answer, so an overdue node is never awaited.

@@ -71,7 +71,7 @@ class Follower:
                 del self.newest[name]
             for name in self.unknown.keys() - subscribed:
                 del self.unknown[name]
-            # One name may take minutes, as a data set or a Hub that hangs does. The others are polled meanwhile.
+            # A large data set or a hanging Hub can hold up one name for minutes. The others are polled meanwhile.
             free = [name for name in subscribed if name not in self._polled]
             self._polled.update(free)
             poll = self._lookups.start(self.look(free, asks_buckets=began >= self._buckets_at + BUCKETS_S))

@@ -48,9 +48,8 @@ class _Place(Struct, eq=False):
     """The queue of lookups for one remote node."""
 
     pending: list[_PendingName] = field(default_factory=list)
-    late: dict[str, tuple[float, list[bytes]]] = field(
-        default_factory=dict
-    )  # by name, with the time of arrival
+    # The answers that no caller awaited: by name, with their time of arrival.
+    late: dict[str, tuple[float, list[bytes]]] = field(default_factory=dict)
     is_busy: bool = False
     older_until: float = 0.0
     alone: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(ASKED_ALONE_MAX))

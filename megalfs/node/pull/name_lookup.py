@@ -155,7 +155,7 @@ async def newest(
     Args:
         is_polling: the caller will ask again. So the LAN is asked for newer records even if one is known, and any
             answer about a known name ends the wait for overdue nodes.
-        has_fallback: treat an unknown name like a known one in that wait.
+        has_fallback: the caller can do without this name, so any answer ends that wait.
 
     Raises:
         NotFoundError, TemporaryError: no source knows the name, or no source answered.
