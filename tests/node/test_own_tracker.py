@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import force_setattr
-from nodes import running, url
+from nodes import running, until, url
 
 from megalfs.node.last_answers import LastAnswers, places_of
 
@@ -16,18 +16,16 @@ from megalfs.node.last_answers import LastAnswers, places_of
 def test_an_announcement_counts_only_at_another_configured_tracker(tmp_path: Path, source: str) -> None:
     async def run() -> int | None:
         async with running(tmp_path, is_tracker=True) as tracker, running(tmp_path) as node:
+            asked = node if source == "this process" else tracker
             if source == "a repository's tracker":
-                node.announcer.scoped[url(tracker)] = set()
+                node.announcer.scoped[url(asked)] = set()
             else:
-                force_setattr(
-                    node.settings, "trackers", (url(node if source == "this process" else tracker),)
-                )
+                force_setattr(node.settings, "trackers", (url(asked),))
             now = 1000.0
             node.announcer.last_answers = LastAnswers(places_of(node.settings), clock=lambda: now)
             now += 600
-            trackers = [*node.settings.trackers, *node.announcer.scoped]
-            await node.announcer._start_updates(trackers)
-            await asyncio.gather(*node.announcer._updating.values())
+            node.announcer.wake()
+            await until(lambda: asked.announcer.request_count > 0 and not node.announcer._updating)
             assert node.announcer.last_answers.silent() == []
             return node.announcer.last_answers.silent_since
 
