@@ -21,7 +21,7 @@ from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
-from megalfs.node.api import run_pull
+from megalfs.node.api import run_pull, unless_stopped
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ async def pull_targets(
 
     named = options.sources
     # This also restricts private files before they arrive.
-    reported = Sources(peers=await _reported_peers(store, plan))
+    reported = Sources(peers=await unless_stopped(stop, _reported_peers(store, plan)))
     await asyncio.to_thread(plan.prepare, store, settings)
     options = replace(options, sources=named | reported | plan.remotes.sources)
     async with AsyncExitStack() as stack:
@@ -87,7 +87,8 @@ async def pull_targets(
 
             # The client stays open during the pull, to renew expired links.
             client = await stack.enter_async_context(plan.tree.client())
-            located, troubles = await locate(client, servers, (file.pointer for file in plan.missing))
+            pointers = (file.pointer for file in plan.missing)
+            located, troubles = await unless_stopped(stop, locate(client, servers, pointers))
             for text in troubles:
                 log.warning("%s", text)
             options = replace(options, located=located)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
+import signal
+import socket
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -116,3 +119,16 @@ def test_extensions_are_left_to_git_lfs(ann: Person) -> None:
     ann.ok("pull", ".", cwd=work)
     assert (work / name).read_bytes() == DATA
     assert ann.git("status", "--porcelain", cwd=work) == ""
+
+
+def test_ctrl_c_stops_a_pull_that_waits_for_its_lfs_server(new_person: Callable[..., Person]) -> None:
+    ann = new_person("ann")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(60)
+        home = f"http://127.0.0.1:{server.getsockname()[1]}/model.git/info/lfs"
+        work = pointers_for(ann, {"a.bin": DATA}, megalfs_home=home, lfs_activitytimeout="3600")
+        shutil.rmtree(work / ".git" / "lfs" / "objects")
+        pull = ann.start("pull", ".", cwd=work)
+        with server.accept()[0]:
+            done = pull.stop(signal.SIGINT)
+    assert (done.code, done.err) == (130, "megalfs: interrupted\n")
