@@ -29,6 +29,7 @@ from megalfs.errors import CancelledByUserError, ConfigError, NotFoundError, Usa
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.profile import Profile
 from megalfs.node.control import SeedOptions, close_unpublished, hand_over
+from megalfs.node.event_loop import EventLoop, run_apart, run_loop
 from megalfs.node.local_node import own_addresses
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullOptions, PullSummary
@@ -122,11 +123,12 @@ def _post(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
 async def _stoppable(
     work: Callable[[asyncio.Event, Progress], Coroutine[Any, Any, T]], on_progress: Progress | None
 ) -> T:
-    """Runs `work`, which stops gracefully when its event is set.
+    """Runs `work` on a loop and a thread of its own. It stops gracefully when its event is set.
 
-    Cancellation or an exception from `on_progress` sets the event.
+    Cancellation or an exception from `on_progress` sets the event. `on_progress` is called on the caller's loop.
     """
-    stop = asyncio.Event()
+    caller, own, stop = asyncio.get_running_loop(), EventLoop(), asyncio.Event()
+    halt = partial(_post, own, stop.set)
     raised: list[BaseException] = []
 
     def tell(now: Snapshot) -> None:
@@ -135,19 +137,17 @@ async def _stoppable(
                 on_progress(now)
             except BaseException as error:  # noqa: BLE001 - raised again, below
                 raised.append(error)
-                stop.set()
+                halt()
 
-    task = asyncio.ensure_future(work(stop, tell))
     try:
-        await asyncio.wait({task})
-    except asyncio.CancelledError:
-        stop.set()
-        await asyncio.gather(task, return_exceptions=True)
-        raise
-    if raised:
-        task.exception()
-        raise raised[0]
-    return task.result()
+        result = await run_apart(work(stop, lambda now: _post(caller, partial(tell, now))), own, hurry=halt)
+    except Exception:
+        if not raised:
+            raise
+    else:
+        if not raised:
+            return result
+    raise raised[0]
 
 
 def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
@@ -175,7 +175,7 @@ def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
         if on_progress is not None:
             kwargs["on_progress"] = tell
         with ThreadPoolExecutor(1, thread_name_prefix="megalfs") as thread:
-            done = thread.submit(lambda: asyncio.run(main()))
+            done = thread.submit(lambda: run_loop(main()))
             done.add_done_callback(lambda _: news.put(False))
             try:
                 while news.get():
@@ -424,13 +424,12 @@ async def publish_async(
     on_progress: Progress | None = None,
 ) -> PublishedLink:
     """As `publish`, for a program with an event loop."""
-    loop = asyncio.get_running_loop()
 
     def work(stop: asyncio.Event, tell: Progress) -> Coroutine[Any, Any, PublishedLink]:
         def go_on(now: Snapshot) -> None:
             if stop.is_set():
                 raise CancelledByUserError("stopped", exit_code=143)
-            loop.call_soon_threadsafe(tell, now)
+            tell(now)
 
         return asyncio.to_thread(
             publish,
@@ -552,7 +551,7 @@ class Node:
 
         try:
             with _store(self._root) as store:
-                asyncio.run(serve())
+                run_loop(serve())
         except BaseException as error:
             if ready.done():
                 log.exception("the node ended")

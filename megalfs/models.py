@@ -7,7 +7,6 @@ Files come from peers and the Hub together. They go into the Hub's usual cache, 
 
 from __future__ import annotations
 
-import asyncio
 import glob
 import hashlib
 import importlib
@@ -274,7 +273,7 @@ class _RevisionFile(Struct, frozen=True):
         try:
             summary = await pull_here([self.target], options, settings_with(), on_progress=on_progress)
         except SpaceError as failure:  # the full disk may be that of megalfs's root
-            if is_forced or (whole := await asyncio.to_thread(self._whole)) is None:
+            if is_forced or (whole := await in_daemon_thread(self._whole)) is None:
                 raise
             log.warning("%s; using the files on this disk", failure)
             return str(whole)

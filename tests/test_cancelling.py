@@ -55,6 +55,7 @@ async def cancel_in_call(work: Awaitable[object], number: int, monkeypatch: pyte
     """Cancels the work once the thread of a `to_thread` call has started. Returns False if there are fewer calls."""
     loop, numbers, to_thread = asyncio.get_running_loop(), itertools.count(), asyncio.to_thread
     began, may_go_on, ended = asyncio.Event(), threading.Event(), asyncio.Event()
+    loops: list[asyncio.AbstractEventLoop] = []  # that of the pull
 
     def late(function: Callable[..., object], *args: object, **kwargs: object) -> object:
         loop.call_soon_threadsafe(began.set)
@@ -65,8 +66,17 @@ async def cancel_in_call(work: Awaitable[object], number: int, monkeypatch: pyte
             loop.call_soon_threadsafe(ended.set)
 
     def counted(*args, **kwargs):
-        is_chosen = asyncio.get_running_loop() is loop and next(numbers) == number
-        return to_thread(late, *args, **kwargs) if is_chosen else to_thread(*args, **kwargs)
+        is_of_pull = threading.current_thread().name == "megalfs"
+        if not (is_of_pull and next(numbers) == number):
+            return to_thread(*args, **kwargs)
+        loops.append(asyncio.get_running_loop())
+        return to_thread(late, *args, **kwargs)
+
+    def release(turns: int) -> None:
+        if turns:
+            loops[0].call_soon(release, turns - 1)
+        else:
+            may_go_on.set()
 
     with monkeypatch.context() as changed:
         changed.setattr(asyncio, "to_thread", counted)
@@ -75,7 +85,8 @@ async def cancel_in_call(work: Awaitable[object], number: int, monkeypatch: pyte
         task.cancel()
         for _ in range(TURNS):
             await asyncio.sleep(0)
-        may_go_on.set()
+        if loops:
+            loops[0].call_soon_threadsafe(release, TURNS)
         with contextlib.suppress(asyncio.CancelledError):
             await task
     beginning.cancel()

@@ -70,8 +70,7 @@ def _ask_to_forget(context: Context, name: str) -> dict[str, object]:
 
 def _forget_directly(context: Context, name: str) -> dict[str, object]:
     """Calls the trackers from a node that does not listen, since `read_token` grants no write access."""
-    import asyncio
-
+    from megalfs.node.event_loop import run_loop
     from megalfs.node.fleet import forget_at_trackers
     from megalfs.node.node import PeerNode
     from megalfs.store.blobs import store_for_pull
@@ -84,7 +83,7 @@ def _forget_directly(context: Context, name: str) -> dict[str, object]:
             await node.close()
 
     with store_for_pull(lambda: context.root_path, lambda _: None) as store:
-        return asyncio.run(forget())
+        return run_loop(forget())
 
 
 def _forget(context: Context) -> int:

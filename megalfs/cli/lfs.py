@@ -119,13 +119,12 @@ def _uninstall(context: Context) -> int:
 
 
 def _init_repo(context: Context) -> int:
-    import asyncio
-
     from megalfs.errors import NotFoundError
     from megalfs.git.lfs.init_repo import init_repository
     from megalfs.git.lfs.lookup import CONFIG_NAME
     from megalfs.git.lfs.setup import LFSCONFIG
     from megalfs.git.lfs.worktree import WorkTree
+    from megalfs.node.event_loop import run_loop
 
     args, tree = context.args, WorkTree.find(Path.cwd())
     if tree is None:
@@ -140,7 +139,7 @@ def _init_repo(context: Context) -> int:
         home=args.home,
         force=args.force,
     )
-    notes = asyncio.run(work)
+    notes = run_loop(work)
     for name in (LFSCONFIG, CONFIG_NAME):
         context.ui.result(str(tree.top / name))
     tree.keep_to_agent(context.settings(), context.root_path)

@@ -73,16 +73,15 @@ def _register(context: Context) -> int:
 
 
 def _lookup(context: Context) -> int:
-    import asyncio
-
     from msgspec.structs import asdict
 
     from megalfs.core.registry import SERVICE
+    from megalfs.node.event_loop import run_loop
 
     with _resolver(context) as resolver:
         if resolver.chain is not None:
             _read_chain(context, resolver.chain)
-        owner = asyncio.run(resolver.lookup(SERVICE, context.args.name))
+        owner = run_loop(resolver.lookup(SERVICE, context.args.name))
         key = resolver.known_key(owner)
     line = f"{owner.name} {key or owner.key_hash} block {owner.height}"
     context.ui.answer(asdict(owner) | {"key": key and str(key)}, line)

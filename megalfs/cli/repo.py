@@ -655,13 +655,13 @@ def _fetch_newest(context: Context, repos: Repos, repo: RepoId, *, lfs: bool = F
 
 
 def _object(context: Context) -> int:
-    import asyncio
     import sys
 
     from megalfs.git.repos.objects import fetch_object
+    from megalfs.node.event_loop import run_loop
 
     with _open(context, create=True) as repos:
-        content = asyncio.run(fetch_object(context.root(create=True), repos, context.args.url))
+        content = run_loop(fetch_object(context.root(create=True), repos, context.args.url))
     if context.args.output is not None:
         context.args.output.write_bytes(content)
     else:

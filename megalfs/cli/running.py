@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from megalfs.cli.log import SentSummary
 from megalfs.errors import CancelledByUserError, MegalfsError
+from megalfs.node.event_loop import run_loop
 from megalfs.node.events import EVENTS
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def run_until_signal(
     threading.excepthook = lambda args: ui.unexpected(args.exc_value or args.exc_type())
     # Imported objects stay alive, so the collector need not scan them while lanes wait for the GIL.
     gc.freeze()
-    return asyncio.run(_run(work))
+    return run_loop(_run(work))
 
 
 async def _run(work: Callable[[asyncio.Event], Awaitable[T]]) -> RunResult[T]:

@@ -82,7 +82,7 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
     """The address at which peers reach a socket: its bound address, or for a wildcard a route's source address.
 
     Args:
-        towards: hosts that should reach us, if any are known. Nothing is sent to them.
+        towards: IP addresses that should reach us, if any are known. Nothing is sent to them.
     """
     if bound not in {"0.0.0.0", "::"}:  # noqa: S104 - compared
         return bound

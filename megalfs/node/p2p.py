@@ -26,6 +26,7 @@ from megalfs.net.p2p.dial import Dial, PeerStream, dials_to, first_link
 from megalfs.net.p2p.quic import QuicCarrier, QuicListener
 from megalfs.net.p2p.stream import Carrier, Handler, Stream
 from megalfs.net.p2p.tls import TlsCarrier
+from megalfs.net.resolved_hosts import ResolvedHosts
 from megalfs.net.sockets import reachable_host
 from megalfs.net.tasks import Tasks
 from megalfs.node import gossip as gossip_driver
@@ -74,6 +75,7 @@ class P2p:
         self._reached: dict[NodeKey, HostPort] = {}
         self._noted: dict[NodeKey, float] = {}
         self._writes = Tasks()
+        self._towards = ResolvedHosts([each.address.host for each in options.bootstrap])
         _write_certificate(self.key, options.certificates or node.store.root.host)
         self._carriers: dict[str, Carrier] = {"tls": TlsCarrier(node.key), "quic": self._quic}
         self.gossip = GossipDriver(
@@ -112,6 +114,7 @@ class P2p:
                 await self._listen(DEFAULT_ADDR)
             except BusyError:
                 await self._listen(HostPort(DEFAULT_ADDR.host, 0))
+        await self._towards.start()
         self.gossip.start()
 
     async def _listen(self, address: HostPort) -> None:
@@ -144,6 +147,7 @@ class P2p:
 
     async def close(self) -> None:
         """Ends every stream and accepts no new ones."""
+        await self._towards.close()
         await self.gossip.close()
         await self._node.hub.streams.close()
         if self._udp is not None:
@@ -171,7 +175,7 @@ class P2p:
         """The address by which peers reach a socket bound to `host`: as advertised, else by the routing table."""
         if self._node.settings.advertise is not None:
             return self._node.settings.advertise.host
-        return reachable_host(host, towards=[each.address.host for each in self.options.bootstrap])
+        return reachable_host(host, towards=self._towards.addresses)
 
     def _describe_self(self, digest: bytes) -> NodeBody:
         alias, addresses = self.options.alias, self.own_addresses()

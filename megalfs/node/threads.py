@@ -5,10 +5,11 @@
 | `asyncio.to_thread` | disk and CPU work for this node | neither the network nor the event loop |
 | `for_asker` | disk and CPU work for incoming requests | neither the network nor the event loop |
 | `in_daemon_thread`, `each_in_daemon_thread` | outgoing requests | everything |
+| `DaemonPool` | DNS lookups, requests to buckets | the network |
 
-The first two use pools. The event loop itself needs pool threads, for example to resolve a host name. So a pool thread
-that waits for the loop could deadlock, and `wait_for_loop` raises an error in such a thread. Daemon threads belong to
-no pool. The interpreter does not wait for them, so a peer that never answers cannot delay the exit.
+The first two use pools that the event loop itself needs. So a pool thread that waits for the loop could deadlock, and
+`wait_for_loop` raises an error in such a thread. The interpreter does not wait for daemon threads, so a peer that never
+answers cannot delay the exit.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 from megalfs.errors import CancelledByUserError
@@ -133,29 +134,55 @@ async def in_daemon_thread(function: Callable[P, T], *args: P.args, **kwargs: P.
 
     Use it only for calls without local side effects: a request to a peer, not a write to a file.
     """
-    loop = asyncio.get_running_loop()
-    answer: asyncio.Future[T] = loop.create_future()
+    call = _Call(partial(function, *args, **kwargs))
+    threading.Thread(target=call.run, name="megalfs-ask", daemon=True).start()
+    return await call.answer
 
-    def settle(result: T | None, error: BaseException | None) -> None:
-        if answer.done():
-            return
-        if error is not None:
-            answer.set_exception(error)
-        else:
-            answer.set_result(result)  # type: ignore[arg-type]  # None only where T is
 
-    def run() -> None:
+class DaemonPool:
+    """Limits the threads of calls that are often cancelled while they hang. Several event loops may share it."""
+
+    def __init__(self, count: int) -> None:
+        self._free = count
+        self._waiting: deque[_Call[Any]] = deque()
+        self._lock = threading.Lock()
+
+    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """As `in_daemon_thread`. A call that is cancelled while it waits for a thread never starts."""
+        call = _Call(partial(function, *args, **kwargs))
+        with self._lock:
+            self._waiting.append(call)
+            if self._free:
+                threading.Thread(target=self._work, name="megalfs-ask", daemon=True).start()
+                self._free -= 1
+        return await call.answer
+
+    def _work(self) -> None:
+        while True:
+            with self._lock:
+                if not self._waiting:
+                    self._free += 1
+                    return
+                call = self._waiting.popleft()
+            if not call.answer.cancelled():
+                call.run()
+
+
+class _Call(Generic[T]):
+    """A call that a daemon thread runs for the current event loop."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._function = function
+        self.answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+    def run(self) -> None:
         _thread.is_in_no_pool = True
-        result, raised = None, None
         try:
-            result = function(*args, **kwargs)
+            settle = partial(self.answer.set_result, self._function())
         except BaseException as error:  # noqa: BLE001 - raised again where it is awaited
-            raised = error
+            settle = partial(self.answer.set_exception, error)
         with contextlib.suppress(RuntimeError):  # the loop has ended
-            loop.call_soon_threadsafe(partial(settle, result, raised))
-
-    threading.Thread(target=run, name="megalfs-ask", daemon=True).start()
-    return await answer
+            self.answer.get_loop().call_soon_threadsafe(lambda: self.answer.done() or settle())
 
 
 def each_in_daemon_thread(function: Callable[[A], T], arguments: Iterable[A], *, at_once: int) -> list[T]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -141,3 +142,28 @@ def test_errors_of_daemon_threads_are_raised_in_the_caller() -> None:
     ]
     with pytest.raises(ZeroDivisionError):
         threads.each_in_daemon_thread(lambda number: 1 // number, range(9), at_once=2)
+
+
+def test_a_daemon_pool_counts_cancelled_calls_until_they_end() -> None:
+    pool, started, may_end = threads.DaemonPool(2), [], threading.Event()
+
+    def call(name: str) -> str:
+        started.append(name)
+        may_end.wait(60)
+        return name
+
+    async def run() -> None:
+        tasks = [asyncio.create_task(pool.run(call, name)) for name in "abc"]
+        await until(lambda: len(started) >= 2)
+        for task in tasks:
+            task.cancel()
+        last = asyncio.create_task(pool.run(call, "d"))
+        await asyncio.wait({last}, timeout=0.05)
+        assert sorted(started) == ["a", "b"]
+        may_end.set()
+        async with asyncio.timeout(60):
+            assert await last == "d"
+            assert [await pool.run(str, number) for number in range(9)] == list("012345678")
+        assert "c" not in started
+
+    asyncio.run(run())

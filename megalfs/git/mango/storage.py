@@ -124,6 +124,7 @@ class MangoStorage:
 
         from megalfs.formats.ids import Oid
         from megalfs.node.api import run_pull
+        from megalfs.node.event_loop import run_loop
         from megalfs.node.pull.request import PullOptions
         from megalfs.store.blobs import Store
 
@@ -143,5 +144,5 @@ class MangoStorage:
                     on_progress=lambda _: None,
                     stop=asyncio.Event(),
                 )
-                asyncio.run(pull)
+                run_loop(pull)
         self._fetched |= {each: self._blobs / each.name for each in names}

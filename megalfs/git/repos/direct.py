@@ -20,6 +20,7 @@ from megalfs.git.repos.invitations import claim
 from megalfs.git.repos.pipes import LinkPipe, StreamPipe, splice
 from megalfs.net import reach, socks
 from megalfs.net.p2p.dial import open_stream
+from megalfs.node.event_loop import run_loop
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
@@ -85,7 +86,7 @@ def connect_directly(home: Path, text: str, service: str, git_dir: Path, *, has_
             f"no address of {url.peer.peer_id} is known, and no node runs on {str(home)!r}",
             hint="megalfs node start, or ?addr=HOST:PORT in the URL",
         )
-    return asyncio.run(_dial_and_splice(private, url, service, addresses, has_dht=has_dht))
+    return run_loop(_dial_and_splice(private, url, service, addresses, has_dht=has_dht))
 
 
 def learn_name(
@@ -104,7 +105,7 @@ def learn_name(
 
     with NameResolver.opened(Root.open(home, create=True), settings, proxies) as resolver:
         try:
-            asyncio.run(resolver.learn(url, say))
+            run_loop(resolver.learn(url, say))
         except UnknownKeyError:
             if has_dht:
                 return False

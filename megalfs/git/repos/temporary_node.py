@@ -19,6 +19,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.helper_protocol import SOCKET_NAME
 from megalfs.git.repos.service import RepoLayer
 from megalfs.node.api import http_server
+from megalfs.node.event_loop import run_loop
 from megalfs.node.node import PeerNode
 from megalfs.node.p2p import P2pOptions
 from megalfs.store.blobs import Store
@@ -67,7 +68,7 @@ def temporary_node(home: Path, settings: Settings) -> Iterator[Path]:
         Store(Root.open(Path(directory).resolve(), create=True)) as store,
         closing(Repos(root)) as repos,
     ):
-        thread = threading.Thread(target=asyncio.run, args=(run(store, repos),), daemon=True)
+        thread = threading.Thread(target=run_loop, args=(run(store, repos),), daemon=True)
         thread.start()
         try:
             started.result()

@@ -55,7 +55,7 @@ def open_waiting(address: HostPort, private: SigningKey) -> socket.socket:
     """
     waiting = split_relayed(address)
     assert waiting is not None
-    return asyncio.run(_at_relay(*waiting, private).again())
+    return asyncio.run(_at_relay(*waiting, private).again())  # noqa: TID251 - its pool serves nothing else
 
 
 def _at_relay(relay: HostPort, key: NodeKey, private: SigningKey) -> AtRelay:
