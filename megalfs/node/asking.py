@@ -1,4 +1,4 @@
-"""Asks several nodes the same question at once, so that a silent one does not delay the work."""
+"""Asks nodes and buckets in such a way that a silent one does not delay the work."""
 
 from __future__ import annotations
 
@@ -6,16 +6,26 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine, Iterable
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from megalfs.core.sources import place_of
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.node.hub import OverdueError, PeerHub
+from megalfs.node.threads import DaemonPool
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 Node = TypeVar("Node", str, HostPort)  # a tracker's URL, or an address
+
+BUCKET_REQUESTS_MAX = 16
+
+
+@lru_cache(maxsize=64)
+def threads_for(_bucket: str) -> DaemonPool:
+    """The threads for one bucket's lookups. A lookup that hangs runs on for two minutes after it is cancelled."""
+    return DaemonPool(BUCKET_REQUESTS_MAX)
 
 
 async def ask_all(

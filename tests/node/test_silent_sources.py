@@ -1,9 +1,11 @@
-"""Other sources stand in for a node that says nothing. A node that alone knows the answer is awaited."""
+"""Other sources stand in for a node or a bucket that says nothing. One that alone knows the answer is awaited."""
 
 import asyncio
 import json
 import random
 import threading
+import time
+import uuid
 from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -17,6 +19,7 @@ from megalfs.errors import TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
 from megalfs.net.bulk import BulkConnection
+from megalfs.net.s3 import Bucket
 from megalfs.node.api import run_pull
 from megalfs.node.fleet import FleetService
 from megalfs.node.hf.kept_models import HubNames
@@ -65,10 +68,15 @@ def knows(tracker, name):
 
 
 async def pull(home, name, settings):
+    await pull_to(home, name, settings)
+    return {path.name: path.read_bytes() for path in (home / name).iterdir()}
+
+
+async def pull_to(home, target, settings):
     home.mkdir()
     with Store(Root.open(home / "root", create=True)) as store:
         await run_pull(
-            [name],
+            [target],
             PullOptions(listen=HostPort("127.0.0.1", 0), wait_peers_s=NEVER_S),
             store=store,
             settings=Settings(discover=False, **settings),
@@ -76,7 +84,6 @@ async def pull(home, name, settings):
             on_progress=lambda _: None,
             stop=asyncio.Event(),
         )
-    return {path.name: path.read_bytes() for path in (home / name).iterdir()}
 
 
 @pytest.mark.parametrize("silent", [mute, hung])
@@ -335,3 +342,73 @@ def test_small_files_come_from_another_peer_if_one_stalls_in_its_answer(tmp_path
 
     asyncio.run(run())
     assert has_stalled.is_set()
+
+
+@pytest.fixture
+def hanging(monkeypatch):
+    """The URL of a bucket whose lookups hang until the test ends. Those of other buckets call the given functions."""
+    url, has_ended, others = f"s3://{uuid.uuid4().hex}", threading.Event(), {}
+
+    def ask(method, bucket, *args, **kwargs):
+        if bucket.url != url:
+            return others[method](*args, **kwargs)
+        has_ended.wait(120)
+        raise TemporaryError("timed out")
+
+    for method in ("records", "find"):
+        monkeypatch.setattr(Bucket, method, lambda *args, of=method, **kwargs: ask(of, *args, **kwargs))
+    monkeypatch.setattr("megalfs.node.pull.name_lookup.BUCKET_S", PATIENCE_S)
+    yield SimpleNamespace(url=url, others=others)
+    has_ended.set()
+
+
+def test_a_pull_by_name_does_without_a_hanging_bucket_and_names_it(tmp_path, caplog, hanging):
+    async def run():
+        async with (
+            running(tmp_path / "empty", is_tracker=True) as empty,
+            cluster(tmp_path, place(empty)) as (_, _, settings),
+        ):
+            assert await pull(tmp_path / "ann", "m", settings | {"origins": (hanging.url,)}) == FILES
+            assert f"{hanging.url} has not answered in time" in caplog.text
+
+    asyncio.run(run())
+
+
+def test_a_machine_follows_a_name_beside_a_hanging_bucket(tmp_path, monkeypatch, hanging):
+    monkeypatch.setattr("megalfs.node.following.BUCKETS_S", 0.0)
+
+    async def run():
+        async with running(tmp_path / "store") as store:
+            publish(store, tmp_path / "model", b"old", name="model")
+            settings = {"peers": (place(store),), "trusted_keys": frozenset({store.key.public})}
+            async with keeping(tmp_path, "model", origins=(hanging.url,), **settings):
+                for content in (b"old", b"new"):
+                    await roll_out(tmp_path, store, content)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+def test_a_slow_bucket_that_alone_knows_a_name_is_awaited_beside_a_hanging_one(tmp_path, hanging, has_peer):
+    async def run():
+        async with running(tmp_path / "empty") as empty, running(tmp_path / "store") as store:
+            link = publish(store, tmp_path / "model", b"weights", name="model").link
+            records = [signed.encode() for signed in store.store.names("model")]
+            hanging.others["records"] = lambda *_: time.sleep(4 * PATIENCE_S) or records
+            sources = Sources(peers=(place(empty),) * has_peer, origins=(hanging.url, "s3://slow"))
+            assert (await look_up(tmp_path, store, sources)).record.oid == link.oid
+
+    asyncio.run(run())
+
+
+def test_a_file_comes_from_the_second_bucket_if_the_first_hangs(tmp_path, hanging):
+    async def run():
+        async with running(tmp_path / "store") as store, asyncio.timeout(60):
+            oid = publish(store, tmp_path / "model", FILES["weights"]).link.oid
+            reach.name([place(store)])
+            hanging.others["find"] = lambda *_, **__: (f"{url(store)}/v1/file/{oid}", None)
+            settings = {"origins": (hanging.url, "s3://replica")}
+            await pull_to(tmp_path / "ann", f"megalfs:{oid},name=model", settings)
+            assert (tmp_path / "ann" / "model").read_bytes() == FILES["weights"]
+
+    asyncio.run(run())

@@ -28,14 +28,13 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.lan import no_neighbours
 from megalfs.net.s3 import Bucket
-from megalfs.node.asking import ask_all
+from megalfs.node.asking import ask_all, threads_for
 from megalfs.node.hub import OverdueError, PeerHub
 from megalfs.node.pull.hf_target import HF_SCHEME
 from megalfs.node.pull.offers import not_listed
 from megalfs.node.pull.targets import Wanted, file_there, files_below, find_short, read_target
 from megalfs.node.questions import Meant, WantedMeaning
 from megalfs.node.record_questions import RecordQuestions
-from megalfs.node.threads import in_daemon_thread
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
@@ -43,6 +42,7 @@ log = logging.getLogger(__name__)
 
 _SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")
 _MODEL = re.compile(r"[\w.-]+/[\w.-]+\Z")
+BUCKET_S = 10.0  # as for a peer that the user named; the first request also loads boto3 and the keys
 SHOWN_MAX = 4  # publishers in one line
 
 
@@ -207,9 +207,8 @@ async def _heard(
     if is_polling or not found:
         found += await asked.ask_neighbours(asks_all=is_polling)
     found += await asked.ask(map(place_of, names.sources.trackers), "tracker")
-    for origin in names.sources.origins:
-        if origin.startswith(S3_SCHEME):
-            found += await asked.look(origin)
+    buckets = [each for each in names.sources.origins if each.startswith(S3_SCHEME)]
+    found += await asked.ask_buckets(buckets, has_record=bool(found))
     if not found:
         raise asked.failure()
     shown = escape_for_terminal(name)
@@ -287,14 +286,37 @@ class _Asked:
             return found
         return await self.ask(overdue, "neighbour")
 
-    async def look(self, url: str) -> list[SignedName]:
-        """The acceptable records in a bucket."""
+    async def ask_buckets(self, urls: Sequence[str], *, has_record: bool) -> list[SignedName]:
+        """The acceptable records in some buckets.
 
-        def look() -> list[bytes]:
-            return Bucket(url).records(self._name, self._names.followed)
-
+        A bucket may be the only source of the newest record. So it is awaited to its end, unless another source has
+        answered and a record is known. Then it gets BUCKET_S.
+        """
+        found, now = list[SignedName](), asyncio.get_running_loop().time
+        until = now() + BUCKET_S
+        pending = {asyncio.create_task(self._ask_bucket(url)): url for url in urls}
         try:
-            return self._accepted(url, await in_daemon_thread(look))
+            while pending:
+                is_optional = self._answered and (has_record or found or self._is_any_enough)
+                timeout = until - now() if is_optional else None
+                done, _ = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if not done:
+                    break
+                for task in done:
+                    del pending[task]
+                    found += task.result()
+        finally:
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
+        for url in pending.values():
+            self._failed(url, OverdueError(f"{url} has not answered in time"))
+        return found
+
+    async def _ask_bucket(self, url: str) -> list[SignedName]:
+        try:
+            records = await threads_for(url).run(Bucket(url).records, self._name, self._names.followed)
+            return self._accepted(url, records)
         except MegalfsError as error:
             log.info("%s: %s", url, error)
             self._failed(url, error)

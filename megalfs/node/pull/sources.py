@@ -18,6 +18,7 @@ from megalfs.net.http import HttpClient, shown_url
 from megalfs.net.s3 import Bucket
 from megalfs.net.tasks import Tasks
 from megalfs.net.webseed import Origin, origin_url
+from megalfs.node.asking import threads_for
 from megalfs.node.pull.offers import Offers, fetch_origin_manifest, node_url
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainSource
@@ -48,7 +49,7 @@ class BlobSources:
         self._request = request
         self._changed = changed
         self._tasks = Tasks()
-        self._buckets = [each for each in request.sources.origins if each.startswith(S3_SCHEME)]
+        self._buckets = {each for each in request.sources.origins if each.startswith(S3_SCHEME)}
         self._has_asked_origins = False
         self.started_at = asyncio.get_running_loop().time()
         self.offers = Offers(request.oid, node.calls, changed=changed, restricted=self._restricted)
@@ -75,8 +76,8 @@ class BlobSources:
             self._node.neighbours.listen(self.offers.add)
         for tracker in named.trackers:
             self._tasks.start(self._ask_tracker(tracker))
-        if self._buckets:
-            self._tasks.start(self._ask_buckets())
+        for url in self._buckets:
+            self._tasks.start(self._ask_bucket(url))
 
     async def close(self) -> None:
         """Stops asking."""
@@ -141,24 +142,23 @@ class BlobSources:
                 with contextlib.suppress(MegalfsError):
                     self.size = Origin(url, proxies=self._node.proxies, headers=headers).size()
 
-    async def _ask_buckets(self) -> None:
-        """Turns each bucket that has the blob into an origin."""
+    async def _ask_bucket(self, url: str) -> None:
+        """Turns a bucket that has the blob into an origin. The other buckets are then no longer awaited."""
         request = self._request
         try:
-            for url in self._buckets:
-                try:
-                    found, manifest = await asyncio.to_thread(
-                        Bucket(url).find, request.oid, request.size, name=request.name
-                    )
-                except MegalfsError as error:
-                    log.info("%s: %s", url, error)
-                    self.bucket_error = error
-                    continue
-                self.origins[found] = {}
-                if manifest is not None:
-                    self.manifests.setdefault(manifest.id, manifest)
+            found, manifest = await threads_for(url).run(
+                Bucket(url).find, request.oid, request.size, name=request.name
+            )
+        except MegalfsError as error:
+            log.info("%s: %s", url, error)
+            self.bucket_error = error
+        else:
+            self.origins[found] = {}
+            if manifest is not None:
+                self.manifests.setdefault(manifest.id, manifest)
+            self._buckets.clear()
         finally:
-            self._buckets = []
+            self._buckets.discard(url)
             self._changed()
 
     async def _ask_tracker(self, tracker: str) -> None:
