@@ -1,4 +1,4 @@
-"""The Python API does not depend on its program's event loop, nor on a DNS server that it can do without."""
+"""The Python API does not depend on its program's event loop, its forks, or a DNS server that it can do without."""
 
 import asyncio
 import socket
@@ -70,3 +70,25 @@ def test_a_pull_ends_while_the_names_of_other_peers_are_unresolved(home, monkeyp
         finally:
             may_answer.set()
     assert (home / "got").read_bytes() == CONTENT
+
+
+FORKING = """
+import os, signal, megalfs
+
+def serve_and_pull(name):
+    with megalfs.Node("model.bin", listen="127.0.0.1:0", root=f"{name}-seeder") as node:
+        megalfs.pull(node.links[0], name, root=f"{name}-root")
+
+serve_and_pull("parent")
+if not os.fork():
+    signal.alarm(60)
+    serve_and_pull("child")
+    os._exit(0)
+assert os.wait()[1] == 0
+"""
+
+
+def test_a_forked_worker_serves_and_pulls_after_its_parent(home):
+    done = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert (home / "child").read_bytes() == CONTENT

@@ -42,6 +42,7 @@ class _Thread(threading.local):
     """Thread-local state."""
 
     is_in_no_pool = False
+    answering: _Answering | None = None  # of the loop that last ran in this thread
 
 
 _thread = _Thread()
@@ -101,16 +102,22 @@ class Turns:
         return self._all.locked() or (own is not None and own.locked())
 
 
-_answering = ThreadPoolExecutor(ANSWERING_MAX, thread_name_prefix="megalfs-answer")
-_turns = Turns(ANSWERING_MAX)
+class _Answering:
+    """One event loop's pool for incoming requests. Loops cannot share semaphores, and a fork leaves no threads."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.pool = ThreadPoolExecutor(ANSWERING_MAX, thread_name_prefix="megalfs-answer")
+        self.turns = Turns(ANSWERING_MAX)
 
 
 async def for_asker(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """As `asyncio.to_thread`, for work on incoming requests: disk, hashing, signatures, long loops."""
-    async with _turns.turn():
-        return await asyncio.get_running_loop().run_in_executor(
-            _answering, partial(function, *args, **kwargs)
-        )
+    answering = _thread.answering
+    if answering is None or answering.loop is not asyncio.get_running_loop():
+        answering = _thread.answering = _Answering()
+    async with answering.turns.turn():
+        return await answering.loop.run_in_executor(answering.pool, partial(function, *args, **kwargs))
 
 
 class StopSignal(threading.Event):

@@ -120,9 +120,19 @@ def test_work_ends_with_one_thread_in_each_pool(
         async with asyncio.timeout(90):
             await work(tmp_path)
 
-    with ThreadPoolExecutor(1) as answering:
-        monkeypatch.setattr(threads, "_answering", answering)
-        asyncio.run(run())
+    monkeypatch.setattr(threads, "ANSWERING_MAX", 1)
+    asyncio.run(run())
+
+
+def test_each_loop_of_a_program_answers_a_crowd() -> None:
+    async def ask(number: int) -> int:
+        threads.asker.set(f"10.0.0.{number}")
+        return await threads.for_asker(abs, -number)
+
+    async def crowd() -> list[int]:
+        return await asyncio.gather(*map(ask, range(40)))
+
+    assert [asyncio.run(crowd()) for _ in range(2)] == [list(range(40))] * 2
 
 
 @pytest.mark.parametrize("submit", [asyncio.to_thread, threads.for_asker])
