@@ -4,7 +4,6 @@ import asyncio
 import json
 import random
 import threading
-import time
 import uuid
 from contextlib import asynccontextmanager
 from functools import partial
@@ -394,7 +393,9 @@ def test_a_slow_bucket_that_alone_knows_a_name_is_awaited_beside_a_hanging_one(t
         async with running(tmp_path / "empty") as empty, running(tmp_path / "store") as store:
             link = publish(store, tmp_path / "model", b"weights", name="model").link
             records = [signed.encode() for signed in store.store.names("model")]
-            hanging.others["records"] = lambda *_: time.sleep(4 * PATIENCE_S) or records
+            is_late = threading.Event()
+            asyncio.get_running_loop().call_later(4 * PATIENCE_S, is_late.set)
+            hanging.others["records"] = lambda *_: is_late.wait(60) and records
             sources = Sources(peers=(place(empty),) * has_peer, origins=(hanging.url, "s3://slow"))
             assert (await look_up(tmp_path, store, sources)).record.oid == link.oid
 
