@@ -230,6 +230,33 @@ def test_only_requested_tensors_are_fetched(hub: StandInHub, tmp_path: Path) -> 
         megalfs.safe_open(place, framework="no")
 
 
+WORKERS = """
+import multiprocessing, megalfs
+
+def is_right(number):
+    return bool((model.get_tensor(f"h.{number}.w") == number).all())
+
+def end(_):
+    model.close()
+    return bool((megalfs.safe_open("hf://acme/many").get_tensor("h.1.w") == 1).all())
+
+with megalfs.safe_open("hf://acme/many") as model:
+    for work in (is_right, end):
+        assert is_right(5)
+        with multiprocessing.get_context("fork").Pool(4) as workers:
+            results = workers.map_async(work, range(32), 1)
+            assert all(map(is_right, range(32)))
+            assert all(results.get(60))
+"""
+
+
+def test_forked_workers_read_from_a_model_that_their_parent_opened(hub: StandInHub) -> None:
+    arrays = {f"h.{number}.w": np.full((100, 100), number, np.float32) for number in range(32)}
+    hub.add("acme/many", {"model.safetensors": safetensors.numpy.save(arrays)})
+    done = subprocess.run([sys.executable, "-c", WORKERS], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
 def test_a_model_without_an_owner(hub: StandInHub) -> None:
     hub.add("gpt2", FILES)
     path = Path(megalfs.hf_hub_download("gpt2", "config.json", resume_download=True))

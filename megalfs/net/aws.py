@@ -115,3 +115,6 @@ def _is_instance() -> bool:
             if word in (_IDENTITY / name).read_text(encoding="utf-8"):
                 return True
     return False
+
+
+os.register_at_fork(after_in_child=_client.cache_clear)  # a client's connections stay with the parent

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import os
 import re
 import socket
 import ssl
@@ -261,6 +262,7 @@ class HttpConnection:
             reach.check_unresolved(parts.geturl())
         self._is_absolute = through is not None and parts.scheme == "http"
         self._is_cut = self._is_connecting = False
+        self._pid = os.getpid()
         self._cutting = threading.Lock()  # a late `cut` must not hit the socket's next user
         self._response: http.client.HTTPResponse | None = None  # the last one, if its socket may be shared
         host, port = parts.hostname, parts.port
@@ -286,6 +288,7 @@ class HttpConnection:
         body: bytes | Iterable[bytes] | None = None,
     ) -> http.client.HTTPResponse:
         """Sends one request and returns the answer with its body unread; raises TemporaryError."""
+        self._leave_to_parent()
         parts = urlsplit(url)
         target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         if self._is_absolute:
@@ -315,6 +318,12 @@ class HttpConnection:
         is_final = response.status >= 200  # `http.client` skips no interim response but 100
         self._response = response if is_shared and is_final else None
         return response
+
+    def _leave_to_parent(self) -> None:
+        """Drops a socket that was inherited by a fork. Two processes would read parts of each other's answers."""
+        if self._pid != os.getpid():
+            self._pid, self._response = os.getpid(), None
+            self.http.close()
 
     def skip_body(self) -> None:
         """Reads the body of a redirect if it has arrived, so that the connection stays usable after `close`."""
@@ -371,6 +380,7 @@ class HttpConnection:
 
     def close(self) -> None:
         """Passes the socket to `idle` if the last response was read to its end. Otherwise closes it."""
+        self._leave_to_parent()
         with self._cutting:
             sock, self._response = self.http.sock if self._is_idle else None, None
             if sock is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import socket
+import subprocess
 import sys
 import threading
 from collections import Counter
@@ -320,3 +321,18 @@ def test_a_wrong_region_is_reported(server: S3, monkeypatch: pytest.MonkeyPatch)
     )
     with pytest.raises(OriginRefusedError, match="is in eu-1"):
         Bucket(URL).find(OID, len(DATA))
+
+
+@pytest.mark.usefixtures("keys")
+def test_a_forked_worker_gets_a_client_of_its_own() -> None:
+    program = """
+import os
+from megalfs.net.aws import connect
+
+parents = connect("models")
+assert connect("models") is parents
+if not os.fork():
+    os._exit(connect("models") is parents)
+assert os.wait()[1] == 0
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
