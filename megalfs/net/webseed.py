@@ -403,6 +403,8 @@ class Origin:
                     private=self._private,
                     context=route.context,
                 )
+            if self._is_cut.is_set():  # before this connection existed
+                raise TemporaryError("the pull has ended")
             response = self._connection.request("GET", url, headers={**route.headers, **own, **headers})
             self.readers = tuple(response.headers.get(READERS_HEADER, "").split())
             if response.status not in {301, 302, 303, 307, 308} or self._private is not None:

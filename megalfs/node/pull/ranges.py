@@ -154,6 +154,8 @@ class Ranges:
                 private=source.private,
             )
         origin, manifest = self._origins[source.url], self._manifest
+        if self._stop.is_set():  # before this origin existed
+            origin.cut()
         if manifest is None:
             fill = origin.fill_range(offset, end - offset, self.size)
             while offset < end:

@@ -190,6 +190,7 @@ class PlainPull(Struct):
         size = self.size if self.partial.manifest is None else self.partial.manifest.size
         pace_at, paced = time.monotonic(), 0
         try:
+            self._go_on()  # an earlier stop had no origin to cut
             for at, block in origin.stream(offset, size):
                 self.readers = () if source.is_origin else origin.readers
                 self._go_on()

@@ -29,6 +29,7 @@ from megalfs.node.hf import gateway
 from megalfs.node.node import PeerNode
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
+from megalfs.node.pull.stream import PlainPull
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
@@ -417,17 +418,23 @@ def test_a_node_that_has_reached_the_hub_waits_while_packets_are_dropped(
     play(tmp_path, hub, scene)
 
 
+@pytest.mark.parametrize("is_thread_late", [False, True])
 @pytest.mark.parametrize("hangs", [True, False], ids=["hang", "pause"])
 def test_a_neighbour_replaces_a_silent_hub_for_a_tiny_file(
-    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, *, hangs: bool
+    tmp_path: Path, hub: StandInHub, monkeypatch: pytest.MonkeyPatch, *, hangs: bool, is_thread_late: bool
 ) -> None:
-    """The pull asks the Hub for such a file before any peer has answered."""
+    """The pull asks the Hub for such a file before any peer has answered. A late thread starts after the offer."""
+    append = PlainPull._append
     monkeypatch.setattr("megalfs.core.pull.plan.IDLE_S", 0.0)
     monkeypatch.setattr("megalfs.node.pull.blob.TICK_S", 0.02)
 
     async def run() -> None:
         async with hub_node(tmp_path / "ann", hub.url) as ann:
             await get(ann, FILE + "tiny.bin")
+            if is_thread_late:
+                monkeypatch.setattr(
+                    PlainPull, "_append", lambda own, it: own.stop.wait(20) and append(own, it)
+                )
             hub.refuses, hub.refuses_below, hub.hangs = ALWAYS, "/acme/", hangs
             hub.limit_headers = {"Retry-After": "25"}
             async with asyncio.timeout(20):
