@@ -149,8 +149,9 @@ class Announcer:
     # --- as a client ---------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something changed: announce soon."""
-        self._wake.set()
+        """Something changed: announce soon. Thread-safe."""
+        with contextlib.suppress(RuntimeError):  # the node has stopped, and this thread has outlived it
+            self._loop.call_soon_threadsafe(self._wake.set)
 
     async def run(self) -> None:
         """Announces to every tracker after each change, once per interval, and when a tracker hangs up."""

@@ -91,3 +91,17 @@ def test_a_tracker_that_closes_an_idle_session_is_called_back_only_once(tmp_path
             assert watched[0] == {}
 
     asyncio.run(run())
+
+
+def test_a_thread_may_wake_the_announcer(tmp_path: Path) -> None:
+    """asyncio's debug mode refuses calls that are not thread-safe."""
+
+    async def run():
+        async with running(tmp_path / "head", is_tracker=True) as head, running(tmp_path / "gpu") as node:
+            await until(lambda: bool(node.swarms.has_news._waiters))
+            node.announcer.scoped[url(head)] = set()
+            await asyncio.to_thread(node.announcer.wake)
+            await until(lambda: head.announcer.request_count > 0)
+        return node
+
+    asyncio.run(run(), debug=True).announcer.wake()
