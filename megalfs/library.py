@@ -141,7 +141,7 @@ async def _stoppable(
 
     try:
         result = await run_apart(work(stop, lambda now: _post(caller, partial(tell, now))), own, hurry=halt)
-    except Exception:
+    except Exception:  # the error from `on_progress` takes precedence, since it stopped the work
         if not raised:
             raise
     else:

@@ -403,7 +403,7 @@ class Origin:
                     private=self._private,
                     context=route.context,
                 )
-            if self._is_cut.is_set():  # before this connection existed
+            if self._is_cut.is_set():  # `cut` may have run before this connection existed
                 raise TemporaryError("the pull has ended")
             response = self._connection.request("GET", url, headers={**route.headers, **own, **headers})
             self.readers = tuple(response.headers.get(READERS_HEADER, "").split())

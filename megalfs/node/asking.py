@@ -23,7 +23,7 @@ BUCKET_REQUESTS_MAX = 16
 
 
 @lru_cache(maxsize=64)
-def threads_for(_bucket: str) -> DaemonPool:
+def bucket_pool(_bucket: str) -> DaemonPool:
     """The threads for one bucket's lookups. A lookup that hangs runs on for two minutes after it is cancelled."""
     return DaemonPool(BUCKET_REQUESTS_MAX)
 

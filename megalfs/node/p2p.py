@@ -75,7 +75,7 @@ class P2p:
         self._reached: dict[NodeKey, HostPort] = {}
         self._noted: dict[NodeKey, float] = {}
         self._writes = Tasks()
-        self._towards = ResolvedHosts([each.address.host for each in options.bootstrap])
+        self._bootstrap_hosts = ResolvedHosts([each.address.host for each in options.bootstrap])
         _write_certificate(self.key, options.certificates or node.store.root.host)
         self._carriers: dict[str, Carrier] = {"tls": TlsCarrier(node.key), "quic": self._quic}
         self.gossip = GossipDriver(
@@ -114,7 +114,7 @@ class P2p:
                 await self._listen(DEFAULT_ADDR)
             except BusyError:
                 await self._listen(HostPort(DEFAULT_ADDR.host, 0))
-        await self._towards.start()
+        await self._bootstrap_hosts.start()
         self.gossip.start()
 
     async def _listen(self, address: HostPort) -> None:
@@ -147,7 +147,7 @@ class P2p:
 
     async def close(self) -> None:
         """Ends every stream and accepts no new ones."""
-        await self._towards.close()
+        await self._bootstrap_hosts.close()
         await self.gossip.close()
         await self._node.hub.streams.close()
         if self._udp is not None:
@@ -175,7 +175,7 @@ class P2p:
         """The address by which peers reach a socket bound to `host`: as advertised, else by the routing table."""
         if self._node.settings.advertise is not None:
             return self._node.settings.advertise.host
-        return reachable_host(host, towards=self._towards.addresses)
+        return reachable_host(host, towards=self._bootstrap_hosts.addresses)
 
     def _describe_self(self, digest: bytes) -> NodeBody:
         alias, addresses = self.options.alias, self.own_addresses()

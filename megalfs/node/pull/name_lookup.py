@@ -28,7 +28,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.lan import no_neighbours
 from megalfs.net.s3 import Bucket
-from megalfs.node.asking import ask_all, threads_for
+from megalfs.node.asking import ask_all, bucket_pool
 from megalfs.node.hub import OverdueError, PeerHub
 from megalfs.node.pull.hf_target import HF_SCHEME
 from megalfs.node.pull.offers import not_listed
@@ -289,8 +289,8 @@ class _Asked:
     async def ask_buckets(self, urls: Sequence[str], *, has_record: bool) -> list[SignedName]:
         """The acceptable records in some buckets.
 
-        A bucket may be the only source of the newest record. So it is awaited to its end, unless another source has
-        answered and a record is known. Then it gets BUCKET_S.
+        A bucket may be the only source of the newest record. So the wait is limited to BUCKET_S only if another source
+        has answered, and the caller has a record or can do without one.
         """
         found, now = list[SignedName](), asyncio.get_running_loop().time
         until = now() + BUCKET_S
@@ -315,7 +315,7 @@ class _Asked:
 
     async def _ask_bucket(self, url: str) -> list[SignedName]:
         try:
-            records = await threads_for(url).run(Bucket(url).records, self._name, self._names.followed)
+            records = await bucket_pool(url).run(Bucket(url).records, self._name, self._names.followed)
             return self._accepted(url, records)
         except MegalfsError as error:
             log.info("%s: %s", url, error)

@@ -154,7 +154,7 @@ class Ranges:
                 private=source.private,
             )
         origin, manifest = self._origins[source.url], self._manifest
-        if self._stop.is_set():  # before this origin existed
+        if self._stop.is_set():  # `cut` may have run before this origin existed
             origin.cut()
         if manifest is None:
             fill = origin.fill_range(offset, end - offset, self.size)

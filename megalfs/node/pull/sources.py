@@ -18,7 +18,7 @@ from megalfs.net.http import HttpClient, shown_url
 from megalfs.net.s3 import Bucket
 from megalfs.net.tasks import Tasks
 from megalfs.net.webseed import Origin, origin_url
-from megalfs.node.asking import threads_for
+from megalfs.node.asking import bucket_pool
 from megalfs.node.pull.offers import Offers, fetch_origin_manifest, node_url
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.stream import PlainSource
@@ -146,7 +146,7 @@ class BlobSources:
         """Turns a bucket that has the blob into an origin. The other buckets are then no longer awaited."""
         request = self._request
         try:
-            found, manifest = await threads_for(url).run(
+            found, manifest = await bucket_pool(url).run(
                 Bucket(url).find, request.oid, request.size, name=request.name
             )
         except MegalfsError as error:
