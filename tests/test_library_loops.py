@@ -1,16 +1,20 @@
 """The Python API does not depend on its program's event loop, its forks, or a DNS server that it can do without."""
 
 import asyncio
+import fcntl
+import os
 import socket
 import subprocess
 import sys
 import threading
+from pathlib import Path
 from random import Random
 
 import pytest
 from processes import environment
 
 import megalfs
+from megalfs.git.gitcmd import only_writer
 
 CONTENT = Random(1).randbytes(3_000_000)
 PROGRAM = """
@@ -92,3 +96,58 @@ def test_a_forked_worker_serves_and_pulls_after_its_parent(home):
     done = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     assert (home / "child").read_bytes() == CONTENT
+
+
+IDLE_WORKER = """
+import http.client, os, socket, megalfs
+
+node = megalfs.Node("model.bin", listen="127.0.0.1:0").start()
+client = http.client.HTTPConnection(node.address, timeout=20)
+client.request("GET", "/healthz")
+client.getresponse().read()
+ours, theirs = socket.socketpair()
+if not os.fork():
+    ours.close()
+    theirs.send(b"!")
+    theirs.recv(1)  # until the parent ends
+    os._exit(0)
+ours.recv(1)
+megalfs.pull(node.links[0], "got", root="ann")
+node.close()
+megalfs.Node(listen=node.address).start().close()
+assert client.sock.recv(1) == b""
+"""
+
+
+def test_an_idle_worker_keeps_no_port_or_connection_of_a_closed_node(home):
+    done = subprocess.run([sys.executable, "-c", IDLE_WORKER], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert (home / "got").read_bytes() == CONTENT
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_fork_at_any_moment_keeps_no_lock(home, monkeypatch):
+    """A duplicate shares the locks of its descriptor, as the copy in a forked process does."""
+    inherited = []
+
+    def duplicating(call):
+        def after_fork(fd, *args):
+            inherited.append(os.dup(fd if isinstance(fd, int) else fd.fileno()))
+            return call(fd, *args)
+
+        return after_fork
+
+    (home / "set").mkdir()
+    for number in range(3):
+        (home / "set" / str(number)).write_text(str(number))
+    with monkeypatch.context() as patch:
+        patch.setattr(fcntl, "flock", duplicating(fcntl.flock))
+        patch.setattr(fcntl, "fcntl", duplicating(fcntl.fcntl))
+        with megalfs.Node("model.bin", "set", listen="127.0.0.1:0", root="seeder") as node, only_writer(home):
+            megalfs.pull(node.links, "got/", root="ann")
+    files = {fd: Path(f"/proc/self/fd/{fd}").readlink() for fd in inherited}
+    locked = {files[fd] for fd in files if "lock:" in Path(f"/proc/self/fdinfo/{fd}").read_text()}
+    for fd in inherited:
+        os.close(fd)
+    assert {"index.lock", "megalfs-writer"} <= {path.name for path in files.values()}
+    assert not {path for path in locked if not path.name.endswith(" (deleted)")}

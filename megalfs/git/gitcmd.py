@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from megalfs.errors import MegalfsError, NotFoundError, StoreError
 from megalfs.formats.text import decode_text
+from megalfs.store.files import unlock
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process
@@ -271,6 +272,7 @@ def only_writer(repository: Path) -> Iterator[int]:
             for path in [*repository.rglob("*.lock"), *(repository / "objects").rglob("tmp_*")]:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
         yield fd
+        unlock(fd)  # after an error, a child of git may still be writing
     finally:
         os.close(fd)
 

@@ -2,17 +2,22 @@
 
 It is asyncio's own, also in a program that has installed another one: megalfs does not work on uvloop's transports.
 It resolves host names outside the default pool. A silent DNS server would otherwise hold all threads that the disk
-needs, and delay the exit.
+needs, and delay the exit. A forked process gives up the sockets of these loops, since it would keep their ports taken
+and their connections open.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
+import selectors
 import socket
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from megalfs.net.tasks import to_the_end
 from megalfs.node.threads import DaemonPool
@@ -21,15 +26,32 @@ T = TypeVar("T")
 
 LOOKUPS_MAX = 128
 _lookups = DaemonPool(LOOKUPS_MAX)
+_selectors: WeakSet[selectors.BaseSelector] = WeakSet()
 
 
 class EventLoop(asyncio.SelectorEventLoop):
     """Libraries such as aiohttp resolve names through their loop too."""
 
+    def __init__(self) -> None:
+        _selectors.add(selector := selectors.DefaultSelector())
+        super().__init__(selector)
+
     async def getaddrinfo(
         self, host: bytes | str | None, port: bytes | str | int | None, **hints: int
     ) -> Any:
         return await _lookups.run(socket.getaddrinfo, host, port, **hints)
+
+
+def _after_fork() -> None:
+    """The descriptors stay valid, since the inherited objects may still close them."""
+    if fds := [key.fd for selector in _selectors for key in (selector.get_map() or {}).values()]:
+        with suppress(OSError), open(os.devnull, "rb", buffering=0) as nothing:  # noqa: PTH123
+            for fd in fds:
+                os.dup2(nothing.fileno(), fd, inheritable=False)
+    _selectors.clear()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def run_loop(work: Coroutine[Any, Any, T], loop: EventLoop | None = None) -> T:

@@ -602,6 +602,8 @@ def _listen(listen: HostPort, ports: range | None, *, flag: str = "--listen") ->
             if ports is None or port == 0:
                 raise cannot_listen(listen, error, flag=flag) from error
             continue
+        # Accepted connections inherit the option. Without it, they would block the port for a minute after their end.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setblocking(False)
         return sock
     raise BusyError(f"no free port on {listen.host}")

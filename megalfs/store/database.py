@@ -83,10 +83,11 @@ def _probe(path: Path) -> tuple[bool, bool]:
 
 
 def ask_for_locks(fd: int) -> None:
-    """Takes both kinds of lock until the file is closed. Raises OSError if locks are unsupported."""
+    """Tries both kinds of lock. Raises OSError if locks are unsupported."""
     for take in (fcntl.flock, fcntl.lockf):
         with suppress(BlockingIOError):
             take(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            take(fd, fcntl.LOCK_UN)
 
 
 def _remove_stale(lock: Path) -> None:

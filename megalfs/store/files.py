@@ -297,6 +297,12 @@ def _reopen(fd: int, link: str | Path, dir_fd: int | None) -> None:
         os.close(new)
 
 
+def unlock(fd: int) -> None:
+    """Releases a `flock`. Closing the file does not, while a process that was forked meanwhile has it open."""
+    with contextlib.suppress(OSError):  # the file system may have no locks
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
 def _rename_checked(source: str | Path, target: str | Path, dir_fd: int | None) -> None:
     """A lock on the directory keeps out this host's other commands. A placeholder would show an empty file."""
     fd = os.open(Path(target).parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
@@ -312,6 +318,7 @@ def _rename_checked(source: str | Path, target: str | Path, dir_fd: int | None) 
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
         os.replace(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     finally:
+        unlock(fd)
         os.close(fd)
 
 

@@ -32,7 +32,7 @@ from msgspec import Struct
 from megalfs.errors import BusyError, MegalfsError, SpaceError, StoreError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.database import Connection, ask_for_locks
-from megalfs.store.files import map_os_errors, nonce
+from megalfs.store.files import map_os_errors, nonce, unlock
 from megalfs.store.record_log import RecordLog
 from megalfs.store.small_tables import NewRecords, add_small_tables, put_files, select_in, take_records
 from megalfs.store.stamp import Stamp
@@ -456,8 +456,7 @@ class Index:
     def _unlock(self) -> None:
         lock, self._lock_fd = self._lock_fd, None
         if lock is not None:
-            with suppress(OSError):
-                fcntl.flock(lock, fcntl.LOCK_UN)  # a child that was forked meanwhile has the descriptor too
+            unlock(lock)
             os.close(lock)
 
     def _write_records(self) -> None:
@@ -772,6 +771,7 @@ class Index:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
         finally:
+            unlock(lock)
             os.close(lock)
 
     def _build(self, *, replaces: str | None) -> None:

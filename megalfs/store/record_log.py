@@ -18,7 +18,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from megalfs.store.files import leave_to_owner, map_os_errors, write_atomic
+from megalfs.store.files import leave_to_owner, map_os_errors, unlock, write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -103,9 +103,13 @@ class RecordLog:
                 leave_to_owner(file.fileno(), self.path.parent)
                 with suppress(OSError):  # the file system has no locks
                     fcntl.flock(file, fcntl.LOCK_EX)
-                if os.path.samestat(os.fstat(file.fileno()), self.path.stat()):  # else it was just compacted
-                    yield file
-                    return
+                try:
+                    # Otherwise it was just compacted.
+                    if os.path.samestat(os.fstat(file.fileno()), self.path.stat()):
+                        yield file
+                        return
+                finally:
+                    unlock(file.fileno())
 
 
 def _valid_lines(file: BinaryIO) -> Iterator[tuple[int, bytes]]:

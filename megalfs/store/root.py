@@ -52,6 +52,7 @@ from megalfs.store.files import (
     map_os_errors,
     read_json,
     real_path,
+    unlock,
     write_atomic,
     write_json,
     write_new,
@@ -437,6 +438,7 @@ class Root(Struct, frozen=True):
                 if own:
                     self._node.unlink(missing_ok=True)
                 if (lock := _held.pop(self.host, None)) is not None:
+                    unlock(lock)
                     os.close(lock)
 
     def _further_node(self, listen: str) -> Path:
@@ -520,6 +522,7 @@ def _hold(host: Path, *, tries: bool = False) -> bool:
         os.close(fd)
         return True
     if tries:
+        unlock(fd)
         os.close(fd)
     else:
         _held[host] = fd

@@ -34,10 +34,15 @@ def first_in_queue(path: Path) -> Iterator[None]:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             closing.callback(os.close, fd)
             ticket = monotonic_ns()
-            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, ticket, 1, 0))
+            _set_lock(fd, fcntl.F_RDLCK, ticket)
+            closing.callback(_set_lock, fd, fcntl.F_UNLCK, ticket)  # a forked process may keep the file open
             while _has_ticket(fd, start=max(0, monotonic_ns() - TICKET_NS_MAX), end=ticket):
                 sleep(POLL_S)
         yield
+
+
+def _set_lock(fd: int, kind: int, ticket: int) -> None:
+    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, ticket, 1, 0))
 
 
 def _has_ticket(fd: int, *, start: int, end: int) -> bool:

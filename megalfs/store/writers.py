@@ -64,7 +64,7 @@ def _has_changed(path: Path, stamp: Stamp) -> bool:
 
 
 def _has_writer(path: Path) -> bool:
-    """Linux refuses a read lease while any process has the file open for writing. Closing ends our lease."""
+    """Linux refuses a read lease while any process has the file open for writing."""
     if not hasattr(fcntl, "F_SETLEASE"):
         return False
     try:
@@ -74,6 +74,7 @@ def _has_writer(path: Path) -> bool:
     try:
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO, the default for a broken lease, would kill us
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)  # a forked process may keep the file open
     except OSError as error:
         return error.errno in {errno.EAGAIN, errno.EACCES}  # another user's file may have a writer
     finally:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -155,11 +154,3 @@ def test_a_file_may_be_unpublished_right_after_its_commit(
     after = store.index, "_commit"
     overlap(lambda: store.adopt(path, manifest), after=after, second=lambda: unpublish(other, path))
     assert store.find(manifest.oid) is None
-
-
-def test_a_child_that_is_forked_during_a_transaction_blocks_no_rebuild(store: Store) -> None:
-    with store.index.change():
-        assert store.index._lock_fd is not None
-        inherited = os.dup(store.index._lock_fd)
-    with os.fdopen(inherited), (store.root.local / "index.lock").open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # raises if the lock is still held

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.store.files import real_path
+from megalfs.store.files import real_path, unlock
 from megalfs.store.path_marks import note_writing
 
 if TYPE_CHECKING:
@@ -53,10 +53,12 @@ def _client_lock(path: Path, blob: Path) -> Iterator[None]:
     """Takes the lock that huggingface_hub holds for a download. Raises OSError instead of waiting."""
     with blob.open("rb") as probe:  # without flock, clients wait until the lock file is gone
         fcntl.flock(probe, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        unlock(probe.fileno())
     path.parent.mkdir(parents=True, exist_ok=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o664)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield
     finally:
+        unlock(fd)
         os.close(fd)
