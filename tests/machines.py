@@ -96,6 +96,10 @@ class Terminal:
             lines.pop()
         return lines
 
+    def type(self, text: str) -> None:
+        """Presses keys."""
+        os.write(self._ours, text.encode())
+
     def wait(self, *, timeout_s: float = RUN_S_MAX) -> Screen:
         """Waits until the command ends by itself."""
         code = self.process.wait(timeout_s)

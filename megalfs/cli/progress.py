@@ -14,7 +14,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Protocol, Self
 
 from megalfs.cli.ui import fit, plain, rate_text, share_text, size_text, time_text
-from megalfs.core.tally import Snapshot
+from megalfs.core.tally import LOGIN_PHASE, Snapshot
 
 if TYPE_CHECKING:
     from megalfs.cli.ui import Ui
@@ -45,11 +45,15 @@ class ProgressBar:
         self._latest = Snapshot()
         self._started_s = time.monotonic()
         self._is_closed = threading.Event()
+        self._drawing = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="progress", daemon=True)
 
     def update(self, now: Snapshot) -> None:
-        """Remembers the latest state; cheap, from any thread."""
+        """Remembers the latest state; cheap, from any thread. The bar is erased before a prompt appears."""
         self._latest = now
+        if now.phase == LOGIN_PHASE and self._view is not None:
+            with self._drawing:
+                self._view.close()
 
     def __enter__(self) -> Self:
         if self._view is not None:
@@ -70,7 +74,8 @@ class ProgressBar:
         view = self._view
         assert view is not None
         while not self._is_closed.wait(view.interval_s):
-            view.show(self._latest, time.monotonic() - self._started_s)
+            with self._drawing:
+                view.show(self._latest, time.monotonic() - self._started_s)
 
 
 def make_view(ui: Ui, verb: str) -> View | None:
@@ -120,6 +125,8 @@ class _LineView:
         self._pace = _Pace()
 
     def show(self, now: Snapshot, seconds: float) -> None:
+        if now.phase == LOGIN_PHASE:
+            return
         if _is_looking(now):
             self._ui.note(f"{self._verb}: {_looking(now, seconds)}")
             return
@@ -141,6 +148,8 @@ class _BarView:
         self._pace = _Pace()
 
     def show(self, now: Snapshot, seconds: float) -> None:
+        if now.phase == LOGIN_PHASE:
+            return
         columns = self._ui.columns - 1  # a character in the last column would wrap the line
         if _is_looking(now):
             self._ui.show_below(fit(_looking(now, seconds), columns))

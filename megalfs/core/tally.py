@@ -9,6 +9,8 @@ from msgspec import Struct, field
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+LOGIN_PHASE = "login"  # git may be asking the user on the terminal
+
 
 class Tally(Struct):
     """Counts verified bytes and rejected pieces by source.

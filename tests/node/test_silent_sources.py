@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import socket
 import threading
 import uuid
 from contextlib import asynccontextmanager
@@ -29,6 +30,7 @@ from megalfs.node.record_questions import RecordQuestions
 from megalfs.node.tracker_check import tracker_warnings
 from megalfs.node.versions import VersionsService
 from megalfs.store.blobs import Store
+from megalfs.store.publishing import publish_link
 from megalfs.store.root import Root
 
 NEVER_S, PATIENCE_S = 3600.0, 0.1
@@ -413,3 +415,32 @@ def test_a_file_comes_from_the_second_bucket_if_the_first_hangs(tmp_path, hangin
             assert (tmp_path / "ann" / "model").read_bytes() == FILES["weights"]
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("target", ["m", "a.json"])
+@pytest.mark.parametrize("step", ["connect", "answer"])
+def test_a_peer_stands_in_for_a_silent_web_server(tmp_path, monkeypatch, step, target):
+    open_socket, is_over = reach.open_socket, threading.Event()
+
+    def patient(host, port, _timeout_s):
+        if host == "127.0.0.2" and step == "connect":
+            is_over.wait()
+        return open_socket(host, port, NEVER_S)
+
+    async def run(origin):
+        async with running(tmp_path / "store") as store, asyncio.timeout(60):
+            for name, content in FILES.items():
+                publish(store, tmp_path / "m" / name, content)
+            path = tmp_path / "m" if target == "m" else tmp_path / "m" / target
+            link = publish_link(store.store, path, peers=[place(store)]).link
+            reach.name([place(store), origin])
+            asyncio.get_running_loop().call_later(61, is_over.set)
+            await pull_to(tmp_path / "ann", str(link), {"origins": (origin,)})
+
+    monkeypatch.setattr(reach, "open_socket", patient)
+    with socket.create_server(("127.0.0.2", 0)) as listener:
+        try:
+            asyncio.run(run(f"http://127.0.0.2:{listener.getsockname()[1]}/models/"))
+        finally:
+            is_over.set()
+    assert next((tmp_path / "ann").rglob("a.json")).read_bytes() == FILES["a.json"]

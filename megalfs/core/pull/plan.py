@@ -47,6 +47,7 @@ class PullView(Struct, frozen=True, kw_only=True):
         local: a manifest from this root, a caller or an origin.
         growing: the swarm in which one node reads the origin for all.
         awaits_answer: the LAN, a tracker or a peer has yet to give its first answer, and is not overdue.
+        is_locating: a bucket or an LFS server has yet to say if it has the blob.
         has_failed: a manifest or a bucket has failed.
         is_read: a client reads the file while it arrives.
         size: of the blob in bytes; 0 if it is unknown.
@@ -70,7 +71,7 @@ class PullView(Struct, frozen=True, kw_only=True):
     has_trackers: bool = False
     is_asking_trackers: bool = False
     uses_lan: bool = False
-    is_asking_buckets: bool = False
+    is_locating: bool = False
     has_failed: bool = False
     is_read: bool = False
     size: int = 0
@@ -152,7 +153,7 @@ def small_step(view: PullView) -> StreamBlob | Wait | None:
     """The shortcut for a blob too small to need a manifest. None leaves the blob to `next_step`."""
     if view.can_stream:
         return StreamBlob()
-    if view.is_asking_buckets or (view.is_asking and view.age_s < view.wait_peers_s):
+    if view.is_locating or (view.is_asking and view.age_s < view.wait_peers_s):
         return Wait()
     return None
 
@@ -170,7 +171,7 @@ def next_step(view: PullView) -> Try | Compare | StreamBlob | Wait | GiveUp:
         return _try_untrusted(view, view.local)
     needs_origin = view.has_origins and not view.awaits_answer
     may_get_offer = view.idle_s < view.wait_peers_s and _may_find_peer(view, usable=frozenset())
-    if view.is_asking_buckets or (may_get_offer and not needs_origin):
+    if view.is_locating or (may_get_offer and not needs_origin):
         return Wait()
     if view.has_origins and view.growing is not None:
         return Try(view.growing)

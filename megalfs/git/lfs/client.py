@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlsplit
+from weakref import WeakSet
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -94,11 +95,16 @@ class LfsClient:
         self._requests = Requests()
         self._logins = Logins(self._requests, log_in)
         self.moved = MovedServers(self._requests, self._logins)
+        self.no_prompt = self._logins.no_prompt
         self._silent_until: dict[str, float] = {}
+        self._batches: WeakSet[asyncio.Task[BatchAnswer]] = WeakSet()
         self._open_groups: dict[tuple[str, str, str], _BatchGroup] = {}
 
     async def close(self) -> None:
-        """Closes the connections."""
+        """Stops the open queries, and closes the connections."""
+        for task in self._batches:
+            task.cancel()
+        await asyncio.gather(*self._batches, return_exceptions=True)
         await self._requests.close()
 
     def ended(self) -> None:
@@ -299,6 +305,7 @@ class LfsClient:
         if group is None or len(group.wanted) + len(sizes) > OBJECTS_PER_REQUEST:
             group = self._open_groups[key] = _BatchGroup()
             group.task = asyncio.create_task(self._send_group(key, group))
+            self._batches.add(group.task)
         group.wanted.update(sizes)
         assert group.task is not None
         return await asyncio.shield(group.task)

@@ -19,7 +19,7 @@ from megalfs.errors import MegalfsError, NotFoundError, StoreError, TemporaryErr
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.holders import is_at_peer
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.origins import ask_servers
+from megalfs.git.lfs.origins import Locator, located_by
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.git.lfs.small import SmallObjects
 from megalfs.git.lfs.unsynced import Unsynced
@@ -77,7 +77,7 @@ class Downloads:
         trackers: RepositoryTrackers,
     ) -> None:
         self._intake = intake
-        self._client = client
+        self._locator = Locator(client)
         self._trackers = trackers
         self._remotes = remotes
         self._node = node
@@ -225,6 +225,7 @@ class Downloads:
         await self.small.close()
         await self._whole.record()
         await asyncio.gather(*(each.task for each in self._running.values()), return_exceptions=True)
+        await self._locator.aclose()
         self._is_closing.set()
         await self._syncing.join()
 
@@ -256,8 +257,11 @@ class Downloads:
     async def _begin(self, transfer: Transfer) -> _Running:
         reported = await self._remotes.holders(transfer.remote_url(is_push=False), transfer.oid)
         remotes = await asyncio.to_thread(transfer.remotes, self._node.settings, reported)
-        located, troubles = await ask_servers(
-            self._client, remotes.servers, transfer.oid, transfer.size, action=transfer.action
+        sources = remotes.sources | Sources(origins=self._node.settings.origins)
+        located, troubles = located_by(transfer.action), list[str]()
+        has_others = bool(sources or located.origins)
+        located |= await self._locator.locate(
+            remotes.servers, transfer.oid, transfer.size, troubles.append, has_others=has_others
         )
         uses_lan = remotes.is_empty and self._node.settings.discover and not transfer.action
         if uses_lan:
@@ -268,7 +272,7 @@ class Downloads:
         request = replace(
             self._request(transfer.oid, transfer.size),
             target=self._objects.target(transfer.oid, transfer.storage),
-            sources=remotes.sources | Sources(origins=self._node.settings.origins),
+            sources=sources,
             located=located,
             uses_lan=uses_lan,
             wait_answered_s=WAIT_ANSWERED_S,

@@ -55,7 +55,10 @@ class Logins:
 
     def __init__(self, requests: Requests, log_in: LogIn) -> None:
         self._requests = requests
-        self._log_in = log_in
+        self._ask_user = log_in
+        self._prompts = 0
+        self.no_prompt = asyncio.Event()  # clear while the user may be typing a login
+        self.no_prompt.set()
         # one prompt serves all waiting requests
         self._asking: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._accepted: dict[str, str] = {}
@@ -72,9 +75,19 @@ class Logins:
         self._refusals.clear()
         self._given.clear()
 
+    async def _log_in(self, server: str, operation: str) -> Login:
+        self._prompts += 1
+        self.no_prompt.clear()
+        try:
+            return read(await self._ask_user(server, operation), server, Login)
+        finally:
+            self._prompts -= 1
+            if not self._prompts:
+                self.no_prompt.set()
+
     async def header(self, server: str, operation: str) -> dict[str, str]:
         """The user's Authorization header; empty if the user gives no login."""
-        found = read(await self._log_in(server, operation), server, Login).header or {}
+        found = (await self._log_in(server, operation)).header or {}
         return {name: value for name, value in found.items() if name.lower() == "authorization"}
 
     async def use(self, server: str, operation: str, send: Send) -> bytes:
@@ -112,7 +125,7 @@ class Logins:
         refused: tuple[str, ...] = ()
         for _ in range(LOGINS_MAX):
             REFUSED.set(refused)
-            found = read(await self._log_in(server, operation), server, Login)
+            found = await self._log_in(server, operation)
             login = (found.header or {}).get("Authorization")
             if login is None or login in refused:
                 break
@@ -163,7 +176,7 @@ class Logins:
         async with self._asking[server]:
             until, login = self._by_ssh.get((server, operation), (0.0, Login()))
             if until <= now or is_over(None, login.expires_at):
-                login = read(await self._log_in(server, operation), server, Login)
+                login = await self._log_in(server, operation)
                 if login.error:
                     raise TemporaryError(f"{server} did not accept the ssh login: {login.error}")
                 life_s = login.expires_in / 2 if login.expires_in > 0 else SSH_LOGIN_S

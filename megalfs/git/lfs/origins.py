@@ -1,22 +1,27 @@
-"""Finds objects on a repository's LFS servers and buckets, for use as origins of a pull."""
+"""Finds objects on a repository's LFS servers and buckets, for use as origins of a pull.
+
+A pull that has other sources starts without a server that is overdue. That server joins the pull when it answers.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from megalfs.core.link import S3_SCHEME
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.net import reach
 from megalfs.net.s3 import Bucket
+from megalfs.net.tasks import Tasks
+from megalfs.node.hub import PATIENCE_S
 from megalfs.node.pull.request import Located
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
-    from megalfs.formats.pointer import Pointer
     from megalfs.git.lfs.client import LfsClient
     from megalfs.git.lfs.transfer import Action
 
@@ -24,50 +29,83 @@ log = logging.getLogger(__name__)
 
 ASKED_AT_ONCE = 100  # one request of the Batch API
 
+Trouble = Callable[[str], None]
 
-async def ask_servers(
-    client: LfsClient, servers: Sequence[str], oid: Oid, size: int, *, action: Action | None = None
-) -> tuple[Located, list[str]]:
-    """Returns the locations of an object, and the errors of the servers that failed.
 
-    Args:
-        action: the download link that git-lfs itself received.
-    """
-    origins: dict[str, Mapping[str, str]] = {}
-    manifests, troubles = [], []
+def located_by(action: Action | None) -> Located:
+    """The origin in a download link that git-lfs itself received."""
     # A server that sends hints is a node, so it is normally asked as a peer. In allow-list mode it accepts our token
     # but not our key, so its link is used too.
-    if action is not None and action.href and (not action.hints or "Authorization" in action.headers):
-        origins[action.href] = action.headers
-        reach.name([action.href])
-    for server in servers:
-        try:
-            if server.startswith(S3_SCHEME):
-                url, manifest = await in_daemon_thread(Bucket(server).find, oid, size)
-                origins[url] = {}
-                manifests += [manifest] if manifest is not None else []
+    if action is None or not action.href or (action.hints and "Authorization" not in action.headers):
+        return Located()
+    reach.name([action.href])
+    return Located({action.href: action.headers})
+
+
+async def ask_server(client: LfsClient, server: str, oid: Oid, size: int, trouble: Trouble) -> Located:
+    """The location of an object; empty if the server lacks it or fails. `trouble` gets the line of a failure."""
+    try:
+        if server.startswith(S3_SCHEME):
+            url, manifest = await in_daemon_thread(Bucket(server).find, oid, size)
+            return Located({url: {}}, () if manifest is None else (manifest,))
+        found = await client.find(server, oid, size)
+    except MegalfsError as error:
+        log.info("%s: %s", server, error)
+        if not isinstance(error, NotFoundError):
+            trouble(error.line)
+        return Located()
+    return Located({found.href: found.headers})
+
+
+class Locator:
+    """Asks servers for the objects of many pulls. A silent server delays only the first ones. Use `aclose`."""
+
+    def __init__(self, client: LfsClient) -> None:
+        self._client = client
+        self._tasks = Tasks()
+        self._slots: defaultdict[str, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(ASKED_AT_ONCE)
+        )
+        self._answer_counts: Counter[str] = Counter()
+        self._overdue: set[str] = set()
+
+    async def aclose(self) -> None:
+        """Stops the open questions."""
+        await self._tasks.close()
+
+    async def locate(
+        self, servers: Sequence[str], oid: Oid, size: int, trouble: Trouble, *, has_others: bool
+    ) -> Located:
+        """Asks each server once the one before has answered or is overdue.
+
+        Args:
+            has_others: a peer, a tracker or another origin may supply the object.
+        """
+        located = Located()
+        for server in servers:
+            answer = self._tasks.start(self._ask(server, oid, size, trouble))
+            if (has_others or len(servers) > 1) and await self._is_overdue(server, answer):
+                located |= Located(late=(answer,))
             else:
-                found = await client.find(server, oid, size)
-                origins[found.href] = found.headers
-        except NotFoundError as error:
-            log.info("%s: %s", server, error)
-        except MegalfsError as error:
-            log.info("%s: %s", server, error)
-            troubles.append(error.line)
-    return Located(origins, tuple(manifests)), troubles
+                located |= await answer
+        return located
 
+    async def _ask(self, server: str, oid: Oid, size: int, trouble: Trouble) -> Located:
+        async with self._slots[server]:
+            located = await ask_server(self._client, server, oid, size, trouble)
+        self._answer_counts[server] += 1
+        self._overdue.discard(server)
+        return located
 
-async def locate(
-    client: LfsClient, servers: Sequence[str], pointers: Iterable[Pointer]
-) -> tuple[dict[Oid, Located], list[str]]:
-    """As `ask_servers`, for many objects at once."""
-    slots = asyncio.Semaphore(ASKED_AT_ONCE)
-
-    async def one(pointer: Pointer) -> tuple[Located, list[str]]:
-        async with slots:
-            return await ask_servers(client, servers, pointer.oid, pointer.size)
-
-    wanted = {pointer.oid: pointer for pointer in pointers} if servers else {}
-    answers = dict(zip(wanted, await asyncio.gather(*map(one, wanted.values())), strict=True))
-    troubles = [text for _, texts in answers.values() for text in texts]
-    return {oid: located for oid, (located, _) in answers.items()}, list(dict.fromkeys(troubles))
+    async def _is_overdue(self, server: str, answer: asyncio.Task[Located]) -> bool:
+        """Waits for an answer while the server gives other answers, or the user types a login."""
+        no_prompt = self._client.no_prompt
+        while server not in self._overdue:
+            count, had_prompt = self._answer_counts[server], not no_prompt.is_set()
+            if (await asyncio.wait({answer}, timeout=PATIENCE_S))[0]:
+                return False
+            is_silent = count == self._answer_counts[server] and no_prompt.is_set() and not had_prompt
+            if is_silent and server not in self._overdue:
+                self._overdue.add(server)
+                log.warning("%s has not answered in time; trying other sources", server)
+        return True

@@ -27,7 +27,7 @@ from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import object_path, storage_of
-from megalfs.git.lfs.origins import ask_servers
+from megalfs.git.lfs.origins import ask_server
 from megalfs.git.lfs.shared_objects import expect_from
 from megalfs.node.pull.offers import ask_offers, node_url
 
@@ -197,9 +197,10 @@ class Elsewhere:
         async def is_found(oid: Oid) -> bool:
             async with questions:
                 size = await asyncio.to_thread(self._size, transfer.storage, oid)
-                located, said = await ask_servers(self._client, servers, oid, size)
+                said: list[str] = []
+                found = [await ask_server(self._client, each, oid, size, said.append) for each in servers]
             troubles.update(each.replace(str(oid), "an object") for each in said)
-            if any(not self._is_ours(url) for url in located.origins):
+            if any(not self._is_ours(url) for located in found for url in located.origins):
                 return True
             remote = transfer.directory(is_push=False)
             if remote is not None and await asyncio.to_thread(self._size, storage_of(remote), oid) == size:

@@ -9,8 +9,8 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
-from functools import partial
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 from urllib.parse import urlsplit
@@ -18,7 +18,8 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from megalfs.core.sources import Sources
-from megalfs.errors import MegalfsError
+from megalfs.core.tally import LOGIN_PHASE, Snapshot
+from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
 from megalfs.node.api import run_pull, unless_stopped
@@ -26,9 +27,11 @@ from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.config import Settings
-    from megalfs.core.tally import Snapshot
+    from megalfs.formats.ids import Oid
+    from megalfs.git.lfs.client import LfsClient
+    from megalfs.git.lfs.origins import Locator
     from megalfs.git.lfs.worktree import WorkTreePull
-    from megalfs.node.pull.request import PullOptions, PullSummary
+    from megalfs.node.pull.request import Located, PullOptions, PullSummary
     from megalfs.store.blobs import Store
 
 log = logging.getLogger(__name__)
@@ -83,20 +86,42 @@ async def pull_targets(
     options = replace(options, sources=named | reported | plan.remotes.sources)
     async with AsyncExitStack() as stack:
         if servers := plan.servers(named):
-            from megalfs.git.lfs.origins import locate
+            from megalfs.git.lfs.origins import Locator
 
-            # The client stays open during the pull, to renew expired links.
-            client = await stack.enter_async_context(plan.tree.client())
-            pointers = (file.pointer for file in plan.missing)
-            located, troubles = await unless_stopped(stop, locate(client, servers, pointers))
-            for text in troubles:
-                log.warning("%s", text)
-            options = replace(options, located=located)
+            latest = Snapshot()
+
+            def tell(now: Snapshot) -> None:
+                nonlocal latest
+                latest = now
+                on_progress(now if client.no_prompt.is_set() else replace(now, phase=LOGIN_PHASE))
+
+            # The client stays open during the pull, for late answers and to renew expired links.
+            client = await stack.enter_async_context(plan.tree.client(before_prompt=lambda: tell(latest)))
+            locator = await stack.enter_async_context(aclosing(Locator(client)))
+            stack.push_async_callback(_end_of_prompt, client, stop)
+            has_others = bool(options.sources | settings.sources)
+            located = await unless_stopped(stop, _locate(locator, servers, plan, has_others=has_others))
+            options, run = replace(options, located=located), partial(run, on_progress=tell)
         try:
             return await run(plan.targets, options, on_done=done)
         except MegalfsError:
             await asyncio.to_thread(plan.settle, store)  # the files that did arrive
             raise
+
+
+async def _locate(
+    locator: Locator, servers: Sequence[str], plan: WorkTreePull, *, has_others: bool
+) -> dict[Oid, Located]:
+    warn_once = cache(partial(log.warning, "%s"))
+    sizes = {file.pointer.oid: file.pointer.size for file in plan.missing}
+    asking = (locator.locate(servers, *each, warn_once, has_others=has_others) for each in sizes.items())
+    return dict(zip(sizes, await asyncio.gather(*asking), strict=True))
+
+
+async def _end_of_prompt(client: LfsClient, stop: asyncio.Event) -> None:
+    """An overdue server may have caused a prompt. git would go on reading the terminal after our exit."""
+    with suppress(CancelledByUserError):
+        await unless_stopped(stop, client.no_prompt.wait())
 
 
 def _node_at(origin: str) -> HostPort | None:

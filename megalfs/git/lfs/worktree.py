@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -98,13 +98,14 @@ class WorkTree(Struct, frozen=True):
         )
 
     @asynccontextmanager
-    async def client(self) -> AsyncIterator[LfsClient]:
+    async def client(self, before_prompt: Callable[[], None] = lambda: None) -> AsyncIterator[LfsClient]:
         """A client for LFS servers, with the logins, headers, proxies and certificates of this work tree."""
         from megalfs.git.lfs.client import LfsClient
         from megalfs.git.lfs.git_user import GIT_USER, GitUser
         from megalfs.git.lfs.logins import REFUSED
 
         async def ask(server: str, operation: str) -> bytes:
+            before_prompt()
             found = await in_daemon_thread(
                 log_in, server, operation, remote_name(self.top), str(self.top), REFUSED.get(())
             )

@@ -183,7 +183,7 @@ class Pull:
             has_trackers=bool(request.sources.trackers),
             is_asking_trackers=bool(sources.silent_trackers),
             uses_lan=request.uses_lan,
-            is_asking_buckets=sources.is_asking_buckets,
+            is_locating=sources.is_locating,
             has_failed=bool(manifests.refuted or manifests.starved or sources.bucket_error),
             is_read=self._is_read,
             size=request.size or 0,
@@ -193,6 +193,8 @@ class Pull:
         """Follows the plan through one attempt or stream. Returns whether the file is at its target."""
         offered_at = None
         while True:
+            while not self._manifests.ranked() and self._sources.ask_origins():
+                await self._sleep(TICK_S)
             view = self._view(local=await self._manifests.local(), offered_at=offered_at)
             if view.ranked and offered_at is None:
                 offered_at = _now()
@@ -312,10 +314,12 @@ class Pull:
             await self._sleep(TICK_S)
         if step is None:
             return False
+        may_get_origin = self._sources.is_locating
         try:
             await self._stream_whole()
-        except TemporaryError:
-            if self._sources.origins and await self._gets_offer():
+        except MegalfsError as error:
+            is_origin_away = isinstance(error, TemporaryError) and self._sources.origins
+            if may_get_origin or (is_origin_away and await self._gets_offer()):
                 return False
             raise
         return True

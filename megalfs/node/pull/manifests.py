@@ -130,7 +130,6 @@ class Manifests:
 
     def _find_local(self, failed: Set[ManifestId]) -> Candidate | None:
         known, store, oid = self._sources.manifests, self._node.store, self._request.oid
-        self._sources.ask_origins()
         for manifest in list(known.values()):
             if manifest.id not in failed and not isinstance(manifest, Growing):
                 return candidate_of(manifest)

@@ -20,6 +20,8 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.target import Directory
 
 if TYPE_CHECKING:
+    from asyncio import Task
+
     from megalfs.node.pull.hf_target import HfAccess
 
 WAIT_PEERS_S = 10.0
@@ -29,10 +31,19 @@ WAIT_LOST_S = 90.0
 
 
 class Located(Struct, frozen=True):
-    """The known URLs and manifests of one blob. Each URL has headers that are sent only to that URL."""
+    """The known URLs and manifests of one blob. Each URL has headers that are sent only to that URL.
+
+    Attributes:
+        late: the answers of overdue servers. They are empty if a server fails.
+    """
 
     origins: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     manifests: tuple[Manifest, ...] = ()
+    late: tuple[Task[Located], ...] = ()
+
+    def __or__(self, other: Located) -> Located:
+        origins = {**self.origins, **other.origins}
+        return Located(origins, self.manifests + other.manifests, self.late + other.late)
 
 
 class PullOptions(Struct, frozen=True, kw_only=True):

@@ -181,7 +181,8 @@ class SmallJobs:
         pull = BulkPull(node, peers, sizes, wanted, wait_s, has_origins=has_origins, referrers=referrers)
         self._pulls.append(pull)
         await pull.run()
-        if pull.desertion is not None and not request.sources.origins and not request.located.origins:
+        may_have_origin = request.sources.origins or request.located.origins or request.located.late
+        if pull.desertion is not None and not may_have_origin:
             for job in jobs:  # or each of 10,000 files would wait for the lost peers again
                 _done(job, pull.desertion)
 

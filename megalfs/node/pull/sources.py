@@ -20,8 +20,9 @@ from megalfs.net.tasks import Tasks
 from megalfs.net.webseed import Origin, origin_url
 from megalfs.node.asking import bucket_pool
 from megalfs.node.pull.offers import Offers, fetch_origin_manifest, node_url
-from megalfs.node.pull.request import PullRequest
+from megalfs.node.pull.request import Located, PullRequest
 from megalfs.node.pull.stream import PlainSource
+from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
     from megalfs.node.node import PeerNode
@@ -50,7 +51,8 @@ class BlobSources:
         self._changed = changed
         self._tasks = Tasks()
         self._buckets = {each for each in request.sources.origins if each.startswith(S3_SCHEME)}
-        self._has_asked_origins = False
+        self._late = set(request.located.late)
+        self._asking_origins: asyncio.Task[None] | None = None
         self.started_at = asyncio.get_running_loop().time()
         self.offers = Offers(request.oid, node.calls, changed=changed, restricted=self._restricted)
         self.origins: dict[str, Mapping[str, str]] = {
@@ -78,6 +80,8 @@ class BlobSources:
             self._tasks.start(self._ask_tracker(tracker))
         for url in self._buckets:
             self._tasks.start(self._ask_bucket(url))
+        for answer in self._late:
+            self._tasks.start(self._hear_late(answer))
 
     async def close(self) -> None:
         """Stops asking."""
@@ -86,15 +90,15 @@ class BlobSources:
         await self.offers.close()
 
     @property
-    def is_asking_buckets(self) -> bool:
-        """Whether a bucket has yet to answer."""
-        return bool(self._buckets)
+    def is_locating(self) -> bool:
+        """Whether a bucket or an LFS server has yet to say if it has the blob."""
+        return bool(self._buckets or (self._late and not self.origins))
 
     @property
     def is_asking(self) -> bool:
         """Whether a source has yet to give its first answer."""
         return bool(
-            self._buckets or self.silent_trackers or PeerAnswer.ASKING in self.offers.answers().values()
+            self.is_locating or self.silent_trackers or PeerAnswer.ASKING in self.offers.answers().values()
         )
 
     def patience_s(self) -> float:
@@ -129,11 +133,17 @@ class BlobSources:
         ]
         return origins + peers
 
-    def ask_origins(self) -> None:
-        """Asks each origin once for a manifest, or else for the size. Blocks."""
-        if self._has_asked_origins:
-            return
-        self._has_asked_origins = True
+    def ask_origins(self) -> bool:
+        """Asks each origin once for a manifest, or else for the size. Returns whether an answer is outstanding."""
+        if self._asking_origins is None:
+            path = f"/v1/file/{self._request.oid}"
+            if not any(self.size is None or url.endswith(path) for url in self.origins):
+                return False
+            self._asking_origins = self._tasks.start(in_daemon_thread(self._ask_origins))
+            self._asking_origins.add_done_callback(lambda _: self._changed())
+        return not self._asking_origins.done()
+
+    def _ask_origins(self) -> None:
         client = HttpClient(proxies=self._node.proxies)
         for url, headers in list(self.origins.items()):
             if (found := fetch_origin_manifest(client, url, self._request.oid)) is not None:
@@ -159,6 +169,16 @@ class BlobSources:
             self._buckets.clear()
         finally:
             self._buckets.discard(url)
+            self._changed()
+
+    async def _hear_late(self, answer: asyncio.Task[Located]) -> None:
+        try:
+            located = await asyncio.shield(answer)  # other pulls may wait for it too
+            self.origins |= located.origins
+            for manifest in located.manifests:
+                self.manifests.setdefault(manifest.id, manifest)
+        finally:
+            self._late.discard(answer)
             self._changed()
 
     async def _ask_tracker(self, tracker: str) -> None:

@@ -107,6 +107,7 @@ class PlainPull(Struct):
     readers: tuple[str, ...] = ()
     differing: list[str] = field(default_factory=list)
     _origin: Origin | None = None
+    _awaits_answer: bool = False  # the thread checks `stop` before it uses the file again
 
     async def run(self, sources: Sequence[PlainSource]) -> None:
         """Returns when the partial holds every byte. Without a manifest, the blob is also proven by then.
@@ -166,8 +167,12 @@ class PlainPull(Struct):
             self.differing.append(source.name)
 
     async def _in_thread(self, source: PlainSource) -> None:
-        """Pulls from one source; when cancelled, ends the thread first: the file it writes is about to be closed."""
+        """Pulls from one source. When cancelled, it waits until the thread has left the file, which will be closed.
+
+        A thread that resolves a name or connects cannot be woken, so it is left behind.
+        """
         pull = self._append if self.partial.manifest is None else self._fill_gaps
+        self._awaits_answer = False
         work = asyncio.ensure_future(in_daemon_thread(pull, source))
         try:
             await asyncio.shield(work)
@@ -176,6 +181,8 @@ class PlainPull(Struct):
                 self.stop.set()
                 if self._origin is not None:
                     self._origin.cut()
+                if self._awaits_answer:
+                    work.cancel()
                 await asyncio.gather(work, return_exceptions=True)
 
     def _blocks(self, source: PlainSource, offset: int) -> Generator[tuple[int, bytes], None, None]:
@@ -190,8 +197,10 @@ class PlainPull(Struct):
         size = self.size if self.partial.manifest is None else self.partial.manifest.size
         pace_at, paced = time.monotonic(), 0
         try:
+            self._awaits_answer = True
             self._go_on()  # an earlier stop had no origin to cut
             for at, block in origin.stream(offset, size):
+                self._awaits_answer = False
                 self.readers = () if source.is_origin else origin.readers
                 self._go_on()
                 self.limiter.wait(len(block), self.stop)
@@ -201,6 +210,8 @@ class PlainPull(Struct):
                     if paced < PACE_BYTES_MIN:
                         raise TooSlowError(f"{source.name} sends too slowly")
                     pace_at, paced = now, 0
+            self._awaits_answer = False
+            self._go_on()
         finally:
             origin.close()
 

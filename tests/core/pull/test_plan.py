@@ -179,7 +179,7 @@ def test_a_growing_blob_that_a_client_reads_sits_out_an_outage():
 
 def test_a_small_blob_comes_from_the_first_source():
     assert small_step(view(answers={ANN: ASKING, BOB: OFFERS})) == StreamBlob()
-    assert small_step(view(is_asking_buckets=True)) == Wait()
+    assert small_step(view(is_locating=True)) == Wait()
     assert first_action(view(answers={ANN: ASKING}), decide=small_step) == (10, None)
 
 
