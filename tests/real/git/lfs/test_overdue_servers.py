@@ -21,7 +21,7 @@ OVERDUE = "has not answered in time"
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Downloads as in docs/api/batch.md of git-lfs."""
+    """Downloads as in https://github.com/git-lfs/git-lfs/blob/main/docs/api/batch.md."""
 
     def do_POST(self):
         server, asked = self.server, json.loads(self.rfile.read(int(self.headers["Content-Length"])))
