@@ -38,6 +38,8 @@ GRANULE_BYTES_FIRST = 128 << 10
 GRANULE_S = 0.04
 # The limits for a growing blob that no peer waits for. Each granule wakes several threads, whose caches are cold.
 LONE_GRANULE_BYTES, LONE_GRANULE_S = 2 << 20, 0.2
+# The lanes of such blobs share this much memory, down to a quarter of a granule each.
+LONE_BYTES_MAX = 4 * LONE_GRANULE_BYTES
 # The verified pieces of a long run are reported in batches. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
 REPORT_BYTES = 4 << 20
@@ -100,6 +102,9 @@ class LaneReporter(Struct, frozen=True):
     is_alone: Callable[[], bool] = lambda: False
 
 
+_lone_buffers: set[GranuleBuffer] = set()  # in this process
+
+
 class GranuleBuffer:
     """A thread's reused buffer: anonymous memory, touched once."""
 
@@ -113,12 +118,21 @@ class GranuleBuffer:
     def part(self, size: int) -> memoryview:
         """The first `size` bytes. The buffer grows for a larger chunk, up to `CHUNK_BYTES_MAX`."""
         if size > len(self.view):
-            self.close()
+            self._free()
             self._open(max(size, LONE_GRANULE_BYTES))
         return self.view[:size]
 
+    def lone_share(self) -> int:
+        """This buffer's share of `LONE_BYTES_MAX`. The buffer counts as one of the sharers until it is closed."""
+        _lone_buffers.add(self)
+        return min(max(LONE_BYTES_MAX // len(_lone_buffers), LONE_GRANULE_BYTES // 4), LONE_GRANULE_BYTES)
+
     def close(self) -> None:
         """Frees the memory. If a traceback still holds a view of it, it is freed with that traceback."""
+        _lone_buffers.discard(self)
+        self._free()
+
+    def _free(self) -> None:
         self.view.release()
         with suppress(BufferError):
             self._memory.close()
@@ -208,7 +222,7 @@ class Receiver:
 
     def _resize(self, took_s: float = 0.0, *, is_alone: bool = False) -> None:
         bytes_max, took_s_max = (
-            (LONE_GRANULE_BYTES, LONE_GRANULE_S) if is_alone else (GRANULE_BYTES, GRANULE_S)
+            (self._buffer.lone_share(), LONE_GRANULE_S) if is_alone else (GRANULE_BYTES, GRANULE_S)
         )
         size = self._granule_bytes // 2 if took_s > took_s_max else 2 * self._granule_bytes
         self._granule_bytes = min(max(size, GRANULE_BYTES_FIRST), bytes_max)

@@ -1,7 +1,7 @@
 """Reads a file in windows, and cuts each window into chunks.
 
-A window is read into a slot, after some headroom. The headroom takes the uncut rest of the previous window. So at most
-one chunk is copied per window, and every call sees one contiguous buffer.
+A window is read into a slot, after some headroom. The headroom takes the uncut rest of the previous window, so every
+call sees one contiguous buffer. The rest waits in its own buffer, since another file may take the slot meanwhile.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 import megalfs_ext
+from megalfs.buffers import read_buffer
 from megalfs.core.chunker import RegionChunker, plan_layout
 from megalfs.formats.layout import Layout, NeedMore, Plain, regions
-from megalfs.formats.profile import DEFAULT_PROFILE, Profile
+from megalfs.formats.profile import Profile
 from megalfs.store.files import pread_into
 from megalfs.store.stamp import ChangedError
 
@@ -46,9 +47,9 @@ class Window(Struct, frozen=True):
         return megalfs_ext.blake3_many(self.view, self.ends)
 
 
-def slot_bytes(profile: Profile = DEFAULT_PROFILE, window: int = SLOT_BYTES) -> int:
-    """The size of a slot for windows of `window` bytes."""
-    return max(window, profile.max) + profile.max
+def slot_bytes(size: int, profile: Profile, window_bytes: int = SLOT_BYTES) -> int:
+    """The size of a slot for a file of `size` bytes. A single window leaves no uncut rest, so it needs no headroom."""
+    return size if size <= SLOT_BYTES else max(window_bytes, profile.max) + profile.max
 
 
 def read_file_layout(
@@ -83,12 +84,12 @@ def cut_windows(
     take_slot: Callable[[], memoryview],
     arrived: Callable[[int], None] = lambda _: None,
     hasher: Callable[[], megalfs_ext.ChainHasher | None] = lambda: None,
+    window_bytes: int = SLOT_BYTES,
 ) -> Iterator[Window]:
-    """Reads `size` bytes once, in order. Windows grow up to the slot size, so the consumer starts early.
+    """Reads `size` bytes once, in order. Windows grow up to `window_bytes`, so the consumer starts early.
 
     Args:
-        take_slot: returns a free buffer, and may block. The buffer has `slot_bytes`, or `size` bytes if `size` is at
-            most `SLOT_BYTES`.
+        take_slot: returns a free buffer of at least `slot_bytes`, and may block.
         arrived: for a file that is still being written; blocks until it has the given number of bytes.
         hasher: called for each window. It may return a hasher, which then hashes the window while cutting it.
 
@@ -96,15 +97,16 @@ def cut_windows(
         ChangedError: the file is shorter than `size`.
     """
     chunker = RegionChunker(regions(layout, size, profile.avg), profile)
-    offset, step = 0, slot_bytes(profile) - profile.max
-    head = 0 if size <= SLOT_BYTES else profile.max  # a single window leaves no uncut rest
-    rest = memoryview(b"")
+    offset, step = 0, max(SLOT_BYTES, profile.max)
+    head = 0 if size <= SLOT_BYTES else profile.max
+    room = slot_bytes(size, profile, window_bytes) - head
+    carry, rest = read_buffer(head), memoryview(b"")
     while offset < size:
+        wanted = min(room, size - offset, step)
+        arrived(offset + wanted)
         slot = take_slot()
         start = head - len(rest)
         slot[start:head] = rest
-        wanted = min(len(slot) - head, size - offset, step)
-        arrived(offset + wanted)
         filled = pread_into(fd, slot[head : head + wanted], offset)
         step *= 2
         base, offset = offset - len(rest), offset + filled
@@ -114,5 +116,6 @@ def cut_windows(
         cuts = chunker.push(window, base, is_final=offset == size, hasher=hasher())
         ends = array("Q", [end - base for end in cuts])
         decided = chunker.position - base
-        rest = window[decided:]
+        rest = carry[: len(window) - decided]
+        rest[:] = window[decided:]
         yield Window(window[:decided], ends, base, slot, b"".join(chunker.sha256))

@@ -6,8 +6,9 @@ raises SIGBUS and mapped pages count as memory. The chain thread computes the fi
 The thread with spare time hashes the chunks; `ChainThread.put` decides that for each window. Memory use is the ring
 plus 72 bytes per chunk.
 
-Some processors find cut points within the SHA-256 loop at almost no cost. There the reader thread can do all the work
-alone, with less CPU time and one slot. It does so for a file of one window, and while it keeps up with a download.
+The reader thread does all the work alone for a short file, and while it keeps up with a download. That takes less CPU
+time, and one slot, which other files use between two windows. Some processors then find cut points within the SHA-256
+loop at almost no cost.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from collections import deque
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -43,16 +45,18 @@ if TYPE_CHECKING:
     from megalfs.store.cutting import Window
 
 SLOTS = 4  # 5 MiB each: one being read, one being hashed, two in between
-# Where chunks are hashed in many lanes, each window must fill them: 16 MiB are 50 chunks.
-LANES_BYTES, LANES_SLOTS = 16 << 20, 3
+# Where chunks are hashed in many lanes, each window must fill them: 8 MiB are 27 chunks.
+LANES_BYTES, LANES_SLOTS = 8 << 20, 3
 # A file up to this size is hashed without a second thread, which would save little time.
 INLINE_BYTES = 1 << 20
 # Limits of a group that is recorded at once. After a kill, rehashing it takes a fraction of a second.
 GROUP_FILES = 256
 GROUP_BYTES = 64 << 20
 
-# Files of one window reuse these slots. The page faults of a new slot cost about as much as hashing it.
-_spare_slots: deque[memoryview] = deque(maxlen=2)
+# Files share their slots, since the page faults of a new one cost about as much as hashing it. Those for files of one
+# window stay. The others are listed by size, and are freed with the last file that can use them.
+_short_slots: deque[memoryview] = deque(maxlen=2)
+_long_slots: WeakValueDictionary[int, deque[memoryview]] = WeakValueDictionary()
 
 
 class Published(Struct, frozen=True):
@@ -317,7 +321,10 @@ def hash_file(
     layout = read_file_layout(fd, size, profile, arrived)
     lengths = array("I")
     with ChainThread(size, profile, keeps_up) as chain:
-        for window in cut_windows(fd, size, layout, profile, chain.take_slot, arrived, chain.lend_hasher):
+        windows = cut_windows(
+            fd, size, layout, profile, chain.take_slot, arrived, chain.lend_hasher, chain.window_bytes
+        )
+        for window in windows:
             chain.put(window)
             lengths.extend(window.lengths())
             if progress is not None:
@@ -356,7 +363,7 @@ class _Digests(Struct):
 class ChainThread:
     """The thread of the SHA-256 chain, and the ring of slots that it empties.
 
-    A small file is one window, which the reader thread hashes itself. `digests` is complete after `finish`.
+    The thread starts when the reader thread cannot hash the file alone. `digests` is complete after `finish`.
     """
 
     def __init__(self, size: int, profile: Profile, keeps_up: Callable[[], bool]) -> None:
@@ -364,35 +371,26 @@ class ChainThread:
 
         self.hasher = megalfs_ext.ChainHasher()
         self.digests: list[_Digests] = []
-        self._keeps_up = keeps_up
-        self._is_lent = self.hasher.is_scan_cheap
-        # The last freed slot is used first, so a file that arrives slowly takes the memory of only two.
+        self.window_bytes, slots = (
+            (LANES_BYTES, LANES_SLOTS) if self.hasher.lanes > 2 else (SLOT_BYTES, SLOTS)
+        )
+        if size <= SLOT_BYTES:
+            self._slots, self._slot_bytes, self._spare = 1, SLOT_BYTES, _short_slots
+        else:
+            self._slots, self._slot_bytes = slots, slot_bytes(size, profile, self.window_bytes)
+            self._spare = _long_slots.setdefault(self._slot_bytes, deque(maxlen=2))
+        is_short = size <= (SLOT_BYTES if self.hasher.is_scan_cheap else INLINE_BYTES)
+        self._keeps_up = (lambda: True) if is_short else keeps_up
+        # The last freed slot is used first, so a file that arrives slowly touches only two.
         self._free: queue.LifoQueue[memoryview | BaseException] = queue.LifoQueue()
         self._full: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # at most one per slot
-        window, slots = (LANES_BYTES, LANES_SLOTS) if self.hasher.lanes > 2 else (SLOT_BYTES, SLOTS)
-        self._borrowed: memoryview | None = None
-        if size <= SLOT_BYTES:
-            try:
-                self._borrowed = _spare_slots.pop()
-            except IndexError:
-                self._borrowed = read_buffer(SLOT_BYTES)
-            self._free.put(self._borrowed[:size])
-        else:
-            for _ in range(slots):
-                self._free.put(read_buffer(slot_bytes(profile, min(window, size))))
-        self._thread = None
-        if size > (SLOT_BYTES if self._is_lent else INLINE_BYTES):
-            self._thread = threading.Thread(target=self._run, name="megalfs-sha256", daemon=True)
+        self._thread: threading.Thread | None = None
 
     def __enter__(self) -> ChainThread:
-        if self._thread is not None:
-            self._thread.start()
         return self
 
     def __exit__(self, *_exc: object) -> None:
         self._join()
-        if self._borrowed is not None:
-            _spare_slots.append(self._borrowed)
 
     def _join(self) -> None:
         if self._thread is not None:
@@ -401,15 +399,31 @@ class ChainThread:
 
     def take_slot(self) -> memoryview:
         """Waits for a free slot and returns it."""
+        if self._thread is None:
+            if self._keeps_up():
+                return self._take_spare()
+            for _ in range(self._slots):
+                self._free.put(self._take_spare())
+            thread = threading.Thread(target=self._run, name="megalfs-sha256", daemon=True)
+            thread.start()
+            self._thread = thread
+        return self._take_free()
+
+    def _take_spare(self) -> memoryview:
+        try:
+            return self._spare.pop()
+        except IndexError:
+            return read_buffer(self._slot_bytes)
+
+    def _take_free(self) -> memoryview:
         slot = self._free.get()
         if isinstance(slot, BaseException):
             raise slot
         return slot
 
     def lend_hasher(self) -> megalfs_ext.ChainHasher | None:
-        """The hasher, if the reader thread should hash the next window alone. The chain thread never gives it back."""
-        self._is_lent = self._is_lent and (self._thread is None or self._keeps_up())
-        return self.hasher if self._is_lent else None
+        """The hasher, if the reader thread should hash the next window while it cuts it."""
+        return self.hasher if self._thread is None and self.hasher.is_scan_cheap else None
 
     def put(self, window: Window) -> None:
         """Queues a window, and computes the digests that the chain thread has no time for.
@@ -417,13 +431,17 @@ class ChainThread:
         The chain thread takes the SHA-256 of the first chunks, up to `chunk_share` of the bytes. A share of 1 costs it
         nothing. It takes no smaller share while it is behind. It also takes BLAKE3 if it would soon be idle otherwise.
         """
-        if self._is_lent:
-            self.digests.append(_Digests(window.blake3(), window.sha256))
-            self._free.put(window.slot)
+        count = bisect_right(window.ends, self.hasher.chunk_share * len(window.view))
+        if self._thread is None:
+            sha256 = window.sha256
+            if not self.hasher.is_scan_cheap:
+                sha256 = self.hasher.update(window.view, window.ends[:count]) + sha256_from(window, count)
+            self.digests.append(_Digests(window.blake3(), sha256))
+            self._spare.append(window.slot)
             return
-        is_behind = self._free.empty() and self.hasher.chunk_share < 1
+        if self._free.empty() and self.hasher.chunk_share < 1:
+            count = 0
         is_ahead = self._full.empty() and len(self.digests) >= SLOTS  # the ring needs time to fill
-        count = 0 if is_behind else bisect_right(window.ends, self.hasher.chunk_share * len(window.view))
         self.digests.append(digests := _Digests())
 
         def job() -> None:
@@ -432,10 +450,7 @@ class ChainThread:
                 digests.blake3 = window.blake3()
             self._free.put(window.slot)
 
-        if self._thread is None:
-            job()
-        else:
-            self._full.put(job)
+        self._full.put(job)
         digests.sha256_rest = sha256_from(window, count)
         if not is_ahead:
             digests.blake3 = window.blake3()
@@ -444,7 +459,7 @@ class ChainThread:
         """Waits until everything handed over is hashed."""
         self._join()
         while not self._free.empty():
-            self.take_slot()
+            self._spare.append(self._take_free())
 
     def _run(self) -> None:
         try:

@@ -172,13 +172,8 @@ def chunk_file(
     digests = bytearray()
     try:
         size = os.fstat(fd).st_size
-        slots = [read_buffer(min(slot_bytes(profile), profile.max + max(size, 1))) for _ in range(2)]
-
-        def take_slot() -> memoryview:
-            slots.reverse()
-            return slots[0]
-
-        for window in cut_windows(fd, size, read_file_layout(fd, size, profile), profile, take_slot):
+        slot = read_buffer(slot_bytes(size, profile))
+        for window in cut_windows(fd, size, read_file_layout(fd, size, profile), profile, lambda: slot):
             ends.append(np.array(window.ends, np.uint64) + np.uint64(window.base))
             digests += window.blake3()
             if should_stop is not None and should_stop():

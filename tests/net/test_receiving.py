@@ -138,9 +138,12 @@ def test_pieces_arrive_in_larger_granules_on_a_fast_link(monkeypatch) -> None:
     assert [count for _, _, count in reports_of(23, monkeypatch, piece_s=0.004)] == [3, 4, 8, 8]
 
 
-def test_granules_grow_further_while_no_peer_waits(monkeypatch) -> None:
+@pytest.mark.parametrize(("lanes", "pieces"), [(1, 16), (4, 16), (8, 8), (16, 4), (64, 4)])
+def test_granules_grow_further_while_no_peer_waits_and_few_lanes_read(monkeypatch, lanes, pieces) -> None:
+    monkeypatch.setattr(sinks, "_lone_buffers", others := set(range(lanes - 1)))
     heard = reports_of(47, monkeypatch, piece_s=0.004, is_alone=True)
-    assert [count for _, _, count in heard] == [3, 4, 8, 16, 16]
+    assert max(count for _, _, count in heard) == pieces
+    assert len(others) == lanes - 1
 
 
 def test_granules_shrink_again_when_they_take_too_long(monkeypatch) -> None:

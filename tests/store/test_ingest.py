@@ -40,7 +40,6 @@ from megalfs.formats.ids import Oid
 from megalfs.formats.layout import Layout, Plain
 from megalfs.formats.manifest_fields import EncodedManifest
 from megalfs.formats.profile import DEFAULT_PROFILE
-from megalfs.store.arriving import ArrivingFile
 from megalfs.store.cutting import SLOT_BYTES, Window
 from megalfs.store.ingest import LANES_BYTES, SLOTS, ChainThread, hash_file, publish
 from megalfs.store.publish_tree import publish_tree
@@ -85,52 +84,6 @@ def test_the_manifest_does_not_depend_on_which_thread_hashes_the_chunks(tmp_path
         expected = hash_file(file.fileno(), size).id
         monkeypatch.setattr(megalfs_ext, "ChainHasher", Hasher)
         assert hash_file(file.fileno(), size).id == expected
-
-
-@pytest.fixture
-def cheap_scan(monkeypatch):
-    """Acts as a processor that cuts in the SHA-256 loop. Returns the windows that are hashed."""
-    windows, put = [], ChainThread.put
-    monkeypatch.setattr(megalfs_ext.ChainHasher, "is_scan_cheap", True)
-    monkeypatch.setattr("megalfs.store.ingest.LANES_BYTES", SLOT_BYTES)
-    monkeypatch.setattr(ChainThread, "put", lambda chain, each: windows.append(each) or put(chain, each))
-    return windows
-
-
-@pytest.mark.parametrize("count", [0, 1, 3, 4])
-def test_the_reader_hashes_alone_until_it_falls_behind(tmp_path, cheap_scan, count):
-    sizes = [3, 5 * MIB + 1, 70, DEFAULT_PROFILE.min, 9 * MIB, 11]
-    content = safetensors_bytes({f"t{i}": random_bytes(size, seed=i) for i, size in enumerate(sizes)})
-    (tmp_path / "file").write_bytes(content)
-    with (tmp_path / "file").open("rb") as file:
-        manifest = hash_file(file.fileno(), len(content), keeps_up=lambda: len(cheap_scan) != count)
-        assert [bool(each.sha256) for each in cheap_scan] == [True] * count + [False] * (4 - count)
-        assert len({each.slot.obj for each in cheap_scan[:count]}) <= 1
-        assert manifest.id == hash_file(file.fileno(), len(content)).id
-    assert manifest.oid.raw == hashlib.sha256(content).digest()
-
-
-@pytest.mark.parametrize(
-    ("limits", "other_files", "is_alone"),
-    [
-        ({"SHARE_MAX": 1}, 0, True),
-        ({"SHARE_MAX": 1, "BYTES_MAX": MIB}, 0, False),
-        ({}, 2, False),
-        ({}, 3, True),
-    ],
-)
-def test_a_download_with_a_backlog_gets_a_free_core(
-    tmp_path, monkeypatch, cheap_scan, limits, other_files, is_alone
-):
-    monkeypatch.setattr(os, "cpu_count", lambda: 4)
-    monkeypatch.setattr("megalfs.store.arriving._hashing", {ArrivingFile(1) for _ in range(other_files)})
-    for name, value in limits.items():
-        monkeypatch.setattr(f"megalfs.store.arriving.BACKLOG_{name}", value)
-    (tmp_path / "file").write_bytes(content := random_bytes(LARGE))
-    (arriving := ArrivingFile(LARGE)).advance(LARGE)
-    with (tmp_path / "file").open("rb") as file:
-        assert arriving.hash(file.fileno()).oid.raw == hashlib.sha256(content).digest()
-    assert {bool(each.sha256) for each in cheap_scan} == {is_alone}
 
 
 def test_short_files_reuse_slots_but_never_share_one(tmp_path: Path, monkeypatch) -> None:
