@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from bench_hub import MEGALFS, cpu_s
 from certificates import write_certificate
-from common import free_port, machine, table
+from common import PeakMemory, free_port, machine, table
 from hf_clients import HfClient, hf_client
 from stand_in_hub import StandInHub
 
@@ -50,22 +50,27 @@ class Routes:
             "MEGALFS_DISCOVER": "false",
             "MEGALFS_LISTEN": "127.0.0.1:0",
         }
-        self.rows: dict[str, tuple[float, float, int]] = {}
+        self.rows: dict[str, tuple[float, float, float, int]] = {}
 
     def _machine(self, route: str, endpoint: str, **settings: str) -> HfClient:
         home = self._directory / route.replace(" ", "-")
         return hf_client(home, endpoint, environ=self._settings | settings)
 
     def _run(self, route: str, client: HfClient, argv: list[str], node_pid: int | None = None) -> None:
-        """Notes the seconds, the CPU seconds of the node or else of the command, and the Hub's new connections."""
+        """Notes the seconds, the Hub's new connections, and the CPU seconds and peak MiB of the node or command."""
 
         def spent_s() -> float:
             return cpu_s(node_pid) if node_pid else sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
 
         before = time.perf_counter(), spent_s(), len(self._hub.connections)
-        subprocess.run(argv, env=dict(client.environ), cwd=client.home, capture_output=True, check=True)
+        with subprocess.Popen(
+            argv, env=dict(client.environ), cwd=client.home, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+        ) as command:
+            peak = PeakMemory(node_pid or command.pid)
+            _, errors = command.communicate()
+        assert not command.returncode, errors
         seconds, connections = time.perf_counter() - before[0], len(self._hub.connections) - before[2]
-        self.rows[route] = seconds, spent_s() - before[1], connections
+        self.rows[route] = seconds, spent_s() - before[1], peak.stop(), connections
 
     def plain(self) -> None:
         """`hf download` without megalfs."""
@@ -177,11 +182,14 @@ def main() -> None:
             f"{seconds:.1f}",
             f"{seconds / plain_s:.2f}",
             f"{1000 * cpu / options.files:.1f}",
+            f"{mib * 2**20 / 1e6:.0f}",
             str(connections),
         ]
-        for route, (seconds, cpu, connections) in routes.rows.items()
+        for route, (seconds, cpu, mib, connections) in routes.rows.items()
     ]
-    print(table(["route", "seconds", "x plain", "CPU ms per file", "connections to the Hub"], rows))
+    print(
+        table(["route", "seconds", "x plain", "CPU ms per file", "peak MB", "connections to the Hub"], rows)
+    )
 
 
 if __name__ == "__main__":

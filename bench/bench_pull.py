@@ -25,7 +25,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -35,7 +34,7 @@ from types import MappingProxyType
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from common import machine, make_model, table, touch_free_memory
+from common import PeakMemory, machine, make_model, table, touch_free_memory
 from pull_rivals import Rival, rivals
 
 REPOSITORY = Path(__file__).resolve().parent.parent
@@ -99,32 +98,6 @@ def run_client(argv: list[str], *, env: dict[str, str], servers: list[int], out:
             raise SystemExit(f"{argv[0]} failed: {stderr.read().decode()[-500:]}")
         used = client.ru_utime + client.ru_stime + sum(cpu_of_family(pid) for pid in servers) - before
         return Timing(wall, used, peak.stop(), wall), stdout.read().decode()
-
-
-class PeakMemory:
-    """Samples a process's VmHWM: ru_maxrss would show the memory of this bench, which the child inherits."""
-
-    def __init__(self, pid: int) -> None:
-        self._pid = pid
-        self._kib = 0
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def _run(self) -> None:
-        while not self._stop.wait(0.02):
-            try:
-                lines = Path(f"/proc/{self._pid}/status").read_text().splitlines()
-            except (FileNotFoundError, ProcessLookupError):
-                return
-            found = [line.split()[1] for line in lines if line.startswith("VmHWM")]
-            self._kib = max(self._kib, *map(int, found), 0)
-
-    def stop(self) -> float:
-        """The peak in MiB."""
-        self._stop.set()
-        self._thread.join()
-        return self._kib / 1024
 
 
 class Megalfs:

@@ -107,6 +107,32 @@ def resident_memory(size: int) -> Iterator[None]:
             thread.join()
 
 
+class PeakMemory:
+    """Samples a process's VmHWM: ru_maxrss would show the memory of this bench, which the child inherits."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._kib = 0
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        while not self._stop.wait(0.02):
+            try:
+                lines = Path(f"/proc/{self._pid}/status").read_text().splitlines()
+            except (FileNotFoundError, ProcessLookupError):
+                return
+            found = [line.split()[1] for line in lines if line.startswith("VmHWM")]
+            self._kib = max(self._kib, *map(int, found), 0)
+
+    def stop(self) -> float:
+        """The peak in MiB."""
+        self._stop.set()
+        self._thread.join()
+        return self._kib / 1024
+
+
 def machine() -> str:
     """One line that says where a table was made."""
     model = "unknown CPU"
