@@ -379,8 +379,8 @@ class ChainThread:
         else:
             self._slots, self._slot_bytes = slots, slot_bytes(size, profile, self.window_bytes)
             self._spare = _long_slots.setdefault(self._slot_bytes, deque(maxlen=2))
-        is_short = size <= (SLOT_BYTES if self.hasher.is_scan_cheap else INLINE_BYTES)
-        self._keeps_up = (lambda: True) if is_short else keeps_up
+        self._is_short = size <= (SLOT_BYTES if self.hasher.is_scan_cheap else INLINE_BYTES)
+        self._keeps_up = keeps_up
         # The last freed slot is used first, so a file that arrives slowly touches only two.
         self._free: queue.LifoQueue[memoryview | BaseException] = queue.LifoQueue()
         self._full: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # at most one per slot
@@ -400,7 +400,7 @@ class ChainThread:
     def take_slot(self) -> memoryview:
         """Waits for a free slot and returns it."""
         if self._thread is None:
-            if self._keeps_up():
+            if self._is_short or self._keeps_up():
                 return self._take_spare()
             for _ in range(self._slots):
                 self._free.put(self._take_spare())
