@@ -72,6 +72,8 @@ def growing_world(seed: int) -> World:
         if not number or rng.random() < 0.7:
             node.origin = Host(rng.choice(rates), 1.0)
             world.clock.at(0.2 * rng.random(), world.connect_origin, node, node.origin)
+            if seed % 3 == 0:  # a mirror that never answers
+                world.clock.at(0.1, world.connect_origin, node, Host(1.0, 1.0, is_stalled=True))
     world.clock.at(0.3 * rng.random(), world.connect_all)
     for _ in range(rng.randint(0, 6)):
         at = rng.random() * FAULTS_S

@@ -25,16 +25,18 @@ class Growing:
         origin_rate: float = RATE,
         client_rate: float = RATE,
         over_s: float = 0.0,
+        mirrors: int = 1,
     ) -> None:
         """
         Args:
             client_rate: what the origin sends to each of them at most.
             over_s: within which time the nodes begin.
+            mirrors: how many origins each node knows. They share `origin_rate`.
         """
         self.world = large_pieces(pieces, seed, is_growing=True)
         self.world.origin_delay_s = 0.05
         self._trunk = Trunk(origin_rate)
-        self._client_rate = client_rate
+        self._client_rate, self._mirrors = client_rate, mirrors
         self.world.network.trunks = {("origin", ""): self._trunk}
         self.bound_s = self.world.size / min(RATE, origin_rate, client_rate)
         self._here: list[Node] = []
@@ -51,7 +53,8 @@ class Growing:
         for other in self._here:
             self.world.connect(node, other)
         self._here.append(node)
-        self.world.connect_origin(node, Host(self._client_rate, RATE, rack="origin"))
+        for _ in range(self._mirrors):
+            self.world.connect_origin(node, Host(self._client_rate, RATE, rack="origin"))
 
     @property
     def copies(self) -> float:
@@ -74,6 +77,18 @@ class Growing:
         """The origin silently stops sending to the node that reads it."""
         for origin in self.importer().origins.values():
             origin.is_stalled = True
+
+    def fail_mirror(self, number: int, *, hangs: bool) -> None:
+        """One origin hangs for all nodes, or refuses them for good."""
+        for node in self._here:
+            peer, origin = list(node.origins.items())[number]
+            origin.is_stalled = True
+            if not hangs:
+                for transfer in [each for each in node.incoming if each.peer == peer]:
+                    transfer.abort()
+                del node.origins[peer]
+                node.swarm.disconnected(peer, now=self.world.clock.now)
+                node.pump()
 
     def wake_late(self) -> None:
         """Another node gets no CPU for a while, and then handles its timers before its pending messages."""

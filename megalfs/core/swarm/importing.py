@@ -45,7 +45,8 @@ class Importing:
         self._told = OriginState.CLOSED, 0
         self._told_at = now
         self.origin: Peer | None = None
-        """The origin, if this node may read it."""
+        """The origin, if this node may read it. It reads one at a time, so that wrong bytes have one sender."""
+        self._origins: list[Peer] = []
         self._opened_at = now
         self.is_on = False
         """This node is the importer."""
@@ -59,8 +60,25 @@ class Importing:
         self._early_bytes = 0  # bytes counted before their piece was complete
 
     def found(self, origin: Peer, now: float) -> None:
-        """This node may read the origin."""
-        self.origin, self._opened_at = origin, now
+        """This node may read an origin."""
+        self._origins.append(origin)
+        if self.origin is None:
+            self.origin, self._opened_at = origin, now
+
+    def lost(self, origin: Peer) -> None:
+        """An origin has failed for good."""
+        self._origins.remove(origin)
+        if self.origin is origin:
+            self.origin = None
+
+    def next_origin(self) -> Peer | None:
+        """Another origin that should replace a lost or paused one."""
+        if self.origin is not None and not self.origin.is_paused:
+            return None
+        for origin in self._origins:
+            if not origin.is_paused:
+                return origin
+        return self._origins[0] if self._origins and self.origin is None else None
 
     def heard(self, peer: Peer, word: OriginReport, now: float) -> None:
         """Records a peer's `OriginReport` message."""

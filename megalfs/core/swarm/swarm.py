@@ -422,6 +422,10 @@ class Swarm:
         importing = self._importing
         if importing is None:
             return
+        if (origin := importing.next_origin()) is not None:
+            self._hide_origin()
+            importing.origin = origin
+            self._show_origin(now)
         is_our_turn = importing.is_our_turn(now)
         if is_our_turn and not importing.is_on:
             self._start_importing(now)
@@ -455,12 +459,20 @@ class Swarm:
         self._fetching.feed(importing.origin, now)
 
     def _show_origin(self, now: float) -> None:
-        """Starts or stops reading the origin beside the importer or a seeder. Requests in flight continue."""
+        """Starts or stops reading the origin. Requests in flight continue."""
         importing, state = self._importing, self._state
         assert importing is not None
         if importing.origin is not None:
-            state.show(importing.origin, ALL if state.is_beside or state.is_spare else NOTHING)
+            reads = importing.is_on or state.is_beside or state.is_spare
+            state.show(importing.origin, ALL if reads else NOTHING)
             self._fetching.feed(importing.origin, now)
+
+    def _hide_origin(self) -> None:
+        """Stops reading the origin, and cancels its requests."""
+        assert self._importing is not None
+        if (origin := self._importing.origin) is not None:
+            self._fetching.give_back(origin)
+            self._state.show(origin, NOTHING)
 
     def _stop_importing(self, now: float) -> None:
         """Hands the import to another node, and announces our pieces like any leecher."""
@@ -468,9 +480,7 @@ class Swarm:
         assert importing is not None
         importing.is_on = False
         self._serving.stop_granting()
-        if importing.origin is not None:
-            self._fetching.give_back(importing.origin)
-            self._state.show(importing.origin, NOTHING)
+        self._hide_origin()
         for peer in self._state.nodes():
             self._news.introduce(peer)
         self._fetching.feed_all(now)
@@ -519,8 +529,8 @@ class Swarm:
         self._fetching.dropped(peer)
         self._state.forget(peer)
         self._serving.dropped(peer)
-        if self._importing is not None and self._importing.origin is peer:
-            self._importing.origin = None
+        if self._importing is not None and peer.kind is PeerKind.ORIGIN:
+            self._importing.lost(peer)
 
     def _status(self, peer: Peer, now: float) -> PeerStatus:
         holds = peer.holds

@@ -70,11 +70,10 @@ class Rounds:
         is_resumed = (
             self._failed is None and tally.bytes_reused > 0
         )  # the wrong bytes may be another origin's
-        if signers == {self._key.public} and not is_resumed:
-            for url in list(origins):
-                if tally.by_peer.get(shown_url(url)):
-                    tally.refused(shown_url(url))
-                    del origins[url]
+        senders = [url for url in origins if tally.by_peer.get(shown_url(url))]
+        if signers == {self._key.public} and not is_resumed and len(senders) == 1:
+            tally.refused(shown_url(senders[0]))
+            del origins[senders[0]]
         if self._failed is not None and self._failed.is_confirmed_by(growing) and origins:
             names = ", ".join(map(shown_url, origins))
             raise IntegrityError(

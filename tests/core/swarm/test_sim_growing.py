@@ -53,6 +53,19 @@ def test_an_importer_with_a_stalled_origin_is_replaced(nodes: int, seed: int) ->
 
 
 @seeds
+@pytest.mark.parametrize("nodes", [1, *NODES])
+@pytest.mark.parametrize("hangs", [True, False])
+@pytest.mark.parametrize("mirror", [0, 1])
+def test_a_failed_mirror_is_replaced(nodes: int, seed: int, hangs: bool, mirror: int) -> None:
+    growing = Growing(nodes, PIECES, seed=seed, mirrors=2)
+    growing.world.run_until(0.4 * growing.bound_s)
+    growing.fail_mirror(mirror, hangs=hangs)
+    growing.run()
+    assert growing.copies <= (1.05 if IS_LONG else 1.15)
+    assert growing.slowest_s() <= 1.15 * growing.bound_s + (4.0 if hangs else 2 * BEGIN_S)
+
+
+@seeds
 @nodes
 def test_an_importer_with_a_slow_route_is_replaced(nodes: int, seed: int) -> None:
     growing = Growing(nodes, PIECES, seed=seed)
