@@ -75,12 +75,19 @@ _RESET = re.compile(r"\bt=([0-9]{1,6})\b")
 _COMPRESSING = frozenset({"br", "compress", "deflate", "gzip", "x-compress", "x-gzip", "zstd"})
 
 
-def origin_url(template: str, *, oid: Oid, name: str | None) -> str:
-    """The URL of a blob at an origin: `{oid}` and `{name}` are filled in; a base (ends in `/`) gets name or oid."""
+def origin_url(template: str, *, oid: Oid, name: str | None, in_tree: str = "") -> str:
+    """The URL of a blob at an origin: `{oid}` and `{name}` are filled in; a base (ends in `/`) gets name or oid.
+
+    Args:
+        in_tree: the file's path in a directory. Any URL that is no template is then that of the directory.
+    """
     if "{oid}" in template or "{name}" in template:
         url = template.replace("{oid}", str(oid)).replace("{name}", quote(name or str(oid)))
     elif template.endswith("/"):
-        url = template + quote(name or str(oid))
+        url = template + quote(in_tree or name or str(oid))
+    elif in_tree:
+        base, mark, query = template.partition("?")
+        url = f"{base.removesuffix('/')}/{quote(in_tree)}{mark}{query}"
     else:
         url = template
     parse_url(url)

@@ -37,7 +37,7 @@ from megalfs.net.lanes import LaneUpload, UploadFile, proof_of_run
 from megalfs.net.limiter import Limiter
 from megalfs.net.session import Session
 from megalfs.net.sinks import BaseReader, LaneReporter, Sink
-from megalfs.net.webseed import OriginLimitError, WebSeed, WebSeedReports
+from megalfs.net.webseed import NoRangeError, OriginLimitError, WebSeed, WebSeedReports
 from megalfs.node.bases import SwarmBases
 from megalfs.node.events import tell
 from megalfs.node.hub import PeerHub
@@ -109,7 +109,7 @@ class SwarmDriver:
         self._is_proven = False
         self.names: dict[PeerId, str] = {}
         self._origin_names: set[str] = set()
-        self.is_origin_failing = False
+        self.is_origin_failing = self.lacks_ranges = False
         """Whether the latest request to an origin failed. A swarm of several nodes sits out a rate limit."""
         self.origin_failures = 0
         self._has_origin_warned = False  # since the last piece from an origin
@@ -369,6 +369,7 @@ class SwarmDriver:
         log.log(logging.INFO if self._has_origin_warned else logging.WARNING, "origin: %s", error)
         is_pause = isinstance(error, OriginLimitError) and error.is_retryable
         self.is_origin_failing = not (is_pause and self._sessions)
+        self.lacks_ranges |= isinstance(error, NoRangeError)
         self._has_origin_warned = True
         self.origin_failures += 1
         self.swarm.failed(peer, first, count, now=self._loop.time())

@@ -93,6 +93,7 @@ class AttemptView(Struct, frozen=True, kw_only=True):
     Attributes:
         sessions, origins: how many peers and origins are in the swarm now.
         had_origins: origins joined the swarm, though it may have dropped them since.
+        lacks_ranges: an origin has the blob, but sends it only as a stream.
         usable: the dialled peers that are not banned and have not failed too often.
         senders: the addresses of the peers that have sent pieces.
         is_reading_disk: chunks are being copied from local files.
@@ -104,6 +105,7 @@ class AttemptView(Struct, frozen=True, kw_only=True):
     sessions: int = 0
     origins: int = 0
     had_origins: bool = False
+    lacks_ranges: bool = False
     origin_failures: int = 0
     is_origin_failing: bool = False
     usable: Set[HostPort] = frozenset()
@@ -244,6 +246,8 @@ def _patience_s(view: PullView, attempt: AttemptView) -> float:
         # The connected peers may be leechers that wait for the same seeder, or that seeder has just returned.
         is_awaited = view.away_s < view.idle_s and not view.has_origins
         return view.wait_lost_s if is_awaited else 0.0
+    if attempt.lacks_ranges:
+        return IDLE_S
     if attempt.senders - set(map(str, _hopeless(view, attempt.usable))):
         return max(IDLE_S, view.wait_lost_s)
     return max(IDLE_S, view.wait_peers_s) if _may_find_peer(view, attempt.usable) else IDLE_S

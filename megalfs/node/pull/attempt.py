@@ -494,6 +494,7 @@ class Attempt:
             sessions=driver.session_count,
             origins=driver.source_count - driver.session_count,
             had_origins=bool(self._origins),
+            lacks_ranges=driver.lacks_ranges,
             origin_failures=driver.origin_failures,
             is_origin_failing=driver.is_origin_failing,
             usable={

@@ -81,6 +81,7 @@ class Pull:
         self._tally = Tally()  # of attempts that have ended
         # Pieces that differ from an unproven manifest, by a source that did not offer it. They count once it is proven.
         self._differing: defaultdict[ManifestId, Counter[str]] = defaultdict(Counter)
+        self._is_small = request.size is not None and request.size <= SMALL_BYTES
         self._latest = Snapshot(name=request.name, bytes_total=request.size or 0)
         self._progress_at = self._sources.started_at
         self.notes = self._manifests.notes
@@ -141,10 +142,9 @@ class Pull:
         Raises:
             MegalfsError: `exit_code` says what kind of failure; nothing is visible at the target.
         """
-        is_small = self.request.size is not None and self.request.size <= SMALL_BYTES
-        self._sources.start(opens_sessions=not is_small)
+        self._sources.start(opens_sessions=not self._is_small)
         try:
-            if not (is_small and await self._stream_small()):
+            if not (self._is_small and await self._stream_small()):
                 while not await self._step():
                     pass
             return self.request.target
@@ -317,9 +317,8 @@ class Pull:
         may_get_origin = self._sources.is_locating
         try:
             await self._stream_whole()
-        except MegalfsError as error:
-            is_origin_away = isinstance(error, TemporaryError) and self._sources.origins
-            if may_get_origin or (is_origin_away and await self._gets_offer()):
+        except MegalfsError:
+            if may_get_origin or (self._sources.origins and await self._gets_offer()):
                 return False
             raise
         return True
@@ -337,10 +336,12 @@ class Pull:
         return True
 
     async def _gets_offer(self) -> bool:
-        """Whether a peer makes an offer after a stream has failed. It waits for overdue and late peers too."""
+        """Whether a peer makes an offer after a stream has failed. It waits for overdue and late sources too."""
         while not (view := self._view()).ranked:
-            is_lan_early = view.uses_lan and self._node.neighbours.may_grow
-            if not (view.is_asking or is_lan_early) or view.age_s >= view.wait_peers_s:
+            may_find_peer = self._sources.unasked_trackers or (
+                view.uses_lan and self._node.neighbours.may_grow
+            )
+            if not (view.is_asking or may_find_peer) or view.age_s >= view.wait_peers_s:
                 return False
             await self._sleep(plan.GATHER_S)
         return True
@@ -399,19 +400,21 @@ class Pull:
         """Runs a stream, and stops it if a swarm can take over. A stream without a manifest would lose its bytes.
 
         Raises:
-            TemporaryError: a seeder of a starved manifest has appeared, or a peer can replace a silent origin.
+            TemporaryError: a seeder of a starved manifest has appeared, or a peer can replace a late origin.
         """
         work, late_at = asyncio.create_task(plain.run(sources)), _now() + plan.IDLE_S
         work.add_done_callback(lambda _: self._wake.set())
         try:
             while not work.done():
-                is_silent = self._sources.origins and not plain.verified and _now() > late_at
+                is_late = (
+                    self._sources.origins and (self._is_small or not plain.verified) and _now() > late_at
+                )
                 if self._manifests.has_starved:
                     would_lose_bytes = plain.partial.manifest is None and plain.verified
                     if self._manifests.has_revived() and not would_lose_bytes:
                         raise TemporaryError("a seeder is back")
                     self._sources.offers.ask_again()
-                elif is_silent and self._manifests.ranked():
+                elif is_late and self._manifests.ranked():
                     raise TemporaryError("a peer has the file")
                 await self._sleep(TICK_S)
             work.result()

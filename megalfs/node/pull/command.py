@@ -17,7 +17,15 @@ from megalfs.core.pathrules import escape_for_terminal, name_fault, work_tree_fa
 from megalfs.core.sources import Sources
 from megalfs.core.tally import Snapshot, Tally
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
-from megalfs.errors import MegalfsError, NotFoundError, PartialError, PolicyError, TemporaryError, UsageError
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    NotFoundError,
+    PartialError,
+    PolicyError,
+    TemporaryError,
+    UsageError,
+)
 from megalfs.formats.ids import Oid
 from megalfs.net.tasks import run_all
 from megalfs.node.pull.blob import Pull
@@ -248,7 +256,14 @@ class PullSet:
         elif is_missing:
             pull = Pull(self._node, self._request(wanted, path, is_pointer=True))
             self._helpers.append(pull)
-            await pull.run()
+            try:
+                await pull.run()
+            except (NotFoundError, IntegrityError) as error:
+                if any(
+                    each.startswith("http") and "{oid}" not in each for each in pull.request.sources.origins
+                ):
+                    error.hint = "a web server has only a directory's files; name a peer that has their list"
+                raise
         tree = await self._stop.run(
             lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
         )
@@ -272,6 +287,7 @@ class PullSet:
             each = Wanted(
                 oid=entry.oid,
                 name=target.name,
+                in_tree=entry.path,
                 size=entry.size,
                 sources=sources,
             )
@@ -418,6 +434,7 @@ class PullSet:
             oid=wanted.oid,
             target=target,
             name=wanted.name,
+            in_tree=wanted.in_tree,
             size=wanted.size,
             manifest=wanted.manifest,
             sources=self._sources_of(wanted),

@@ -99,6 +99,7 @@ class PullRequest(Struct, frozen=True, kw_only=True):
     oid: Oid
     target: Path
     name: str
+    in_tree: str = ""  # the file's path in its tree
     size: int | None = None
     manifest: ManifestId | None = None
     sources: Sources = field(default_factory=Sources)

@@ -56,7 +56,7 @@ class BlobSources:
         self.started_at = asyncio.get_running_loop().time()
         self.offers = Offers(request.oid, node.calls, changed=changed, restricted=self._restricted)
         self.origins: dict[str, Mapping[str, str]] = {
-            origin_url(each, oid=request.oid, name=request.name): {}
+            origin_url(each, oid=request.oid, name=request.name, in_tree=request.in_tree): {}
             for each in request.sources.origins
             if each not in self._buckets
         } | dict(request.located.origins)
@@ -64,7 +64,7 @@ class BlobSources:
         self.manifests = {manifest.id: manifest for manifest in request.located.manifests}
         self.size = request.size
         self.silent_trackers = dict.fromkeys(request.sources.trackers, "timed out")  # with the reason
-        self._unasked_trackers = set(request.sources.trackers)  # until the first request ends
+        self.unasked_trackers = set(request.sources.trackers)  # until the first request ends
         self.bucket_error: MegalfsError | None = None
 
     def start(self, *, opens_sessions: bool) -> None:
@@ -106,7 +106,7 @@ class BlobSources:
         if self._request.uses_lan and (left_s := self._node.neighbours.patience_s):
             return left_s
         peers = [peer for peer, answer in self.offers.answers().items() if answer is PeerAnswer.ASKING]
-        places = [*map(place_of, self._unasked_trackers), *peers]
+        places = [*map(place_of, self.unasked_trackers), *peers]
         return next(filter(None, map(self._node.hub.patience_s, places)), 0.0)
 
     def may_meet_more(self, declined: Set[HostPort]) -> bool:
@@ -192,7 +192,7 @@ class BlobSources:
                 if tracker in self.silent_trackers:
                     self.silent_trackers[tracker] = str(error)
                 log.info("tracker %s: %s", tracker, error)
-            self._unasked_trackers.discard(tracker)
+            self.unasked_trackers.discard(tracker)
             self._changed()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, TRACKER_INTERVAL_S_MAX)

@@ -157,10 +157,11 @@ class PlainPull(Struct):
 
     def _note_wrong(self, source: PlainSource, error: IntegrityError) -> None:
         """Rejects a source only if the oid shows that its bytes are wrong."""
+        if isinstance(error, OtherSizeError):  # a directory's URL answers with a page instead of the tree
+            log.info("%s", error)
+            return
         is_certain = self.partial.manifest is None
         log.log(logging.WARNING if is_certain else logging.INFO, "%s", error)
-        if isinstance(error, OtherSizeError):
-            return
         if is_certain:
             self.tally.refused(source.name)
         else:

@@ -50,6 +50,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
 
     oid: Oid
     name: str
+    in_tree: str = ""  # the file's path in its tree
     size: int | None = None
     manifest: ManifestId | None = None
     kind: Kind = "blob"

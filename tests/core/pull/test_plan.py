@@ -167,6 +167,12 @@ def test_a_slow_origin():
     assert first_action(known, replace(reading, origins=0)) == (0, GiveUp())
 
 
+def test_an_origin_without_ranges_is_streamed_without_a_wait_for_peers():
+    known, dropped = view(has_origins=True), AttemptView(candidate=GROWING, had_origins=True)
+    assert first_action(known, dropped) == (10 + TICK_S, GiveUp())
+    assert first_action(known, replace(dropped, lacks_ranges=True)) == (1 + TICK_S, GiveUp())
+
+
 def test_a_growing_blob_that_a_client_reads_sits_out_an_outage():
     read = view(has_origins=True, is_read=True, ranked=[GROWING])
     failing = AttemptView(

@@ -7,6 +7,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from types import SimpleNamespace
+from urllib.parse import quote
 
 import pytest
 from adversaries import (
@@ -25,6 +27,8 @@ from adversaries import (
 from processes import Running
 
 from megalfs.core.manifest import Manifest
+from megalfs.net.limiter import RateLimiter
+from megalfs.net.webseed import origin_url
 
 SIZE = 6 * MIB
 
@@ -139,6 +143,89 @@ def test_oddities_beside_a_good_peer(scene: Scene, oddity: str) -> None:
     assert scene.seeder.address not in summary["rejected"]
 
 
+@pytest.fixture(scope="module")
+def directory(scene: Scene) -> SimpleNamespace:
+    """A directory whose seeder is slow, and known to a tracker. Its files have equal names."""
+    files = {
+        "config.json": b"[1]",
+        "text encoder/config.json": b"[2]",
+        "text encoder/model.bin": scene.content,
+    }
+    node, tracker = scene.stage.node("directory"), scene.stage.node("tracker").serve("tracker")
+    for name, content in files.items():
+        (path := node.directory / "sd" / name).parent.mkdir(exist_ok=True)
+        path.write_bytes(content)
+    url = f"http://{tracker.address}"
+    seeder = node.serve("seed", "sd", "sd/config.json", "--tracker", url, "--limit-up", "300K")
+    tree, small = (
+        each["link"].partition(",peer=")[0].partition(",tracker=")[0] for each in seeder.records[:2]
+    )
+    return SimpleNamespace(files=files, tree=tree, small=small, peer=seeder.address, tracker=url)
+
+
+@pytest.mark.parametrize(
+    ("oddity", "source"),
+    [("", "peer"), ("404", "peer"), ("404", "tracker"), ("401", "tracker"), ("truncated", "peer")],
+)
+def test_a_small_file_comes_from_a_peer_if_the_origin_fails(scene, directory, oddity, source) -> None:
+    leecher = scene.stage.node(f"small {oddity}")
+    with plain_origin({"/config.json": b"[1]" if oddity else b"[0]"}) as origin:
+        origin.oddity = oddity
+        argv = [directory.small, "--origin", origin.url(), f"--{source}", getattr(directory, source)]
+        assert pull(leecher, *argv, wait_s=3600).code == 0
+    assert (leecher.directory / "got.bin").read_bytes() == b"[1]"
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("/sd/", "/sd/a%20b/c%3F"),
+        ("/sd", "/sd/a%20b/c%3F"),
+        ("", "/a%20b/c%3F"),
+        ("/sd/?key=1", "/sd/a%20b/c%3F?key=1"),
+        ("/flat/{name}", "/flat/c%3F"),
+    ],
+)
+def test_the_url_of_a_file_in_a_directory(given: str, expected: str) -> None:
+    url = origin_url(f"http://mirror{given}", oid=oid_of(b""), name="c?", in_tree="a b/c?")
+    assert url == f"http://mirror{expected}"
+
+
+def test_a_web_server_supplies_the_files_of_a_directory(scene, directory) -> None:
+    leecher = scene.stage.node("mirrored directory")
+    files = {f"/sd/{quote(name)}": content for name, content in directory.files.items()}
+    with plain_origin(files | {"/sd": b"<html>a listing</html>"}) as origin:
+        done = pull(leecher, directory.tree, "--peer", directory.peer, "--origin", origin.url("/sd"))
+    assert (done.code, done.err) == (0, "")
+    assert done.records[-1]["bytes_origin"] > 0
+    for name, content in directory.files.items():
+        assert (leecher.directory / "got.bin" / name).read_bytes() == content
+
+
+def test_a_web_server_alone_lacks_the_list_of_a_directory(scene, directory) -> None:
+    with plain_origin({}) as origin:
+        done = pull(scene.stage.node("no list"), directory.tree, "--origin", origin.url("/sd/"))
+    error_of(done, 3)
+    assert "name a peer that has their list" in done.err
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_second_mirror_continues_after_the_first_has_failed(scene: Scene, is_wrong: bool) -> None:
+    """If the two together gave wrong bytes, the second is not blamed for them."""
+    leecher = scene.stage.node("mirrors")
+    with (
+        plain_origin({"/model": scene.content[::-1] if is_wrong else scene.content}) as first,
+        plain_origin({"/model": scene.content}) as second,
+    ):
+        first.oddity = "truncated"
+        urls = [first.url("/model"), second.url("/model")]
+        summary = pulled(leecher, scene.oid, "--origin", urls[0], "--origin", urls[1])
+    assert urls[1] not in summary["rejected"]
+    assert all(map(summary["bytes_by_peer"].get, urls))
+    assert is_wrong or summary["bytes_origin"] == len(scene.content)
+    assert (leecher.directory / "got.bin").read_bytes() == scene.content
+
+
 @pytest.mark.parametrize(
     ("oddity", "code"),
     [
@@ -233,7 +320,6 @@ def test_a_server_that_silently_closes_idle_connections() -> None:
 def test_a_slow_server_reports_progress_within_a_piece() -> None:
     """Progress comes long before a piece is whole, or the origin would seem silent and be asked again."""
     from megalfs.net import reach
-    from megalfs.net.limiter import RateLimiter
     from megalfs.net.webseed import Origin
 
     heard = threading.Event()
@@ -258,7 +344,6 @@ def test_cancelled_runs_are_not_read() -> None:
     from megalfs.core.growing import Growing
     from megalfs.core.signing import SigningKey
     from megalfs.net import reach
-    from megalfs.net.limiter import RateLimiter
     from megalfs.net.sinks import LaneReporter
     from megalfs.net.webseed import WebSeed, WebSeedReports
 
