@@ -125,19 +125,21 @@ class Bucket(Struct, frozen=True):
                 _UploadBody(file, oid, reached), **self._at(str(oid)), Config=_parts_of(size)
             )
 
-    def find(self, oid: Oid, size: int | None, *, name: str = "") -> tuple[str, Manifest | None]:
+    def find(
+        self, oid: Oid, size: int | None, *, name: str = "", in_tree: str = ""
+    ) -> tuple[str, Manifest | None]:
         """The URL of the blob for `net/webseed.py`, and its manifest if the bucket has a valid one.
 
         Args:
             size: the blob's size in bytes, if known.
-            name: a file name to try if no object is stored under the oid.
+            name, in_tree: a file name, and a path in a directory, to try if no object is stored under the oid.
 
         Raises:
             NotFoundError: the bucket does not have the blob.
             MegalfsError: the request failed.
         """
         refusal: MegalfsError | None = None
-        for key in filter(None, (str(oid), name)):
+        for key in filter(None, dict.fromkeys((str(oid), in_tree, name))):
             try:
                 found = self.size_of(key)
             except NotAuthorisedError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Coroutine, Iterable
 from functools import lru_cache
 from typing import Any, TypeVar
@@ -20,12 +21,37 @@ T = TypeVar("T")
 Node = TypeVar("Node", str, HostPort)  # a tracker's URL, or an address
 
 BUCKET_REQUESTS_MAX = 16
+BUCKET_S = 10.0  # as for a peer that the user named; the first request also loads boto3 and the keys
+
+
+class BucketLookups:
+    """The threads for one bucket's lookups. A lookup that hangs runs on for two minutes after it is cancelled."""
+
+    def __init__(self) -> None:
+        self._pool = DaemonPool(BUCKET_REQUESTS_MAX)
+        self._silent_since = math.inf
+
+    def is_overdue(self, waited_s: float) -> bool:
+        """Whether to stop waiting for a lookup. Earlier ones count, so a dead bucket delays only the first files."""
+        return max(waited_s, time.monotonic() - self._silent_since) > BUCKET_S
+
+    async def run(self, look_up: Callable[[], T]) -> T:
+        """Runs a lookup in a thread."""
+
+        def timed() -> T:
+            self._silent_since = min(self._silent_since, time.monotonic())
+            try:
+                return look_up()
+            finally:
+                self._silent_since = math.inf
+
+        return await self._pool.run(timed)
 
 
 @lru_cache(maxsize=64)
-def bucket_pool(_bucket: str) -> DaemonPool:
-    """The threads for one bucket's lookups. A lookup that hangs runs on for two minutes after it is cancelled."""
-    return DaemonPool(BUCKET_REQUESTS_MAX)
+def lookups_of(_bucket: str) -> BucketLookups:
+    """The lookups of this process at a bucket."""
+    return BucketLookups()
 
 
 async def ask_all(

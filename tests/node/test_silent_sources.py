@@ -21,6 +21,7 @@ from megalfs.net import reach
 from megalfs.net.bulk import BulkConnection
 from megalfs.net.s3 import Bucket
 from megalfs.node.api import run_pull
+from megalfs.node.asking import BucketLookups
 from megalfs.node.fleet import FleetService
 from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.pull.name_lookup import Names, newest
@@ -358,7 +359,8 @@ def hanging(monkeypatch):
 
     for method in ("records", "find"):
         monkeypatch.setattr(Bucket, method, lambda *args, of=method, **kwargs: ask(of, *args, **kwargs))
-    monkeypatch.setattr("megalfs.node.pull.name_lookup.BUCKET_S", PATIENCE_S)
+    for module in ("pull.name_lookup", "asking"):
+        monkeypatch.setattr(f"megalfs.node.{module}.BUCKET_S", PATIENCE_S)
     yield SimpleNamespace(url=url, others=others)
     has_ended.set()
 
@@ -413,6 +415,33 @@ def test_a_file_comes_from_the_second_bucket_if_the_first_hangs(tmp_path, hangin
             settings = {"origins": (hanging.url, "s3://replica")}
             await pull_to(tmp_path / "ann", f"megalfs:{oid},name=model", settings)
             assert (tmp_path / "ann" / "model").read_bytes() == FILES["weights"]
+
+    asyncio.run(run())
+
+
+def test_a_file_comes_from_a_web_server_if_the_bucket_hangs(tmp_path, hanging):
+    async def run():
+        async with running(tmp_path / "store") as store, asyncio.timeout(60):
+            oid = publish(store, tmp_path / "model", FILES["weights"]).link.oid
+            settings = {"origins": (hanging.url, f"{url(store)}/v1/file/{{oid}}")}
+            await pull_to(tmp_path / "ann", f"megalfs:{oid},name=model", settings)
+            assert (tmp_path / "ann" / "model").read_bytes() == FILES["weights"]
+
+    asyncio.run(run())
+
+
+def test_a_bucket_is_overdue_for_later_files_until_it_answers(monkeypatch):
+    monkeypatch.setattr("megalfs.node.asking.BUCKET_S", PATIENCE_S)
+    lookups, answers = BucketLookups(), threading.Event()
+
+    async def run():
+        first = asyncio.create_task(lookups.run(answers.wait))
+        try:
+            await until(lambda: lookups.is_overdue(0))
+            first.cancel()
+        finally:
+            answers.set()
+        await until(lambda: not lookups.is_overdue(0))
 
     asyncio.run(run())
 

@@ -28,7 +28,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.lan import no_neighbours
 from megalfs.net.s3 import Bucket
-from megalfs.node.asking import ask_all, bucket_pool
+from megalfs.node.asking import BUCKET_S, ask_all, lookups_of
 from megalfs.node.hub import OverdueError, PeerHub
 from megalfs.node.pull.hf_target import HF_SCHEME
 from megalfs.node.pull.offers import not_listed
@@ -42,7 +42,6 @@ log = logging.getLogger(__name__)
 
 _SHORT = re.compile(r"[0-9a-fA-F]{12,63}\Z")
 _MODEL = re.compile(r"[\w.-]+/[\w.-]+\Z")
-BUCKET_S = 10.0  # as for a peer that the user named; the first request also loads boto3 and the keys
 SHOWN_MAX = 4  # publishers in one line
 
 
@@ -315,7 +314,7 @@ class _Asked:
 
     async def _ask_bucket(self, url: str) -> list[SignedName]:
         try:
-            records = await bucket_pool(url).run(Bucket(url).records, self._name, self._names.followed)
+            records = await lookups_of(url).run(lambda: Bucket(url).records(self._name, self._names.followed))
             return self._accepted(url, records)
         except MegalfsError as error:
             log.info("%s: %s", url, error)

@@ -18,7 +18,7 @@ from megalfs.net.http import HttpClient, shown_url
 from megalfs.net.s3 import Bucket
 from megalfs.net.tasks import Tasks
 from megalfs.net.webseed import Origin, origin_url
-from megalfs.node.asking import bucket_pool
+from megalfs.node.asking import lookups_of
 from megalfs.node.pull.offers import Offers, fetch_origin_manifest, node_url
 from megalfs.node.pull.request import Located, PullRequest
 from megalfs.node.pull.stream import PlainSource
@@ -91,8 +91,11 @@ class BlobSources:
 
     @property
     def is_locating(self) -> bool:
-        """Whether a bucket or an LFS server has yet to say if it has the blob."""
-        return bool(self._buckets or (self._late and not self.origins))
+        """Whether a bucket or an LFS server has yet to say if it has the blob. An origin replaces an overdue one."""
+        if self.origins:
+            waited_s = asyncio.get_running_loop().time() - self.started_at
+            return not all(lookups_of(url).is_overdue(waited_s) for url in self._buckets)
+        return bool(self._buckets or self._late)
 
     @property
     def is_asking(self) -> bool:
@@ -156,8 +159,10 @@ class BlobSources:
         """Turns a bucket that has the blob into an origin. The other buckets are then no longer awaited."""
         request = self._request
         try:
-            found, manifest = await bucket_pool(url).run(
-                Bucket(url).find, request.oid, request.size, name=request.name
+            found, manifest = await lookups_of(url).run(
+                lambda: Bucket(url).find(
+                    request.oid, request.size, name=request.name, in_tree=request.in_tree
+                )
             )
         except MegalfsError as error:
             log.info("%s: %s", url, error)

@@ -277,6 +277,18 @@ def test_a_bad_origin_and_a_good_one(scene: Scene) -> None:
     assert (leecher.directory / "got.bin").read_bytes() == scene.content
 
 
+def test_later_files_skip_an_origin_that_is_down(scene: Scene) -> None:
+    leecher, files = scene.stage.node("one origin down"), {f"/{n}": b"%d" % n for n in range(40)}
+    links = [f"megalfs:{oid_of(data)},name={path[1:]},size={len(data)}" for path, data in files.items()]
+    with plain_origin(files) as down, plain_origin(files) as good:
+        down.oddity = "500"
+        pulled(
+            leecher, *links, "--origin", down.url("/{name}"), "--origin", good.url("/{name}"), target="got/"
+        )
+    assert len({each.path for each in good.asked}) == len(files)
+    assert 0 < len({each.path for each in down.asked}) < len(files) / 2
+
+
 def test_a_redirect_to_another_host_gets_no_credentials(scene: Scene) -> None:
     from megalfs.net import reach
     from megalfs.net.webseed import Origin

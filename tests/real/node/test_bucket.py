@@ -100,6 +100,18 @@ def test_a_bucket_that_others_filled(megalfs: Megalfs, s3: str) -> None:
     assert (megalfs.directory / "model.bin").read_bytes() == data
 
 
+def test_a_directory_that_others_copied_to_a_bucket(new_node: Callable[[str], Megalfs], s3: str) -> None:
+    store, gpu = new_node("store"), new_node("gpu")
+    (store.directory / "m" / "sub").mkdir(parents=True)
+    (store.directory / "m" / "sub" / "weights.bin").write_bytes(data := Random(2).randbytes(SIZE))
+    client = boto3.client("s3", endpoint_url=s3, region_name="us-east-1", **ARGUMENTS)
+    client.put_object(Bucket="models", Key="team/sub/weights.bin", Body=data)
+    gpu.environ |= KEYS | {"AWS_ENDPOINT_URL": s3}
+    link = store.serve("seed", "m", "--limit-up", "300K").link
+    assert gpu.ok("pull", link, "--origin", URL, "--json").records[-1]["bytes_origin"] > SIZE / 2
+    assert (gpu.directory / "m" / "sub" / "weights.bin").read_bytes() == data
+
+
 def test_an_unreachable_endpoint_is_reported(megalfs: Megalfs) -> None:
     endpoint = f"http://127.0.0.1:{free_port()}"
     megalfs.environ |= KEYS | {"AWS_ENDPOINT_URL": endpoint}
