@@ -372,7 +372,7 @@ class Announcer:
         trackers: Iterable[str],
         oids: Iterable[Oid],
         *,
-        has_origin: bool = False,
+        is_optional: bool = False,
         is_secret: bool = False,
     ) -> list[HostPort]:
         """The peers that trackers list for a sample of the blobs. The sample starts with the first blob.
@@ -380,7 +380,7 @@ class Announcer:
         A tracker that fails or may not be asked lists no peer.
 
         Args:
-            has_origin: a server has the blobs too, so an overdue tracker is never awaited.
+            is_optional: another source may have the blobs, so an overdue tracker is never awaited.
         """
         distinct = list(dict.fromkeys(oids))
         sample = distinct[:: max(1, len(distinct) // SAMPLE_BLOBS)]
@@ -397,7 +397,7 @@ class Announcer:
         async def lists(tracker: str) -> list[list[HostPort]]:
             return await asyncio.gather(*(listed(tracker, oid) for oid in sample))
 
-        answers = await ask_all(self._hub, trackers, lists, is_enough=any, is_optional=has_origin)
+        answers = await ask_all(self._hub, trackers, lists, is_enough=any, is_optional=is_optional)
         by_blob = zip(*(each for each in answers.values() if isinstance(each, list)), strict=True)
         return list(dict.fromkeys(peer for of_blob in by_blob for peers in of_blob for peer in peers))
 

@@ -130,7 +130,6 @@ class PeerNode:
         self.link_port = 0  # port of the peer-to-peer layer, if a service added one
         self.keeping: Callable[[], Keeping] = Keeping  # replaced by the service that keeps names
         self.troubles: dict[str, Trouble] = {}  # this machine's problems, for the cluster's operator
-        self.failed_origins: dict[str, float] = {}  # by host: when a stream from it last failed
         self.found: FoundModels | None = None  # models found on disk
         self.seed_options: list[SeedOptions] = []  # from later `seed` commands; they outlast a reload
         self.unpublish_count = 0  # when this changes, running HTTP downloads recheck their blob

@@ -24,6 +24,7 @@ from megalfs.node.api import run_pull
 from megalfs.node.asking import BucketLookups
 from megalfs.node.fleet import FleetService
 from megalfs.node.hf.kept_models import HubNames
+from megalfs.node.pull.bulk import BulkPull
 from megalfs.node.pull.name_lookup import Names, newest
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.questions import Records
@@ -187,6 +188,36 @@ def test_a_pull_waits_for_a_slow_tracker_that_alone_knows_the_name(tmp_path):
                     await pull(tmp_path / "ann", "m", settings | {"trackers": (url(empty), url(head))})
                     == FILES
                 )
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("silent", [mute, hung])
+def test_a_peer_stands_in_for_the_only_tracker(tmp_path, silent):
+    async def run():
+        async with (
+            silent(tmp_path / "silent") as port,
+            cluster(tmp_path, HostPort("127.0.0.1", port)) as (_, store, settings),
+        ):
+            sources = {"trackers": settings["trackers"][:1], "peers": (place(store),)}
+            assert await pull(tmp_path / "ann", "m", settings | sources) == FILES
+
+    asyncio.run(run())
+
+
+def test_a_pull_waits_for_a_slow_tracker_if_the_named_peer_lacks_the_files(tmp_path, monkeypatch):
+    asked, run_bulk = [], BulkPull.run
+    monkeypatch.setattr(BulkPull, "run", lambda bulk: asked.append(bulk) or run_bulk(bulk))
+
+    async def run():
+        async with (
+            running(tmp_path / "empty") as empty,
+            cluster(tmp_path, place(empty)) as (head, store, settings),
+        ):
+            slow_down(head)
+            sources = {"trackers": (url(head),), "peers": (place(empty),)}
+            assert await pull(tmp_path / "ann", "m", settings | sources) == FILES
+            assert place(store) in asked[0].peers
 
     asyncio.run(run())
 

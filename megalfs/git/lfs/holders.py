@@ -29,7 +29,7 @@ async def is_at_peer(node: PeerNode, named: Sources, oid: Oid) -> bool:
         return False
 
     asking: list[asyncio.Task[bool]] = []
-    peers = [*named.peers, *await node.announcer.listed_peers(named.trackers, [oid], has_origin=True)]
+    peers = [*named.peers, *await node.announcer.listed_peers(named.trackers, [oid], is_optional=True)]
     try:
         async with asyncio.timeout(ASK_S_MAX):
             own = set(map(str, node.own_addresses())) if peers else set()

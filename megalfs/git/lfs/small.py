@@ -272,7 +272,7 @@ class SmallObjects:
         if group and now > run.peers_until:
             has_origin = bool(remotes.servers)
             listed = await self._node.announcer.listed_peers(
-                remotes.sources.trackers, group, has_origin=has_origin
+                remotes.sources.trackers, group, is_optional=has_origin
             )
             peers = list(dict.fromkeys((*run.peers, *remotes.sources.peers, *listed)))
             run.peers = await self._node.hub.without_overdue(peers) if has_origin else peers

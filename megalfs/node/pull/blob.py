@@ -385,7 +385,6 @@ class Pull:
             self._node.limits.down(Tier.ORIGIN),
             self._tally,
             patient_until=self._sources.started_at + self.request.wait_peers_s,
-            failed_at=self._node.failed_origins,
             # The client waits and retries, which restarts the swarm. With streams, each node would take a copy.
             may_pause=not (self._is_read and self._manifests.has_starved),
         )

@@ -202,10 +202,10 @@ async def _heard(
     known_here = {signed.key: signed.record.seq for signed in found}
     asked = _Asked(name, names, store.root, found, is_any_enough=has_fallback or (is_polling and bool(found)))
     # A peer that the user named may be the publisher, and the only one with the newest record.
-    found += await asked.ask(names.sources.peers, "peer", awaits_all=not is_polling)
+    found += (of_peers := await asked.ask(names.sources.peers, "peer", awaits_all=not is_polling))
     if is_polling or not found:
         found += await asked.ask_neighbours(asks_all=is_polling)
-    found += await asked.ask(map(place_of, names.sources.trackers), "tracker")
+    found += await asked.ask(map(place_of, names.sources.trackers), "tracker", is_optional=bool(of_peers))
     buckets = [each for each in names.sources.origins if each.startswith(S3_SCHEME)]
     found += await asked.ask_buckets(buckets, has_record=bool(found))
     if not found:

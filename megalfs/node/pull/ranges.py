@@ -214,7 +214,7 @@ async def trusted_holders(
     """
     has_origin = not wait_s
     listed = await node.announcer.listed_peers(
-        sources.trackers, [oid], is_secret=is_secret, has_origin=has_origin
+        sources.trackers, [oid], is_secret=is_secret, is_optional=has_origin
     )
     asked = {*sources.peers, *others, *listed}
     named = {peer for peer in sources.peers if str(peer) not in sources.strangers}

@@ -155,12 +155,17 @@ class SmallJobs:
         )
         has_sources = has_origins or bool(request.sources.peers)
         neighbours = await node.neighbours.wait(is_optional=has_sources) if request.uses_lan else []
-        listed = await node.announcer.listed_peers(
-            request.sources.trackers, asked, is_secret=request.is_secret, has_origin=has_origins
+        ask_trackers = partial(
+            node.announcer.listed_peers, request.sources.trackers, asked, is_secret=request.is_secret
         )
+        listed = await ask_trackers(is_optional=has_sources)
+        may_need_tracker = request.sources.trackers and has_sources and not (listed or has_origins)
+        if may_need_tracker and not await _holders(node, request.sources.peers, last):
+            listed = await ask_trackers()
         peers = list(dict.fromkeys([*request.sources.peers, *neighbours, *listed]))
         if len(peers) > CONNECTIONS_MAX:
-            peers = await _holders_first(node, peers, last)
+            holders = await _holders(node, peers, last)
+            peers.sort(key=lambda peer: peer not in holders)  # a bulk pull uses only the first ones
         if has_origins:
             peers = await node.hub.without_overdue(peers[:CONNECTIONS_MAX])
         if not peers:
@@ -187,8 +192,8 @@ class SmallJobs:
                 _done(job, pull.desertion)
 
 
-async def _holders_first(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> list[HostPort]:
-    """Moves the peers that offer a blob to the front. A bulk pull uses only the first peers."""
+async def _holders(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> set[HostPort]:
+    """The peers that soon offer a blob."""
     changed, loop = asyncio.Event(), asyncio.get_running_loop()
     # The bulk answers have the access lists too.
     offers = Offers(oid, node.calls, changed=changed.set, restricted=lambda *_: asyncio.sleep(0))
@@ -202,7 +207,7 @@ async def _holders_first(node: PeerNode, peers: Sequence[HostPort], oid: Oid) ->
             until = min(until, loop.time() + MORE_HOLDERS_S) if holders else until
     finally:
         await offers.close()
-    return sorted(peers, key=lambda peer: peer not in holders)
+    return holders
 
 
 def _shuffled(sizes: Mapping[Oid, int], rng: Random) -> dict[Oid, int]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING
@@ -21,7 +20,7 @@ from megalfs.net.webseed import Origin, origin_url
 from megalfs.node.asking import lookups_of
 from megalfs.node.pull.offers import Offers, fetch_origin_manifest, node_url
 from megalfs.node.pull.request import Located, PullRequest
-from megalfs.node.pull.stream import PlainSource
+from megalfs.node.pull.stream import PlainSource, has_failed, note_failure
 from megalfs.node.threads import in_daemon_thread
 
 if TYPE_CHECKING:
@@ -148,12 +147,14 @@ class BlobSources:
 
     def _ask_origins(self) -> None:
         client = HttpClient(proxies=self._node.proxies)
-        for url, headers in list(self.origins.items()):
+        for url, headers in sorted(self.origins.items(), key=lambda each: has_failed(each[0])):
             if (found := fetch_origin_manifest(client, url, self._request.oid)) is not None:
                 self.manifests[found.id] = found
             elif self.size is None:
-                with contextlib.suppress(MegalfsError):
+                try:
                     self.size = Origin(url, proxies=self._node.proxies, headers=headers).size()
+                except MegalfsError as error:
+                    note_failure(url, error)
 
     async def _ask_bucket(self, url: str) -> None:
         """Turns a bucket that has the blob into an origin. The other buckets are then no longer awaited."""

@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 ROUNDS_MAX = 5  # rounds without progress
 GARBLED_ROUNDS_MAX = 3  # rounds in a row without progress, in which every new connection corrupts bytes
 RETRY_S = 0.5
-FAILED_S = 60.0  # for this long, other files try a failed origin's host last
+FAILED_S = 60.0  # how long an origin's failure is remembered
 # The next source is tried if one sends less than PACE_BYTES_MIN in PACE_S. A byte a second would never time out.
 PACE_S = 5.0
 PACE_BYTES_MIN = 4 << 10
@@ -85,10 +85,19 @@ class PlainSource(Struct, frozen=True):
     headers: Mapping[str, str] = field(default_factory=dict)
     private: SigningKey | None = None  # authenticates this node to a peer
 
-    @property
-    def host(self) -> str:
-        """With its port."""
-        return urlsplit(self.url).netloc
+
+_failed_at: dict[str, float] = {}  # by host and port, in this process
+
+
+def note_failure(url: str, error: MegalfsError) -> None:
+    """Remembers an origin's error, if its other files would fail too."""
+    if error.is_retryable:
+        _failed_at[urlsplit(url).netloc] = time.monotonic()
+
+
+def has_failed(url: str) -> bool:
+    """Whether the host of an origin has failed lately. Other sources are then tried first."""
+    return time.monotonic() < _failed_at.get(urlsplit(url).netloc, -FAILED_S) + FAILED_S
 
 
 class PlainPull(Struct):
@@ -97,7 +106,6 @@ class PlainPull(Struct):
     Attributes:
         patient_until: an unavailable source is retried until this `time.monotonic` value.
         may_pause: wait for an origin that limits the rate.
-        failed_at: when the hosts of origins last failed. All pulls of a node share it.
         readers: the last source's access list for the blob. Empty if the blob is public.
         differing: the sources whose bytes differ from the manifest. They are not rejected, since it may be false.
     """
@@ -110,7 +118,6 @@ class PlainPull(Struct):
     tally: Tally
     patient_until: float = 0.0
     may_pause: bool = True
-    failed_at: dict[str, float] = field(default_factory=dict)
     stop: threading.Event = field(default_factory=threading.Event)
     verified: int = 0
     readers: tuple[str, ...] = ()
@@ -125,8 +132,7 @@ class PlainPull(Struct):
             MegalfsError: no source had the blob. The most informative of their errors is raised.
         """
         errors: dict[str, MegalfsError] = {}
-        lately = time.monotonic() - FAILED_S
-        hopeful = sorted(sources, key=lambda each: self.failed_at.get(each.host, lately) > lately)
+        hopeful = sorted(sources, key=lambda each: has_failed(each.url))
         fruitless = garbled = 0
         retry_s = max(
             (each.headers.retry_s for each in sources if isinstance(each.headers, LinkHeaders)), default=0.0
@@ -150,8 +156,8 @@ class PlainPull(Struct):
                 except _FAILURES as error:
                     log.info("%s", error)
                     errors[source.url] = _refusal(error, source)
-                    if source.is_origin and error.is_retryable:
-                        self.failed_at[source.host] = time.monotonic()
+                    if source.is_origin:
+                        note_failure(source.url, error)
                     is_limit = source.is_origin and isinstance(error, OriginLimitError)
                     if not error.is_retryable or (is_limit and not self.may_pause):
                         hopeful.remove(source)
