@@ -259,9 +259,7 @@ class PullSet:
             try:
                 await pull.run()
             except (NotFoundError, IntegrityError) as error:
-                if any(
-                    each.startswith("http") and "{oid}" not in each for each in pull.request.sources.origins
-                ):
+                if not error.hint and any(map(_is_web_directory, pull.request.sources.origins)):
                     error.hint = "a web server has only a directory's files; name a peer that has their list"
                 raise
         tree = await self._stop.run(
@@ -517,3 +515,8 @@ def _is_tree(job: Job) -> bool:
 def _is_template(origin: str) -> bool:
     """Whether an origin is a URL template for many files, rather than the URL of one file."""
     return "{" in origin or origin.endswith("/")
+
+
+def _is_web_directory(origin: str) -> bool:
+    """Whether an origin is a web server that has files under their names, and so lacks trees."""
+    return origin.startswith("http") and "{oid}" not in origin
