@@ -38,7 +38,7 @@ GRANULE_BYTES_FIRST = 128 << 10
 GRANULE_S = 0.04
 # The limits for a growing blob that no peer waits for. Each granule wakes several threads, whose caches are cold.
 LONE_GRANULE_BYTES, LONE_GRANULE_S = 2 << 20, 0.2
-# The lanes of such blobs share this much memory, down to a quarter of a granule each.
+# All lanes of such blobs share this much memory. Each still gets at least a quarter of LONE_GRANULE_BYTES.
 LONE_BYTES_MAX = 4 * LONE_GRANULE_BYTES
 # The verified pieces of a long run are reported in batches. A Have message can wait 5 ms.
 REPORT_INTERVAL_S = 0.005
@@ -123,7 +123,7 @@ class GranuleBuffer:
         return self.view[:size]
 
     def lone_share(self) -> int:
-        """This buffer's share of `LONE_BYTES_MAX`. The buffer counts as one of the sharers until it is closed."""
+        """Returns this buffer's share of `LONE_BYTES_MAX`. The buffer keeps a share until it is closed."""
         _lone_buffers.add(self)
         return min(max(LONE_BYTES_MAX // len(_lone_buffers), LONE_GRANULE_BYTES // 4), LONE_GRANULE_BYTES)
 

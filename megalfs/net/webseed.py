@@ -79,7 +79,7 @@ def origin_url(template: str, *, oid: Oid, name: str | None, in_tree: str = "") 
     """The URL of a blob at an origin: `{oid}` and `{name}` are filled in; a base (ends in `/`) gets name or oid.
 
     Args:
-        in_tree: the file's path in a directory. Any URL that is no template is then that of the directory.
+        in_tree: the file's path in a directory. A URL without `{oid}` or `{name}` then names the directory.
     """
     if "{oid}" in template or "{name}" in template:
         url = template.replace("{oid}", str(oid)).replace("{name}", quote(name or str(oid)))

@@ -21,7 +21,8 @@ T = TypeVar("T")
 Node = TypeVar("Node", str, HostPort)  # a tracker's URL, or an address
 
 BUCKET_REQUESTS_MAX = 16
-BUCKET_S = 10.0  # as for a peer that the user named; the first request also loads boto3 and the keys
+# The wait for a bucket if another source can replace it. The first request also loads boto3 and the keys.
+BUCKET_S = 10.0
 
 
 class BucketLookups:
@@ -32,7 +33,7 @@ class BucketLookups:
         self._silent_since = math.inf
 
     def is_overdue(self, waited_s: float) -> bool:
-        """Whether to stop waiting for a lookup. Earlier ones count, so a dead bucket delays only the first files."""
+        """Whether to stop waiting. The wait of earlier lookups counts, so a dead bucket delays only the first files."""
         return max(waited_s, time.monotonic() - self._silent_since) > BUCKET_S
 
     async def run(self, look_up: Callable[[], T]) -> T:
