@@ -1,7 +1,7 @@
 """Builds the kernels and the agents' starter with just a C compiler, and compiles the scheduler if mypyc is available.
 
-Kernels need no per-file flags: each C file enables its instruction set with `__attribute__((target(...)))`. So the same
-command builds on every machine, and the kernel is chosen at run time. MEGALFS_SANITIZE=1 builds with ASan and UBSan.
+Each C file enables its instruction set with `__attribute__((target(...)))`. So the same command builds on every
+machine, and the kernel is chosen at run time. MEGALFS_SANITIZE=1 builds with ASan and UBSan.
 
 The scheduler runs as plain Python if mypyc is missing, if its C does not compile, or with MEGALFS_PURE=1. It is then
 slower, but makes the same decisions. Without a C compiler everything runs as Python.
@@ -11,6 +11,7 @@ necessary. Every wheel includes a manual page and completions for four shells, g
 """
 
 import argparse
+import copy
 import os
 import platform
 import shlex
@@ -41,6 +42,8 @@ STARTER = "megalfs_ext.agent-starter"  # a program, not a module
 IS_RELEASE = bool(os.environ.get("MEGALFS_RELEASE"))
 OLD_GLIBC = [("MEGALFS_OLD_GLIBC", "1")]
 WARNINGS = ["-std=gnu11", "-Wall", "-Wextra"]
+STRIPS = "megalfs_ext/cdc_strips.c"  # its first comment says why it wants aligned branches
+ALIGN_BRANCHES = ["-Wa,-mbranches-within-32B-boundaries", "-mbranches-within-32B-boundaries"]  # gcc, clang
 # Where shells look for the completion of `megalfs`, below the prefix that a wheel is installed to.
 COMPLETIONS = {
     "bash": "share/bash-completion/completions/megalfs",
@@ -118,7 +121,7 @@ class Build(build_ext):
 
     def build_extension(self, ext: Extension) -> None:
         if ext.name != STARTER:
-            super().build_extension(ext)
+            super().build_extension(self.with_aligned_branches(ext))
             return
         objects = self.compiler.compile(
             ext.sources, self.build_temp, ext.define_macros, extra_postargs=WARNINGS
@@ -126,6 +129,23 @@ class Build(build_ext):
         self.compiler.link_executable(
             objects, self.get_ext_fullpath(STARTER), extra_postargs=ext.extra_link_args
         )
+
+    def with_aligned_branches(self, ext: Extension) -> Extension:
+        """Compiles STRIPS with its own option, and returns `ext` with that object. Old assemblers lack the option."""
+        if STRIPS not in ext.sources or platform.machine() != "x86_64":
+            return ext
+        for option in ALIGN_BRANCHES:
+            flags = [*ext.extra_compile_args, option]
+            try:
+                objects = self.compiler.compile([STRIPS], self.build_temp, extra_postargs=flags)
+            except CCompilerError:
+                continue
+            aligned = copy.copy(ext)
+            aligned.sources = [source for source in ext.sources if source != STRIPS]
+            aligned.depends = [*ext.depends, STRIPS]
+            aligned.extra_objects = objects
+            return aligned
+        return ext
 
     def get_ext_filename(self, fullname: str) -> str:
         if fullname in {STARTER, STARTER.rpartition(".")[2]}:  # setuptools asks with and without the package

@@ -70,3 +70,14 @@ const uint64_t CDC_GEAR[256] = {
     0xfb1e6e22e08a03b3, 0xea635fdba3698dd0, 0xcf53659328503a5c, 0xcde3b31e6fd5d780,
     0x8e3e4221d3614413, 0xef14d0d86bf1a22c, 0xe1d830d3f16c5ddb, 0xaabd2b2a451504e1,
 };
+
+uint64_t cdc_shifted_gear[4][256];
+
+__attribute__((constructor)) static void make_tables(void)
+{
+    for (int shift = 0; shift < 4; shift++) {
+        for (int byte = 0; byte < 256; byte++) {
+            cdc_shifted_gear[shift][byte] = CDC_GEAR[byte] << shift;
+        }
+    }
+}

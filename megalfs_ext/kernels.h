@@ -65,6 +65,9 @@ typedef struct {
 enum { CDC_WINDOW = 48 };
 
 extern const uint64_t CDC_GEAR[256];
+/* Table i has the Gear values shifted left by i bits. With them, the hash is shifted once for several bytes, which
+ * shortens its dependency chain. The masks are shifted alike; they have no bits above 47, so they lose none.  */
+extern __attribute__((visibility("hidden"))) uint64_t cdc_shifted_gear[4][256];
 
 typedef struct {
     size_t min, avg, max;

@@ -98,26 +98,13 @@ TARGET void sha256_one_shani(uint32_t state[8], const uint8_t *blocks, size_t co
     unpack(state, s);
 }
 
-/* Table i has the Gear values shifted left by i bits. With them, the hash is shifted once for four bytes, which shortens
- * its dependency chain. The masks are shifted alike; they have no bits above 47, so they lose none.  */
-static uint64_t shifted_gear[4][256];
-
-__attribute__((constructor)) static void make_tables(void)
-{
-    for (int shift = 0; shift < 4; shift++) {
-        for (int byte = 0; byte < 256; byte++) {
-            shifted_gear[shift][byte] = CDC_GEAR[byte] << shift;
-        }
-    }
-}
-
 /* Searches the next four bytes.  */
 static inline __attribute__((always_inline)) bool finds_cut(cdc_search *search)
 {
     search->hash <<= 4;
 #pragma GCC unroll 4
     for (int shift = 3; shift >= 0; shift--) {
-        search->hash += shifted_gear[shift][*search->bytes++];
+        search->hash += cdc_shifted_gear[shift][*search->bytes++];
         if (__builtin_expect(!(search->hash & search->mask << shift), 0)) {
             return true;
         }
