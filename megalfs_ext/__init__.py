@@ -17,6 +17,8 @@ from megalfs_ext import reference, reference_weights
 from megalfs_ext._buffers import view_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     import numpy as np
     import numpy.typing as npt
 
@@ -202,6 +204,16 @@ def sha256_many(buffer: BufferLike, ends: BufferLike, *, kernel: str | None = No
     if _is_reference("sha256", kernel):
         return reference.sha256_many(buffer, ends)
     return _kernels.sha256_many(buffer, ends, kernel)
+
+
+def sha256_each(buffers: Iterable[BufferLike], *, kernel: str | None = None) -> list[bytes]:
+    """As `sha256_many`, for separate buffers. A CPU with only the portable kernel uses hashlib, which is faster."""
+    if _is_reference("sha256", kernel) or (
+        kernel is None and _kernels.default_kernel("sha256") == "portable"
+    ):
+        return list(map(reference.sha256, buffers))
+    digests = _kernels.sha256_each(tuple(buffers), kernel)
+    return [digests[start : start + 32] for start in range(0, len(digests), 32)]
 
 
 def verify_chunks(

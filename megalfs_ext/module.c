@@ -402,6 +402,43 @@ exit:
     return result;
 }
 
+static PyObject *py_sha256_each(PyObject *module, PyObject *arguments)
+{
+    (void)module;
+    PyObject *messages, *result = NULL;
+    size_t index, held = 0, size = 0;
+    const char *name;
+    if (!PyArg_ParseTuple(arguments, "O!z:sha256_each", &PyTuple_Type, &messages, &name) ||
+        find_kernel(STAGE_SHA256, name, &index) < 0) {
+        return NULL;
+    }
+    size_t count = (size_t)PyTuple_GET_SIZE(messages);
+    Py_buffer *buffers = PyMem_New(Py_buffer, count);
+    slice *slices = allocate_slices(count);
+    if (!buffers || !slices) {
+        PyErr_NoMemory();
+        goto exit;
+    }
+    for (; held < count; held++) {
+        if (PyObject_GetBuffer(PyTuple_GET_ITEM(messages, held), &buffers[held], PyBUF_SIMPLE) < 0) {
+            goto exit;
+        }
+        slices[held] = (slice){buffers[held].buf, (size_t)buffers[held].len};
+        size += slices[held].size;
+    }
+    result = new_digests(count);
+    if (result) {
+        CALL_WITHOUT_GIL(size, sha256_slices(&SHA256_KERNELS[index], slices, count, bytes_of(result)));
+    }
+exit:
+    while (held) {
+        PyBuffer_Release(&buffers[--held]);
+    }
+    free(slices);
+    PyMem_Free(buffers);
+    return result;
+}
+
 static PyObject *py_verify_chunks(PyObject *module, PyObject *arguments)
 {
     (void)module;
@@ -830,6 +867,7 @@ static PyMethodDef METHODS[] = {
     {"blake3_many", py_blake3_many, METH_VARARGS, NULL},
     {"blake3_groups", py_blake3_groups, METH_VARARGS, NULL},
     {"blake3_join", py_blake3_join, METH_VARARGS, NULL},
+    {"sha256_each", py_sha256_each, METH_VARARGS, NULL},
     {"sha256_many", py_sha256_many, METH_VARARGS, NULL},
     {"verify_chunks", py_verify_chunks, METH_VARARGS, NULL},
     {"verify_links", py_verify_links, METH_VARARGS, NULL},

@@ -11,9 +11,10 @@ from urllib.parse import urljoin, urlsplit
 
 from msgspec import Struct, field
 
+import megalfs_ext
 from megalfs.core.bulk import BULK_BYTES_MAX, SIZE_BYTES, encode_oids, read_size
 from megalfs.core.signing import SigningKey
-from megalfs.errors import IntegrityError, RemoteProtocolError, TemporaryError
+from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.net.http import BYTES_PER_S_MIN, TIMEOUT_S, HttpConnection, check_status
 from megalfs.net.limiter import Limiter
@@ -21,6 +22,10 @@ from megalfs.net.webseed import READERS_HEADER, blocks
 
 BULK_PATH = "/v1/files"
 BLOCK_BYTES = 256 << 10
+# Blobs are verified in batches, since a CPU hashes up to sixteen at once. A batch ends at either limit.
+BATCH_BYTES, BATCH_S = 768 << 10, 0.02
+
+_Sent = tuple[Oid, bytes | None]
 
 
 class BulkConnection(Struct, eq=False):
@@ -33,7 +38,7 @@ class BulkConnection(Struct, eq=False):
     readers: tuple[str, ...] = ()  # the access list of the last response; empty if all of it is public
     _connection: HttpConnection | None = None
 
-    def ask(self, oids: Sequence[Oid]) -> Iterator[tuple[Oid, bytes | None]]:
+    def ask(self, oids: Sequence[Oid]) -> Iterator[_Sent]:
         """Yields the verified blobs in request order, with None for a missing blob. The node may omit the last ones.
 
         Raises:
@@ -43,22 +48,28 @@ class BulkConnection(Struct, eq=False):
         try:
             response = self._send(oids)
             body = _Body(blocks(response, self._host, BLOCK_BYTES), self._waited)
-            for oid in oids:
-                head = body.read(SIZE_BYTES)
-                if head is None:
-                    break
-                size = read_size(head)
-                content = None if size is None else body.read(size)
-                if size is not None and content is None:
-                    raise RemoteProtocolError(f"{self._host} ended its answer in the middle of a blob")
-                if content is not None and hashlib.sha256(content).digest() != oid.raw:
-                    raise IntegrityError(f"{self._host} sent bytes that do not match {oid}")
-                yield oid, content
+            for batch in _batches(self._read(body, oids)):
+                digests = megalfs_ext.sha256_each([content or b"" for _, content in batch])
+                for (oid, content), digest in zip(batch, digests, strict=True):
+                    if content is not None and digest != oid.raw:
+                        raise IntegrityError(f"{self._host} sent bytes that do not match {oid}")
+                    yield oid, content
             body.end()
             response.close()  # an empty read1 leaves it open, which prevents the next request
         except BaseException:
             self.close()
             raise
+
+    def _read(self, body: _Body, oids: Sequence[Oid]) -> Iterator[_Sent]:
+        """Yields the blobs of an answer, unverified."""
+        for oid in oids:
+            if (head := body.read(SIZE_BYTES)) is None:
+                return
+            size = read_size(head)
+            content = None if size is None else body.read(size)
+            if size is not None and content is None:
+                raise RemoteProtocolError(f"{self._host} ended its answer in the middle of a blob")
+            yield oid, content
 
     def get(self, oid: Oid, size: int) -> bytes | None:
         """As `ask`, for one blob of any size. None if the node does not send `size` bytes now."""
@@ -120,6 +131,23 @@ class BulkConnection(Struct, eq=False):
         if self._connection is not None:
             self._connection.close()
             self._connection = None
+
+
+def _batches(blobs: Iterator[_Sent]) -> Iterator[list[_Sent]]:
+    """Groups the blobs that arrive in quick succession. Those before an error come before that error."""
+    batch: list[_Sent] = []
+    size, due_at = 0, time.monotonic() + BATCH_S
+    try:
+        for oid, content in blobs:
+            batch.append((oid, content))
+            size += len(content or b"")
+            if size >= BATCH_BYTES or time.monotonic() >= due_at:
+                yield batch
+                batch, size, due_at = [], 0, time.monotonic() + BATCH_S
+    except MegalfsError:
+        yield batch
+        raise
+    yield batch
 
 
 class _Body:

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
+from megalfs.core.one_segment import one_segment_manifests
 from megalfs.errors import IntegrityError, MegalfsError
+from megalfs.formats.manifest_fields import SEGMENT_BYTES
 from megalfs.store.blobs import HashedFile
 from megalfs.store.claim import PART_SUFFIX, hide_from_git
 from megalfs.store.files import (
@@ -68,7 +69,7 @@ class _TemporaryFile(Struct, eq=False):
     dir_fd: int
     name: str
     target_name: str
-    manifest: EncodedManifest | None = None  # unless it follows from the bytes
+    manifest: EncodedManifest | None = None  # if the file was hashed from the disk
     mode: int = 0  # some file systems give all files the same one
 
 
@@ -164,12 +165,9 @@ def _make(
             for part in parts:
                 with suppress(OSError):
                     os.unlink(part.name, dir_fd=part.dir_fd)
+    derived = one_segment_manifests({part.file.oid: part.file.content for part in named if not part.manifest})
     return [
-        HashedFile(
-            f"{part.directory}/{part.target_name}",
-            part.manifest or one_chunk_manifest(part.file.content, part.file.oid),
-            stamp,
-        )
+        HashedFile(f"{part.directory}/{part.target_name}", part.manifest or derived[part.file.oid], stamp)
         for part, stamp in named.items()
     ]
 
@@ -198,7 +196,7 @@ def _write(part: _TemporaryFile) -> Stamp:
     fd = os.open(part.name, _NEW, 0o777 if file.is_executable else 0o666, dir_fd=part.dir_fd)
     try:
         write_all(fd, file.content, 0)
-        if size > ONE_CHUNK_BYTES_MAX or os.pread(fd, size, 0) != file.content:
+        if size > SEGMENT_BYTES or os.pread(fd, size, 0) != file.content:
             part.manifest = hash_file(fd, size)
             if part.manifest.oid != file.oid:
                 raise IntegrityError(

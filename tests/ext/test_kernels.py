@@ -21,6 +21,7 @@ CALLS = {
     "blake3 join": lambda kernel: megalfs_ext.blake3_join(bytes(64), kernel=kernel),
     "blake3 verify": lambda kernel: megalfs_ext.verify_chunks(b"", b"", b"", kernel=kernel),
     "sha256": lambda kernel: megalfs_ext.sha256(b"", kernel=kernel),
+    "sha256 each": lambda kernel: megalfs_ext.sha256_each([], kernel=kernel),
     "sha256 many": lambda kernel: megalfs_ext.sha256_many(b"", b"", kernel=kernel),
     "sha256 verify": lambda kernel: megalfs_ext.verify_segments(
         b"", megalfs_ext.INITIAL_STATE, kernel=kernel

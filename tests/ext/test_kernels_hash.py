@@ -127,6 +127,26 @@ def test_sha256_many_equals_hashlib(kernel):
         assert megalfs_ext.sha256_many(RANDOM, le64(ends), kernel=kernel) == expected, ends
 
 
+@pytest.mark.parametrize("kernel", [None, *SHA256])
+@pytest.mark.parametrize("count", [0, 1, 2, 3, 16, 17, 300])
+def test_sha256_each_equals_hashlib(kernel, count):
+    rng = random.Random(count)
+    buffers = [
+        rng.choice([bytes, bytearray, memoryview])(rng.randbytes(rng.choice([0, 55, 56, 64, 1000, 20_001])))
+        for _ in range(count)
+    ]
+    expected = [hashlib.sha256(each).digest() for each in buffers]
+    assert megalfs_ext.sha256_each(iter(buffers), kernel=kernel) == expected
+
+
+@pytest.mark.parametrize("bad", ["text", memoryview(b"strided")[::2]], ids=["text", "strided"])
+def test_sha256_each_releases_its_buffers_after_an_error(bad):
+    buffer = bytearray(10)
+    with pytest.raises((TypeError, BufferError)):
+        megalfs_ext.sha256_each([buffer, bad], kernel="portable")
+    buffer.clear()  # raises while the buffer is exported
+
+
 @pytest.mark.parametrize("kernel", SHA256_COMPILED)
 def test_two_lanes_of_all_pairs_of_block_counts(kernel):
     for first in range(0, 260, 13):

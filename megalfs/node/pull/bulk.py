@@ -164,6 +164,7 @@ class BulkPull:
         try:
             while (group := self._next_group(wake_at)) is not None:
                 named += self._write(group)
+                group.clear()  # frees the bytes before the index takes memory
                 is_idle = not self._names_first and not self._is_worth_writing()
                 now = time.monotonic()
                 if (is_idle and now >= record_at) or len(named) >= RECORDED_LATE_MAX:
