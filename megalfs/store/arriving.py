@@ -22,13 +22,12 @@ TURN_WAIT_S_MAX = 0.5  # a turn takes milliseconds, unless a disk hangs
 
 
 class _Hashing:
-    """The arriving files of this process."""
+    """The lock with which the arriving files of this process take turns."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        self.files: set[ArrivingFile] = set()
         self.turn = threading.Lock()
 
 
@@ -64,19 +63,16 @@ class ArrivingFile:
 
     def hash(self, fd: int) -> EncodedManifest:
         """Blocks until the whole file has arrived and is hashed."""
-        _hashing.files.add(self)
         self._woke_at = time.monotonic()
         try:
             return hash_file(fd, self._size, arrived=self._wait_for, keeps_up=self._keeps_up)
         finally:
             self._end_turn()
-            _hashing.files.remove(self)
 
     def _keeps_up(self) -> bool:
-        """Whether one thread is enough. A second one needs more slots, and gains nothing if files occupy all cores."""
+        """Whether one thread is enough. A second one needs more slots."""
         share = 1 if self._spare_s > 0 else BACKLOG_SHARE_MAX
-        is_short = self.arrived - self._awaited <= min(BACKLOG_BYTES_MAX, share * self._size)
-        return is_short or len(_hashing.files) >= (os.cpu_count() or 1)
+        return self.arrived - self._awaited <= min(BACKLOG_BYTES_MAX, share * self._size)
 
     def _wait_for(self, offset: int) -> None:
         """Waits for bytes. Then it waits for its turn, but only with time to spare."""

@@ -6,9 +6,9 @@ raises SIGBUS and mapped pages count as memory. The chain thread computes the fi
 The thread with spare time hashes the chunks; `ChainThread.put` decides that for each window. Memory use is the ring
 plus 72 bytes per chunk.
 
-The reader thread does all the work alone for a short file, and while it keeps up with a download. That takes less CPU
-time, and one slot, which other files use between two windows. Some processors then find cut points within the SHA-256
-loop at almost no cost.
+The reader thread does all the work alone for a short file, while it keeps up with a download, and while other files
+occupy the other cores. That takes less CPU time, and one slot, which other files use between two windows. Some
+processors then find cut points within the SHA-256 loop at almost no cost.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ GROUP_BYTES = 64 << 20
 # window stay. The others are listed by size, and are freed with the last file that can use them.
 _short_slots: deque[memoryview] = deque(maxlen=2)
 _long_slots: WeakValueDictionary[int, deque[memoryview]] = WeakValueDictionary()
+_long_files: set[ChainThread] = set()  # that this process is hashing
+os.register_at_fork(after_in_child=_long_files.clear)
 
 
 class Published(Struct, frozen=True):
@@ -352,6 +354,12 @@ def sha256_from(window: Window, first: int) -> bytes:
     )
 
 
+def _has_free_core() -> bool:
+    """Whether a second thread would make a file faster. A batch job may get only some of its machine's cores."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return len(_long_files) < max(2, cores)  # on one core, it hashes while the reader waits for the disk
+
+
 class _Digests(Struct):
     """The digests of one window's chunks. Each field is written by one thread."""
 
@@ -363,7 +371,8 @@ class _Digests(Struct):
 class ChainThread:
     """The thread of the SHA-256 chain, and the ring of slots that it empties.
 
-    The thread starts when the reader thread cannot hash the file alone. `digests` is complete after `finish`.
+    The thread starts when the reader thread cannot hash the file alone, and ends when no core is free for it.
+    `digests` is complete after `finish`.
     """
 
     def __init__(self, size: int, profile: Profile, keeps_up: Callable[[], bool]) -> None:
@@ -387,20 +396,27 @@ class ChainThread:
         self._thread: threading.Thread | None = None
 
     def __enter__(self) -> ChainThread:
+        if not self._is_short:
+            _long_files.add(self)
         return self
 
     def __exit__(self, *_exc: object) -> None:
+        _long_files.discard(self)
         self._join()
 
     def _join(self) -> None:
         if self._thread is not None:
             self._full.put(None)
             self._thread.join()
+            self._thread = None
 
     def take_slot(self) -> memoryview:
         """Waits for a free slot and returns it."""
+        if self._is_short or not _has_free_core():
+            self.finish()
+            return self._take_spare()
         if self._thread is None:
-            if self._is_short or self._keeps_up():
+            if self._keeps_up():
                 return self._take_spare()
             for _ in range(self._slots):
                 self._free.put(self._take_spare())
@@ -456,7 +472,7 @@ class ChainThread:
             digests.blake3 = window.blake3()
 
     def finish(self) -> None:
-        """Waits until everything handed over is hashed."""
+        """Waits until everything handed over is hashed, and gives up the ring."""
         self._join()
         while not self._free.empty():
             self._spare.append(self._take_free())

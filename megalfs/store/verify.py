@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from megalfs.formats.ids import Oid
     from megalfs.store.index import Blob
 
-WINDOW_BYTES = 4 << 20  # reads of 256 KiB to 8 MiB are equally fast
+WINDOW_BYTES = 2 << 20  # reads of 256 KiB to 8 MiB are equally fast
 SAMPLES = 16  # chunks looked at when only the device number changed
 
 

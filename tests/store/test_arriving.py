@@ -46,6 +46,9 @@ def windows(monkeypatch, model):
         put(chain, window)
 
     monkeypatch.setattr(ingest, "LANES_BYTES", SLOT_BYTES)
+    monkeypatch.setattr(ingest, "_long_files", set())
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)  # a batch job has four of them
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1, 2, 3})
     monkeypatch.setattr(ChainThread, "put", record)
     arriving._hashing.reset()
     yield seen
@@ -93,11 +96,24 @@ def test_another_file_may_overwrite_a_slot_between_two_windows(model, windows):
 def test_a_download_with_a_backlog_gets_a_free_core(
     monkeypatch, model, windows, waited_s, bytes_max, other_files, is_alone
 ):
-    monkeypatch.setattr(os, "cpu_count", lambda: 4)
     monkeypatch.setattr(arriving, "BACKLOG_BYTES_MAX", bytes_max)
-    arriving._hashing.files.update(ArrivingFile(1) for _ in range(other_files))
+    ingest._long_files.update(range(other_files))
     assert whole(model.size, waited_s=waited_s).hash(model.fd).id == model.id
     assert set(windows.alone) == {is_alone}
+
+
+@pytest.mark.usefixtures("processor")
+@pytest.mark.parametrize("busy", [{1, 2, 3}, {1}, {0, 2}, {3}])
+def test_a_file_gives_up_its_ring_while_other_files_occupy_all_cores(model, windows, busy):
+    def start_or_end_others(_=0):
+        ingest._long_files.difference_update(range(3))
+        if len(windows.alone) in busy:
+            ingest._long_files.update(range(3))
+
+    start_or_end_others()
+    assert hash_file(model.fd, model.size, progress=start_or_end_others).id == model.id
+    assert windows.alone == [number in busy for number in range(4)]
+    assert not ingest._long_files
 
 
 @pytest.mark.usefixtures("processor")
