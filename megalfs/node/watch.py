@@ -70,6 +70,7 @@ class Watch:
         self._stop = StopSignal()
         self._states: dict[Oid, FileState] = {}
         self._away: dict[Oid, tuple[tuple[Stamp | None, ...], float]] = {}
+        self._reported: set[Oid] = set()  # the log has said that these are not served
         self._is_running = False
 
     def wake(self) -> None:
@@ -178,10 +179,16 @@ class Watch:
         """Logs the files that changed state, and offers recovered files again.
 
         A blob that a newer version has replaced, or that was evicted from the Hub's cache, is not reported as missing.
+        Neither is a file that has returned since the scan.
         """
         paths = await asyncio.to_thread(self._note, news)
         for state, text in _NEWS.items():
             these = [oid for oid in paths if news[oid] is state]
+            if state is FileState.WHOLE:
+                these = [oid for oid in these if oid in self._reported]
+                self._reported.difference_update(these)
+            else:
+                self._reported.update(these)
             for oid in these if len(these) <= LOGGED_FILES_MAX else ():
                 log.warning("%s %s (%s)", paths[oid], text, str(oid)[:12])
             if len(these) > LOGGED_FILES_MAX:
@@ -198,7 +205,8 @@ class Watch:
         paths, oids = {}, list(news)
         for start in range(0, len(oids), FILES_MAX):
             for blob in self._store.blobs(oids[start : start + FILES_MAX]):
-                if left := without_evicted(self._store, blob).places:
+                left = without_evicted(self._store, blob).places
+                if left and (news[blob.oid] is not FileState.MISSING or state_of(blob) is FileState.MISSING):
                     paths[blob.oid] = left[0].path
                 if blob.places and news[blob.oid] not in {FileState.WHOLE, FileState.SUSPECT}:
                     self._note_away(blob)

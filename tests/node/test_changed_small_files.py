@@ -165,3 +165,28 @@ def test_a_pull_waits_for_lost_files_once(tmp_path: Path, monkeypatch: pytest.Mo
 
     asyncio.run(pull())
     assert 0 < len(waited) <= PULLS_AT_ONCE
+
+
+@pytest.mark.parametrize("is_brief", [True, False])
+def test_a_file_that_is_back_at_once_is_not_reported(store, tmp_path, monkeypatch, caplog, is_brief):
+    """A node frees the name of a cached blob for a moment, so that the Hub's client can take it."""
+    data, states, returned = tmp_path / "data", store.states, []
+    away = data.rename(tmp_path / "away")
+
+    def scan_and_return():
+        found = states()
+        away.rename(data)
+        return found
+
+    async def scan_twice():
+        watch = Watch(store, returned=returned.append)
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "states", scan_and_return if is_brief else states)
+            await watch._look()
+        if not is_brief:
+            away.rename(data)
+        await watch._look()
+
+    asyncio.run(scan_twice())
+    assert set(returned) == set(OIDS)
+    assert [text in caplog.text for text in ("is gone", "is served again")] == [not is_brief] * 2
