@@ -57,6 +57,36 @@ async def ask_server(client: LfsClient, server: str, oid: Oid, size: int, troubl
     return Located({found.href: found.headers})
 
 
+class OverdueServers:
+    """The servers that have sent nothing useful for `PATIENCE_S`, although they were asked."""
+
+    def __init__(self, client: LfsClient) -> None:
+        self._no_prompt = client.no_prompt
+        self._answer_counts: Counter[str] = Counter()
+        self._overdue: set[str] = set()
+
+    def heard(self, server: str) -> None:
+        """Notes an answer, or a part of one."""
+        self._answer_counts[server] += 1
+        self._overdue.discard(server)
+
+    def clear(self) -> None:
+        """Gives all servers another chance."""
+        self._overdue.clear()
+
+    async def wait(self, server: str, work: asyncio.Task[object]) -> bool:
+        """Waits for work while its server is heard, or the user types a login. False if the server is overdue."""
+        while server not in self._overdue:
+            count, had_prompt = self._answer_counts[server], not self._no_prompt.is_set()
+            if (await asyncio.wait({work}, timeout=PATIENCE_S))[0]:
+                return True
+            is_silent = count == self._answer_counts[server] and self._no_prompt.is_set() and not had_prompt
+            if is_silent and server not in self._overdue:
+                self._overdue.add(server)
+                log.warning("%s has not answered in time; trying other sources", server)
+        return False
+
+
 class Locator:
     """Asks servers for the objects of many pulls. A silent server delays only the first ones. Use `aclose`."""
 
@@ -66,8 +96,7 @@ class Locator:
         self._slots: defaultdict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(ASKED_AT_ONCE)
         )
-        self._answer_counts: Counter[str] = Counter()
-        self._overdue: set[str] = set()
+        self._overdue = OverdueServers(client)
 
     async def aclose(self) -> None:
         """Stops the open questions."""
@@ -84,7 +113,7 @@ class Locator:
         located = Located()
         for server in servers:
             answer = self._tasks.start(self._ask(server, oid, size, trouble))
-            if (has_others or len(servers) > 1) and await self._is_overdue(server, answer):
+            if (has_others or len(servers) > 1) and not await self._overdue.wait(server, answer):
                 located |= Located(late=(answer,))
             else:
                 located |= await answer
@@ -93,19 +122,5 @@ class Locator:
     async def _ask(self, server: str, oid: Oid, size: int, trouble: Trouble) -> Located:
         async with self._slots[server]:
             located = await ask_server(self._client, server, oid, size, trouble)
-        self._answer_counts[server] += 1
-        self._overdue.discard(server)
+        self._overdue.heard(server)
         return located
-
-    async def _is_overdue(self, server: str, answer: asyncio.Task[Located]) -> bool:
-        """Waits for an answer while the server gives other answers, or the user types a login."""
-        no_prompt = self._client.no_prompt
-        while server not in self._overdue:
-            count, had_prompt = self._answer_counts[server], not no_prompt.is_set()
-            if (await asyncio.wait({answer}, timeout=PATIENCE_S))[0]:
-                return False
-            is_silent = count == self._answer_counts[server] and no_prompt.is_set() and not had_prompt
-            if is_silent and server not in self._overdue:
-                self._overdue.add(server)
-                log.warning("%s has not answered in time; trying other sources", server)
-        return True

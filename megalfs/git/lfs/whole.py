@@ -13,7 +13,7 @@ import asyncio
 import hashlib
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from megalfs.core.link import S3_SCHEME
 from megalfs.core.topology import Tier
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.git.lfs.client import OBJECTS_PER_REQUEST
+from megalfs.git.lfs.origins import OverdueServers
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.store.files import call_libc, sync_or_remove, write_all
 from megalfs.store.ingest import publish, publish_many
@@ -61,6 +62,7 @@ class _Wanted(Struct, frozen=True):
     size: int
     directory: str
     is_proven: bool
+    server: str
 
     @property
     def path(self) -> Path:
@@ -74,6 +76,7 @@ class WholeDownloads:
         self._node = node
         self._client = client
         self._requests = asyncio.Semaphore(REQUESTS_AT_ONCE)
+        self._overdue = OverdueServers(client)
         self._tasks = Tasks()
         self._unrecorded: list[_Wanted] = []
         self._were_wrong: set[Oid] = set()  # the next download proves them
@@ -102,32 +105,58 @@ class WholeDownloads:
         if self._node.limits.down(Tier.ORIGIN).rate is not None:
             return left
 
-        async def work(links: asyncio.Queue[tuple[Oid, Action] | None], short: ShortGets | None) -> None:
+        async def work(
+            server: str, links: asyncio.Queue[tuple[Oid, Action] | None], short: ShortGets | None
+        ) -> None:
             while (link := await links.get()) is not None:
                 oid, action = link
                 is_proven = sizes[oid] <= BULK_BYTES_MAX or not may_skip or oid in self._were_wrong
                 if sizes[oid] > BULK_BYTES_MAX and action.href.endswith(f"/v1/file/{oid}"):
                     at_node.add(oid)  # a node has a manifest, so a pull from it can reuse local chunks
-                elif await self._get(_Wanted(oid, sizes[oid], str(directory), is_proven), action, short):
+                elif await self._get(
+                    _Wanted(oid, sizes[oid], str(directory), is_proven, server), action, short
+                ):
                     del left[oid]
                     arrived(oid)
 
-        for server in (each for each in servers if not each.startswith(S3_SCHEME)):
+        async def ask(server: str) -> None:
             if not (wanted := {oid: size for oid, size in left.items() if oid not in at_node}):
-                break
+                return
             # The next batch request is sent while half of the previous links are still unused.
             links: asyncio.Queue[tuple[Oid, Action] | None] = asyncio.Queue(OBJECTS_PER_REQUEST // 2)
             with closing(self._client.short_gets()) as gets:
                 async with asyncio.TaskGroup() as group:
                     short = gets if len(wanted) >= SERIES_MIN else None
-                    workers = [group.create_task(work(links, short)) for _ in range(REQUESTS_AT_ONCE)]
+                    workers = [group.create_task(work(server, links, short)) for _ in range(REQUESTS_AT_ONCE)]
                     await self._find(server, wanted, links.put)
                     for _ in workers:
                         await links.put(None)
+
+        await self._in_turn(servers, ask)
         return left
+
+    async def _in_turn(
+        self, servers: Sequence[str], ask: Callable[[str], Coroutine[None, None, None]]
+    ) -> None:
+        """Asks each LFS server. Overdue ones are awaited at the end, unless pulls can try a bucket meanwhile."""
+        lfs_servers = [each for each in servers if not each.startswith(S3_SCHEME)]
+        if len(servers) == len(lfs_servers) == 1:
+            await ask(servers[0])
+            return
+        postponed = []
+        for server in lfs_servers:
+            async with asyncio.TaskGroup() as group:
+                asking = group.create_task(ask(server))
+                if not await self._overdue.wait(server, asking):
+                    asking.cancel()
+                    postponed.append(server)
+        if len(lfs_servers) == len(servers):
+            for server in postponed:
+                await ask(server)
 
     async def ended(self) -> None:
         """As `record`, after git has had time for the work tree. Recording would take its CPU and disk."""
+        self._overdue.clear()
         size = sum(each.size for each in self._unrecorded)
         await wait_at_most(min(size / CHECKOUT_BYTES_PER_S, RECORD_AFTER_S), self._is_due)
         await self.record()
@@ -149,18 +178,21 @@ class WholeDownloads:
             except (MegalfsError, OSError) as error:
                 log.info("%s: %s", server, error)
                 return
+            self._overdue.heard(server)
             for link in found.items():
                 await use(link)
 
     async def _get(self, wanted: _Wanted, action: Action, short: ShortGets | None) -> bool:
+        heard = partial(self._overdue.heard, wanted.server)
         try:
             async with self._requests:
                 if short and (body := await short.get(action, wanted.oid, wanted.size)) is not None:
+                    heard()
                     with _incoming(wanted) as fd:
                         write_all(fd, body, 0)
                 else:
                     await self._wait_for_turn(wanted.size)
-                    await self._client.get(action, partial(_save, wanted))
+                    await self._client.get(action, partial(_save, wanted, heard))
         except (MegalfsError, OSError) as error:
             log.info("%s: %s", wanted.oid, error)
             return False
@@ -230,11 +262,12 @@ def _sync(paths: Sequence[Path]) -> None:
                 log.warning("cannot sync %s: %s", path, error)
 
 
-async def _save(wanted: _Wanted, response: ClientResponse) -> bytes:
+async def _save(wanted: _Wanted, heard: Callable[[], None], response: ClientResponse) -> bytes:
     """Writes a body to the object's file; raises IntegrityError."""
     hasher, offset = hashlib.sha256(), 0
     with _incoming(wanted) as fd:
         async for block, _ in response.content.iter_chunks():
+            heard()
             write_all(fd, block, offset)
             if wanted.is_proven:
                 hasher.update(block)

@@ -36,12 +36,16 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         data = OBJECTS.get(self.path.rpartition("/")[2])
-        self.answer(404 if data is None else 200, data or b"")
+        self.server.may_send.wait()
+        status = 404 if data is None else self.server.storage_status
+        self.answer(status, data if status == 200 else b"")
 
     def answer(self, status, body):
         with suppress(ConnectionError):
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
+            if status == 429:
+                self.send_header("Retry-After", "1800")
             self.end_headers()
             self.wfile.write(body)
 
@@ -57,6 +61,9 @@ def new_server():
         server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
         server.url = f"http://127.0.0.1:{server.server_port}/model.git/info/lfs"
         server.may_answer, server.status = threading.Event(), 200
+        server.may_send, server.storage_status = threading.Event(), 200
+        server.may_send.set()
+        stack.callback(server.may_send.set)
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         stack.callback(server.shutdown)
         stack.callback(server.may_answer.set)
@@ -98,6 +105,39 @@ def test_a_pull_does_without_a_hanging_server_and_names_it(new_person, new_serve
     bob, clone = cloned(new_person, hanging, *([] if has_peer else [second]), has_peer=has_peer)
     assert bob.ok("pull", ".", cwd=clone).err.count(f"{hanging.url} {OVERDUE}") == 1
     assert is_complete(clone)
+
+
+FAULTS = {
+    "hangs": lambda server: server.may_answer.clear(),
+    "asks for a long pause": lambda server: setattr(server, "status", 429),
+    "has hanging storage": lambda server: server.may_send.clear(),
+    "has busy storage": lambda server: setattr(server, "storage_status", 429),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_git_lfs_uses_the_second_server_while_the_first(new_person, new_server, fault):
+    first, second = new_server(), new_server()
+    first.may_answer.set()
+    second.may_answer.set()
+    FAULTS[fault](first)
+    bob, clone = cloned(new_person, first, second, has_peer=False)
+    bob.git("lfs", "pull", cwd=clone)
+    assert is_complete(clone)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_git_lfs_returns_to_a_late_server_if_the_other_lacks_the_files(new_person, new_server, order):
+    late, useless = new_server(), new_server()
+    useless.status = 404
+    useless.may_answer.set()
+    bob, clone = cloned(new_person, *[late, useless][::order], has_peer=False)
+    node = bob.serve("node", "start")
+    with bob.git_running("lfs", "pull", "--exclude=9000000.bin", cwd=clone, environ={}) as git:
+        wait_until(lambda: f"{late.url} {OVERDUE}" in node.err, "the server is overdue")
+        late.may_answer.set()
+        assert git.wait(60) == 0
+    assert all((clone / name).read_bytes() == FILES[name] for name in list(FILES)[1:])
 
 
 @pytest.mark.parametrize("status", [200, 422])
