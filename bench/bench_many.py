@@ -106,7 +106,7 @@ class Megalfs:
         return [sys.executable, "-m", "megalfs", "--root", str(self.directory / root), *map(str, argv)]
 
     def contenders(self, out: Path) -> list[Contender]:
-        """Durable and non-durable pulls, a pull of existing files, first and repeated publish, status and ls."""
+        """Durable and non-durable pulls, pulls of existing files, first and repeated publish, status and ls."""
 
         def fresh() -> None:
             clear(out)
@@ -120,6 +120,16 @@ class Megalfs:
             Contender("megalfs pull, durable", pull, fresh, self.environ, out),
             Contender("megalfs pull, not durable", pull, fresh, hurried, out),
             Contender("megalfs pull, all there already", pull, lambda: None, hurried, out),
+            Contender(
+                "megalfs pull, all there but unknown",
+                pull,
+                lambda: clear(self.directory / "puller"),
+                self.environ,
+                out,
+            ),
+            Contender(
+                "megalfs pull, a second copy", [*pull, "-o", "second"], lambda: None, self.environ, out
+            ),
             Contender("megalfs publish", publish, lambda: clear(self.directory / "publisher"), self.environ),
             Contender("megalfs publish, unchanged", publish, lambda: None, self.environ),
             Contender("megalfs status, node runs", self.argv("seed", "status"), environ=self.environ),
@@ -174,9 +184,7 @@ def main() -> None:
         "--kib", type=int, nargs=2, default=(1, 20), help="the least and the greatest file size"
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument(
-        "--few", action="store_true", help="without cp, curl and the pull that is not durable"
-    )
+    parser.add_argument("--few", action="store_true", help="without cp, curl and the less common pulls")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="megalfs-bench-") as name:
         directory = Path(name)
@@ -186,7 +194,11 @@ def main() -> None:
         others, end = rivals(directory, tree, out)
         contenders = [*others, *ours.contenders(out)]
         if args.few:
-            contenders = [each for each in contenders if not re.search("^cp|^curl|not durable", each.name)]
+            contenders = [
+                each
+                for each in contenders
+                if not re.search("^cp|^curl|not durable|unknown|second", each.name)
+            ]
         try:
             for number in range(-1, args.rounds):
                 for contender in contenders:

@@ -646,8 +646,8 @@ def is_local_download(directory: Path, path: str) -> bool:
 
 def is_of_client(path: Path) -> bool:
     """Whether a file is in a cache, or has the note of a `--local-dir` download."""
-    real = os.path.realpath(path)
-    return _SNAPSHOT.search(real) is not None or is_in_cache(Path(real)) or any(_notes_of(real))
+    real = real_path(path)
+    return _SNAPSHOT.search(str(real)) is not None or is_in_cache(real) or any(_notes_of(str(real)))
 
 
 def noted_etag(path: Path) -> str | None:

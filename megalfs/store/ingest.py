@@ -32,6 +32,7 @@ import megalfs_ext
 from megalfs.buffers import read_buffer
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.ids import ManifestId, Oid
+from megalfs.store.blobs import HashedFile
 from megalfs.store.files import check_regular, map_os_errors, write_atomic, write_new
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 
@@ -121,11 +122,13 @@ def take_up(
     *,
     progress: Callable[[int], None] | None = None,
     coming: Callable[[Sequence[Oid]], None] | None = None,
+    unrecorded: list[HashedFile] | None = None,
 ) -> bool:
     """As `publish`, for a file that should hold `oid`. On a mismatch, records nothing and returns False.
 
     Args:
         coming: called with the blob before it is served.
+        unrecorded: gets a small file instead of the store. A caller with many passes them to `Store.adopt_small`.
     """
     known = store.at(path)
     if known is not None and known.oid == oid and known.manifests:
@@ -140,7 +143,10 @@ def take_up(
         return False
     if coming is not None:
         coming([oid])
-    store.adopt(path, manifest, stamp=stamp, is_computed=True)
+    if unrecorded is None:
+        store.adopt(path, manifest, stamp=stamp, is_computed=True)
+    else:
+        unrecorded.append(HashedFile(str(path.absolute()), manifest, stamp))
     return True
 
 

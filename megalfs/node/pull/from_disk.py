@@ -38,6 +38,7 @@ class FromDisk:
         self._node = node
         self._options = options
         self.stop = stop
+        self._in_root = f"{node.store.root.path}/", f"{real_path(node.store.root.path)}/"  # prefixes of paths
         self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
@@ -123,11 +124,13 @@ class FromDisk:
     def _keep_or_replace(self, job: Job, group: LocalGroup | None) -> bool:
         """As `_is_here`, for a target that is a regular file."""
         store, target, oid = self._node.store, job.target, job.wanted.oid
-        if store.oid_at(target) == oid:
+        if (recorded := store.oid_at(target)) == oid:
             return self._found_here(job, target.stat().st_size)
         fits = job.wanted.size in {None, target.stat().st_size}
         may_replace = (job.is_pointer and not fits) or store.may_replace(target)
-        if fits and not may_replace and self._holds(job):
+        if fits and may_replace and recorded is None and store.oid_at(target) == oid:  # it was only touched
+            return self._found_here(job, target.stat().st_size)
+        if fits and not may_replace and self._holds(job, group):
             return self._found_here(job, target.stat().st_size)
         if may_replace or job.is_pointer or self._options.force:
             self._note_writing(job)
@@ -158,6 +161,14 @@ class FromDisk:
         if group is not None and oid in group.absent:
             return False
         is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
+        if (
+            is_known
+            and group is not None
+            and not stands
+            and self._is_never_linked(target)
+            and group.copy(job)
+        ):
+            return True
         if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self.stop.go_on)):
             models = self._node.found
             if models is None or not models.take_up(oid, self.stop.go_on, may_wait=group is None):
@@ -169,7 +180,7 @@ class FromDisk:
         if store.oid_at(target) == oid:  # another pull has just finished it
             return self._found_here(job, size)
         # A file outside the root may be edited, so it must not share an inode with a published file.
-        is_ours = any(map(target.is_relative_to, {store.root.path, real_path(store.root.path)}))
+        is_ours = str(target).startswith(self._in_root)
         is_cached = is_in_cache(source) and is_in_cache(target)  # no program edits either
         unedited = self._options.unedited
         if unedited is not None:
@@ -203,6 +214,11 @@ class FromDisk:
         if mode != "sym":
             store.add_place(Place(target.absolute(), stamp), oid)
         return self._found_here(job, size)
+
+    def _is_never_linked(self, target: Path) -> bool:
+        """Whether a target gets a copy, wherever its source is."""
+        is_plain = self._node.settings.link in {"auto", "copy"} and self._options.unedited is None
+        return is_plain and not (str(target).startswith(self._in_root) or is_in_cache(target))
 
     def _is_model_data(self, job: Job, source: Path) -> bool:
         """Whether a file is a large file of a found or cached model. Users edit small ones, such as `config.json`."""
@@ -281,16 +297,20 @@ class FromDisk:
             place.chmod(mode_with_x(stat.S_IMODE(found.st_mode), is_executable=job.is_executable))
         self._node.store.adopt_bare(target, job.wanted.oid)  # its ctime has changed
 
-    def _holds(self, job: Job) -> bool:
+    def _holds(self, job: Job, group: LocalGroup | None) -> bool:
         """Hashes an unknown target, and records it if it is the blob. A Hub client's file stays the user's."""
-        store = self._node.store
+        store, oid = self._node.store, job.wanted.oid
 
         def coming(_: Sequence[Oid]) -> None:
             # `_is_cached` decides for a pull into the cache.
             if job.shown is None and is_of_client(job.target):
                 note_found(store.root, job.target)
 
-        return take_up(store, job.target, job.wanted.oid, progress=self.stop.go_on, coming=coming)
+        # The record can wait, unless another job needs the blob, or a new mode will change the stamp.
+        unrecorded = None
+        if group is not None and oid in group.unknown and not _needs_own_mode(job, job.target):
+            unrecorded = group.unrecorded
+        return take_up(store, job.target, oid, progress=self.stop.go_on, coming=coming, unrecorded=unrecorded)
 
     @staticmethod
     def _found_here(job: Job, size: int) -> bool:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from megalfs.formats.ids import Oid
     from megalfs.node.pull.job import Job
-    from megalfs.store.blobs import Store
+    from megalfs.store.blobs import HashedFile, Store
 
 TRANSACTION_S_MAX = 1.0  # other writers wait meanwhile
 
@@ -31,6 +31,7 @@ class LocalGroup:
         self.linked_into: set[Path] = set()  # directories with names that are not synced yet
         self.absent: set[Oid] = set()  # blobs that were looked for on this disk in vain
         self.unknown: set[Oid] = set()  # blobs of a single job that the index lacks
+        self.unrecorded: list[HashedFile] = []  # targets that were right already
         self._contents: dict[Oid, bytes] = {}
         self._store = store
         self._durable = durable
@@ -47,6 +48,8 @@ class LocalGroup:
                 while waiting and time.monotonic() < commit_at:
                     if not settle(job := waiting.popleft(), self):
                         left.append(job)
+                self._store.adopt_small(self.unrecorded)
+                self.unrecorded.clear()
                 with map_os_errors("cannot sync what was pulled"):
                     for directory in self.linked_into if self._durable else ():
                         fsync_dir(directory)
@@ -62,7 +65,7 @@ class LocalGroup:
 
     def copy(self, job: Job) -> bool:
         """Reads a file of a tree for copying. False for a larger one, which may get a reflink, or a damaged one."""
-        if job.is_executable is None:
+        if job.is_executable is None or (job.wanted.size or 0) > ONE_CHUNK_BYTES_MAX:
             return False
         oid = job.wanted.oid
         if oid not in self._contents:

@@ -25,6 +25,7 @@ from megalfs.core.link import Link
 from megalfs.errors import PolicyError, RemoteProtocolError
 from megalfs.formats.ids import Oid
 from megalfs.net.bulk import _Body
+from megalfs.store.blobs import Store
 from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.root import Root
 from megalfs.store.write_group import NewFile, record_group, write_group
@@ -349,6 +350,24 @@ def test_files_pulled_to_the_paths_of_deleted_found_files_are_not_found(
     done = pull_tree(leecher, seeder.link, "--peer", seeder.address)
     assert done.code == 0, done.err
     assert [name for name in contents if is_found(root, directory / name)] == ["0/7.bin"]
+
+
+def test_copied_and_touched_files_are_kept_and_recorded(stage: Stage, tree: Path, seeder: Running) -> None:
+    node, contents = stage.node("puller"), found_in(tree)
+    copy = shutil.copytree(tree, node.directory / "many")
+    (copy / "run.sh").chmod(0o644)
+    (copy / "0/0.copy").unlink()
+    inodes = {name: (copy / name).stat().st_ino for name in found_in(copy)}
+    for dest in (copy, copy, node.directory / "second"):
+        done = pull_tree(node, link_alone(seeder), "--peer", seeder.address, "-o", dest)
+        assert done.records[-1]["bytes_reused"] == sum(map(len, contents.values()))
+        assert found_in(dest) == contents
+        assert (dest / "run.sh").stat().st_mode & 0o100
+        assert {(dest / name).stat().st_ino == inode for name, inode in inodes.items()} == {dest == copy}
+        with Store(Root.open(node.root, create=False)) as store:
+            for name, content in contents.items():
+                assert store.oid_at(dest / name) == oid_of(content), name
+                (dest / name).touch()
 
 
 def test_a_file_is_copied_from_an_equal_file_that_was_never_hashed(stage: Stage) -> None:
