@@ -3,8 +3,9 @@
     .venv/bin/python bench/bench_many.py [--files 10000] [--kib 1 20] [--rounds 3] [--few]
 
 Files hold noise, 250 to a directory. There is one seeder, and everything uses loopback and one disk.
-Each round runs every contender once, interleaved. Times are the best and median of whole processes. CPU and memory are
-the client's. An uncounted first round writes the bytecode, which an installed package already has.
+Each round runs every contender once, interleaved. Times are the best and median of whole processes. Memory is the
+client's. Cold files were dropped from the page cache.
+An uncounted first round writes the bytecode, which an installed package already has.
 
 `durable` is the default of megalfs: a file gets its final name only after it is synced to disk. No rival waits for the
 disk. Run with two file counts to see how the costs grow.
@@ -29,7 +30,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from common import machine, table
+from common import cpu_of, machine, table
 from pull_rivals import start_nginx
 
 REPOSITORY = Path(__file__).resolve().parent.parent
@@ -47,12 +48,13 @@ class Contender:
     cwd: Path = Path()
     seconds: list[float] = field(default_factory=list)
     cpu_s: list[float] = field(default_factory=list)
+    seeder_cpu_s: list[float] = field(default_factory=list)
     peak_mb: float = 0.0
 
-    def run(self, *, is_counted: bool) -> None:
-        """Runs it once, to its end."""
+    def run(self, seeder: int, *, is_counted: bool) -> None:
+        """Runs it once, to its end. `seeder` is a pid."""
         self.prepare()
-        started = time.perf_counter()
+        started, seeder_s = time.perf_counter(), cpu_of(seeder)
         process = subprocess.Popen(
             self.argv, env={**os.environ, **self.environ}, cwd=self.cwd, stdout=subprocess.DEVNULL
         )
@@ -63,6 +65,7 @@ class Contender:
         if is_counted:
             self.seconds.append(time.perf_counter() - started)
             self.cpu_s.append(used.ru_utime + used.ru_stime)
+            self.seeder_cpu_s.append(cpu_of(seeder) - seeder_s)
             self.peak_mb = max(self.peak_mb, used.ru_maxrss * 1024 / 1e6)
 
 
@@ -113,11 +116,19 @@ class Megalfs:
             clear(self.directory / "puller")
             out.mkdir()
 
+        def cold() -> None:
+            fresh()
+            os.sync()
+            for path in self.tree.rglob("*.bin"):
+                with path.open("rb") as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
         pull = self.argv("puller", "pull", self.link, "--peer", f"127.0.0.1:{self.port}", "-q")
         hurried = {**self.environ, "MEGALFS_DURABLE": "false"}
         publish = self.argv("publisher", "publish", self.tree, "-q")
         return [
             Contender("megalfs pull, durable", pull, fresh, self.environ, out),
+            Contender("megalfs pull, cold files", pull, cold, self.environ, out),
             Contender("megalfs pull, not durable", pull, fresh, hurried, out),
             Contender("megalfs pull, all there already", pull, lambda: None, hurried, out),
             Contender(
@@ -197,12 +208,12 @@ def main() -> None:
             contenders = [
                 each
                 for each in contenders
-                if not re.search("^cp|^curl|not durable|unknown|second", each.name)
+                if not re.search("^cp|^curl|cold|not durable|unknown|second", each.name)
             ]
         try:
             for number in range(-1, args.rounds):
                 for contender in contenders:
-                    contender.run(is_counted=number >= 0)
+                    contender.run(ours.seeder.pid, is_counted=number >= 0)
         finally:
             ours.seeder.terminate()
             ours.seeder.wait()
@@ -226,11 +237,25 @@ def main() -> None:
                 f"{statistics.median(each.seconds):.2f}",
                 f"{statistics.median(each.cpu_s):.2f}",
                 f"{statistics.median(each.cpu_s) / rsync_s:.1f}" if rsync_s else "",
+                f"{statistics.median(each.seeder_cpu_s):.2f}" if "pull" in each.name else "",
                 f"{each.peak_mb:.0f}" if each not in others else "",
             ]
             for each in contenders
         ]
-        print(table(["what", "s best", "s median", "CPU s of the client", "CPU / rsync's", "peak MB"], rows))
+        print(
+            table(
+                [
+                    "what",
+                    "s best",
+                    "s median",
+                    "CPU s of the client",
+                    "CPU / rsync's",
+                    "CPU s of the seeder",
+                    "peak MB",
+                ],
+                rows,
+            )
+        )
 
 
 if __name__ == "__main__":

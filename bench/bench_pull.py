@@ -34,7 +34,7 @@ from types import MappingProxyType
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from common import PeakMemory, machine, make_model, table, touch_free_memory
+from common import PeakMemory, cpu_of, machine, make_model, table, touch_free_memory
 from pull_rivals import Rival, rivals
 
 REPOSITORY = Path(__file__).resolve().parent.parent
@@ -67,12 +67,6 @@ class Contender:
     def best_s(self) -> float:
         """The fastest round."""
         return min(timing.seconds for timing in self.timings)
-
-
-def cpu_of(pid: int) -> float:
-    """User and system seconds of a live process and its threads."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_of_family(pid: int) -> float:

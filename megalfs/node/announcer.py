@@ -108,19 +108,19 @@ class Announcer:
         hub: PeerHub,
         *,
         is_tracker: bool,
-        may_read: Callable[[NodeKey | None, Oid], bool],
+        readable: Callable[[NodeKey | None, Iterable[Oid]], list[Oid]],
         last_answers: LastAnswers,
     ) -> None:
         """
         Args:
-            may_read: whether a node may read a blob. Private blobs are announced only to trackers in our cluster.
+            readable: the blobs that a node may read. Private blobs are announced only to trackers in our cluster.
             is_tracker: also accept names and pass them on. Other nodes answer only from their own records.
         """
         self._store = store
         self._settings = settings
         self._swarms = swarms
         self._hub = hub
-        self._may_read = may_read
+        self._readable = readable
         self._loop = asyncio.get_running_loop()
         self._wake = swarms.has_news
         self._lock = threading.Lock()  # guards both tables, since threads answer the requests
@@ -312,9 +312,8 @@ class Announcer:
         blobs |= dict.fromkeys(held, True)
         for oid in self.found:
             blobs.setdefault(oid, True)
-        private = {
-            oid for oid in {*blobs, *(each.record.oid for each in names)} if not self._may_read(None, oid)
-        }
+        private = {*blobs, *(each.record.oid for each in names)}
+        private.difference_update(self._readable(None, private))
         advertise = self._settings.advertise
 
         def make(*, is_private: bool) -> list[TrackerAnnouncement]:
@@ -497,7 +496,7 @@ class Announcer:
             for peer, _ in known
             for place in peer.places(asker.host)
         ][:PEERS_PER_ANSWER_MAX]
-        may_read = await for_asker(self._may_read, asker.key, oid)
+        may_read = bool(await for_asker(self._readable, asker.key, [oid]))
         return _Listed(peers, may_read and bool(await for_asker(self._swarms.offers, oid)))
 
     def names(

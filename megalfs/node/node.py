@@ -154,7 +154,7 @@ class PeerNode:
             self.swarms,
             self.hub,
             is_tracker=is_tracker,
-            may_read=self.may_read,
+            readable=self.readable,
             last_answers=self.last_answers,
         )
         self.neighbours = Neighbours(self.hub.instance.hex())
@@ -200,7 +200,7 @@ class PeerNode:
             self.swarms.labels,
             is_on=self._refers,
             known=self.known,
-            may_read=self.may_read,
+            readable=self.readable,
             readers_of=self.readers_of,
         )
 
@@ -314,9 +314,13 @@ class PeerNode:
 
     def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
         """Whether a node may read a blob. Some blobs have an access list from their owner. Thread-safe."""
-        if self.found is not None and self.found.is_private(oid) and not self.cluster.has(key):
-            return False
-        return not self._has_repos or self.repos.access.may_read(key, oid)
+        return bool(self.readable(key, [oid]))
+
+    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
+        """Those of the blobs that a node may read, in their order. Thread-safe."""
+        found = None if self.cluster.has(key) else self.found
+        shared = [oid for oid in oids if found is None or not found.is_private(oid)]
+        return self.repos.access.readable(key, shared) if self._has_repos else shared
 
     def readers_of(self, *oids: Oid) -> frozenset[NodeKey] | None:
         """The keys that may read every restricted blob among these; None if all are public. Thread-safe."""
@@ -334,7 +338,7 @@ class PeerNode:
 
     def open_up(self, *oids: Oid) -> None:
         """Makes blobs public, because the same bytes were available without a password. Blocks."""
-        if closed := [oid for oid in oids if not self.may_read(None, oid)]:
+        if closed := set(oids).difference(self.readable(None, oids)):
             self.repos.access.set_readers_of_all(closed, ())
 
     def give_out(self, oids: Iterable[Oid]) -> None:

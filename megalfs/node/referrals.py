@@ -26,25 +26,25 @@ class Referrer:
         *,
         is_on: Callable[[], bool],
         known: Callable[[Sequence[Oid]], tuple[Set[Oid], Set[Oid]]],
-        may_read: Callable[[NodeKey, Oid], bool],
+        readable: Callable[[NodeKey, Sequence[Oid]], list[Oid]],
         readers_of: Callable[..., Set[NodeKey] | None],
     ) -> None:
         """
         Args:
             is_on: whether the settings let this node introduce peers to each other.
-            known, may_read, readers_of: see these methods of `PeerNode`.
+            known, readable, readers_of: see these methods of `PeerNode`.
         """
         self._hub = hub
         self._labels = labels
         self._is_on = is_on
         self._known = known
-        self._may_read = may_read
+        self._readable = readable
         self._readers_of = readers_of
         self._table: ReferralTable[int] = ReferralTable()  # leechers are session ids
         hub.calls.serve("referrals", WantedReferrals, self._answer)
 
     async def _answer(self, asker: Asker, wanted: WantedReferrals) -> Referrals:
-        oids, is_public = await for_asker(self._readable, asker.key, list(map(Oid, wanted.oids)))
+        oids, is_public = await for_asker(self._offered, asker.key, list(map(Oid, wanted.oids)))
         sessions, identity = self._hub.sessions, (asker.key, asker.instance)
         own = next((each for each in sessions.values() if (each.key, each.hello.instance) == identity), None)
         if own is None or not self._is_on():
@@ -55,13 +55,13 @@ class Referrer:
         by_oid = {oid: addresses[each] for oid, each in zip(raw, found, strict=False) if each is not None}
         return Referrals([by_oid.get(oid, "") for oid in wanted.oids], is_public and bool(by_oid))
 
-    def _readable(self, key: NodeKey, oids: Sequence[Oid]) -> tuple[list[Oid], bool]:
+    def _offered(self, key: NodeKey, oids: Sequence[Oid]) -> tuple[list[Oid], bool]:
         """The blobs that this node would send to a key, and whether they are all public. Blocks."""
         recorded, found = self._known(oids)
         known = [oid for oid in oids if oid in recorded or oid in found]
         if self._readers_of(*known) is None:
             return known, True
-        return [oid for oid in known if self._may_read(key, oid)], False
+        return self._readable(key, known), False
 
     def _sources(self, asker: Session, avoided: Set[str]) -> dict[int, Tier]:
         """The peers that the asker can dial, and that are no further from it than this node."""

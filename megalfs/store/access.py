@@ -61,6 +61,16 @@ class AccessRules:
         ]
         return not subjects or any(self._is_admitted(key, subject) for subject in subjects)
 
+    def readable(self, key: NodeKey | None, oids: Sequence[Oid]) -> list[Oid]:
+        """As `may_read`, for many blobs in few queries. Keeps their order."""
+        if self._is_ours(key):
+            return list(oids)
+        lists: dict[Oid, frozenset[str]] = {}
+        for start in range(0, len(oids), ROWS_MAX):
+            lists |= self.access_lists(oids[start : start + ROWS_MAX])
+        name = str(key) if lists and key is not None else None
+        return [oid for oid in oids if oid not in lists or name in lists[oid]]
+
     def readers_of(self, oids: Iterable[Oid]) -> frozenset[NodeKey] | None:
         """The keys outside our cluster that may read every private blob of `oids`; None: no blob is private."""
         lists = set(self.access_lists(oids).values())

@@ -203,9 +203,7 @@ class Index:
         def ask(query: str) -> list[tuple[Any, ...]]:
             if chosen is None:
                 return self._ask(query.format("1"), ())
-            return self._guarded(
-                lambda connection: select_in(connection, query.format("oid IN ({})"), chosen)
-            )
+            return self._ask_in(query.format("oid IN ({})"), chosen)
 
         with self._lock:  # four queries for all blobs, instead of four for each
             rows = ask("SELECT oid, size, pinned, added FROM blobs WHERE {} ORDER BY added, oid")
@@ -287,6 +285,18 @@ class Index:
                 return
             after = rows[-1][0]
 
+    def first_files(self, oids: Iterable[Oid]) -> dict[bytes, tuple[bytes, Stamp]]:
+        """The path and stamp of each blob's first file, by raw oid. Suspect files are left out."""
+        query = """SELECT blobs.oid, path, dev, ino, places.size, mtime_ns, ctime_ns FROM blobs CROSS JOIN places
+            ON path = (SELECT min(path) FROM places WHERE oid = blobs.oid) WHERE blobs.oid IN ({}) AND NOT suspect"""
+        rows = self._ask_in(query, [oid.raw for oid in oids])
+        return {row[0]: (row[1], Stamp(*row[2:])) for row in rows}
+
+    def good_files(self, paths: Sequence[bytes]) -> list[tuple[bytes, Oid, Stamp]]:
+        """The path, blob and stamp of those files that are recorded and not suspect."""
+        query = "SELECT path, oid, dev, ino, size, mtime_ns, ctime_ns FROM places WHERE path IN ({}) AND NOT suspect"
+        return [(row[0], Oid(row[1]), Stamp(*row[2:])) for row in self._ask_in(query, paths)]
+
     def place_at(self, path: Path) -> tuple[Oid, Place] | None:
         """Which blob a file is recorded to hold."""
         query = f"SELECT {_PLACE_COLUMNS}, oid FROM places WHERE path = ?"  # noqa: S608 - constant
@@ -346,9 +356,7 @@ class Index:
     def unknown(self, oids: Iterable[Oid]) -> set[Oid]:
         """Those of the blobs that have no record."""
         by_raw = {oid.raw: oid for oid in oids}
-        query = "SELECT oid FROM blobs WHERE oid IN ({})"
-        with self._lock:
-            known = self._guarded(lambda connection: select_in(connection, query, list(by_raw)))
+        known = self._ask_in("SELECT oid FROM blobs WHERE oid IN ({})", list(by_raw))
         return {by_raw[raw] for raw in by_raw.keys() - {raw for (raw,) in known}}
 
     def held_manifests(self) -> list[tuple[ManifestId, Oid]]:
@@ -360,8 +368,7 @@ class Index:
     def logged_manifests(self, ids: Iterable[ManifestId]) -> dict[bytes, bytes]:
         """The encoded manifests by raw id. Those that the record log lacks are left out."""
         query, raw = "SELECT id, encoded FROM small_manifests WHERE id IN ({})", [each.raw for each in ids]
-        with self._lock:
-            return dict(self._guarded(lambda connection: select_in(connection, query, raw)))
+        return dict(self._ask_in(query, raw))
 
     def manifest(self, manifest_id: ManifestId) -> KnownManifest | None:
         """One manifest by its id."""
@@ -602,6 +609,11 @@ class Index:
     def _ask(self, query: str, values: tuple[object, ...]) -> list[tuple[Any, ...]]:
         with self._lock:
             return self._guarded(lambda connection: connection.execute(query, values).fetchall())
+
+    def _ask_in(self, query: str, values: Sequence[bytes]) -> list[tuple[Any, ...]]:
+        """As `_ask`, for a query whose `{}` stands for any number of values."""
+        with self._lock:
+            return self._guarded(lambda connection: select_in(connection, query, values))
 
     def _execute(self, query: str, values: tuple[object, ...]) -> None:
         self._guarded(lambda connection: connection.execute(query, values))

@@ -13,13 +13,15 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+import megalfs_ext
 from megalfs.core.pathrules import escape_for_terminal
 from megalfs.core.tree import Tree, TreeEntry
 from megalfs.errors import UsageError
 from megalfs.formats.ids import Oid
 from megalfs.formats.weight_index import INDEX_BYTES_MAX, INDEX_SUFFIX, missing_shards
 from megalfs.store.blobs import SMALL_FILE_BYTES_MAX, HashedFile
-from megalfs.store.ingest import GROUP_BYTES, Published, hash_path, publish_bytes, publish_many
+from megalfs.store.ingest import GROUP_BYTES, LANES_BYTES, Published, hash_path, publish_bytes, publish_many
+from megalfs.store.read_group import FILES_MAX, read_files
 from megalfs.store.scan import FileFound, scan
 
 if TYPE_CHECKING:
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
     from megalfs.formats.profile import Profile
     from megalfs.store.blobs import Store
+    from megalfs.store.stamp import Stamp
 
 SMALL_FILES_MAX = 8192  # in one transaction, which rewrites pages all over the index
 
@@ -118,6 +121,8 @@ class _SmallFiles:
         self._is_signed = is_signed
         self._prefix = str(directory.resolve()).rstrip("/")
         self._known = store.index.small_below(directory.resolve(), is_signed=is_signed)
+        self._unread: dict[FileFound, tuple[str, Stamp]] = {}
+        self._bytes_unread = 0
         self._oids: list[Oid] = []
         self._hashed: list[HashedFile] = []
         self._bytes_hashed = 0
@@ -128,19 +133,44 @@ class _SmallFiles:
         stamp, oid = self._known.pop(os.fsencode(path), (None, None))
         if found.is_link or size > SMALL_FILE_BYTES_MAX or (stamp == found.stamp and oid is None):
             return False
-        if oid is None or stamp != found.stamp:
-            manifest, stamp = hash_path(path, None, self._progress)
-            oid, size = manifest.oid, manifest.size
-            self._hashed.append(HashedFile(path, manifest, stamp))
-            self._bytes_hashed += size
-        self.entries.append(TreeEntry(found.name, found.is_executable, oid, size))
-        self._oids.append(oid)
-        if len(self._oids) == SMALL_FILES_MAX or self._bytes_hashed >= GROUP_BYTES:
+        if oid is not None and stamp == found.stamp:
+            self._list(found, oid, size)
+        else:
+            self._unread[found] = path, found.stamp
+            self._bytes_unread += size
+            if len(self._unread) == FILES_MAX or self._bytes_unread >= LANES_BYTES:
+                self._hash()
+        if len(self._oids) >= SMALL_FILES_MAX or self._bytes_hashed >= GROUP_BYTES:
             self.record()
         return True
 
+    def _list(self, found: FileFound, oid: Oid, size: int) -> None:
+        self.entries.append(TreeEntry(found.name, found.is_executable, oid, size))
+        self._oids.append(oid)
+
+    def _hash(self) -> None:
+        """Hashes the waiting files together, since a CPU hashes up to sixteen at once."""
+        from megalfs.core.one_segment import one_segment_manifests
+
+        contents = read_files(self._unread)
+        oids = dict(zip(contents, map(Oid, megalfs_ext.sha256_each(contents.values())), strict=True))
+        manifests = one_segment_manifests(dict(zip(oids.values(), contents.values(), strict=True)))
+        for found, (path, scanned) in self._unread.items():
+            if (oid := oids.get(found)) is None:
+                manifest, stamp = hash_path(path, None, self._progress)
+            else:
+                manifest, stamp = manifests[oid], scanned
+                if self._progress is not None:
+                    self._progress(manifest.size)
+            self._hashed.append(HashedFile(path, manifest, stamp))
+            self._bytes_hashed += manifest.size
+            self._list(found, manifest.oid, manifest.size)
+        self._unread, self._bytes_unread = {}, 0
+
     def record(self) -> None:
         """Records the files that were added since the last call."""
+        if self._unread:
+            self._hash()
         if self._coming is not None and self._oids:
             self._coming(self._oids)
         self._store.adopt_small(self._hashed, is_signed=self._is_signed)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 # The coarsest tick of a Linux kernel (CONFIG_HZ=100) is 10 ms; since 6.13 inodes have finer clocks.
 SETTLE_NS = 12_000_000
+READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _SIGNED_MAX = (1 << 63) - 1  # SQLite's integers are signed; some FUSE file systems have 64-bit inode numbers
 
 
@@ -90,7 +91,7 @@ def open_regular(path: Path | str, *, dir_fd: int | None = None) -> int:
         OSError: the file is missing or unreadable.
         ChangedError: the path is no longer a regular file.
     """
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=dir_fd)
+    fd = os.open(path, READ_FLAGS, dir_fd=dir_fd)
     mode = os.fstat(fd).st_mode
     if not stat.S_ISREG(mode):
         os.close(fd)

@@ -57,7 +57,7 @@ def appends(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 def answer(store: Store) -> bytes:
-    return b"".join(read_blobs(store, OIDS, lambda _: True))
+    return b"".join(read_blobs(store, OIDS, list))
 
 
 def test_touched_files_are_served_at_once(store: Store, tmp_path: Path, appends: list[object]) -> None:

@@ -11,7 +11,7 @@ from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
 
-def test_access_lists_name_the_keys_that_may_read(tmp_path):
+def test_access_lists_name_the_keys_that_may_read(tmp_path, monkeypatch):
     random = Random(1)
     keys = [Root.open(tmp_path / name, create=True).load_or_create_key().public for name in "abcd"]
     oids = [Oid(random.randbytes(32)) for _ in range(40)]
@@ -26,3 +26,6 @@ def test_access_lists_name_the_keys_that_may_read(tmp_path):
         for some in (random.sample(oids, random.randrange(1, 5)) for _ in range(100)):
             admitted = {key for key in keys if all(access.may_read(key, oid) for oid in some)}
             assert access.readers_of(some) == (admitted if private.intersection(some) else None)
+        monkeypatch.setattr("megalfs.store.access.ROWS_MAX", 7)
+        for key in (None, *keys):
+            assert access.readable(key, oids) == [oid for oid in oids if access.may_read(key, oid)]

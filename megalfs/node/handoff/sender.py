@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -70,9 +70,10 @@ class SendingNode(PeerNode):
         self.calls.serve(OPEN, SendOpen, self._admit)
         self.calls.serve(REPORT, SendReport, self._report)
 
-    def may_read(self, key: NodeKey | None, oid: Oid) -> bool:
+    def readable(self, key: NodeKey | None, oids: Iterable[Oid]) -> list[Oid]:
         """Only the receiver may read. Even machines of our own cluster may not."""
-        return oid == self.code.topic or (key is not None and key == self._receiver)
+        is_receiver = key is not None and key == self._receiver
+        return [oid for oid in oids if is_receiver or oid == self.code.topic]
 
     async def open(self, listen: HostPort | None = None) -> None:
         """Listens and announces the number. Warns if only the local network can reach this node.

@@ -35,6 +35,7 @@ from megalfs.node.http.signs_of_life import end_signs_of_life
 from megalfs.node.questions import READERS_MAX
 from megalfs.node.threads import for_asker
 from megalfs.store.find_chunk import ChunkFinder
+from megalfs.store.read_group import FILES_MAX, read_group
 from megalfs.store.state import FileState
 
 if TYPE_CHECKING:
@@ -51,25 +52,38 @@ SEND_BYTES = 256 << 10
 def read_blobs(
     store: Store,
     oids: Sequence[Oid],
-    may_read: Callable[[Oid], bool],
+    readable: Callable[[Sequence[Oid]], Sequence[Oid]],
     read_found: Callable[[Oid], bytes | None] = lambda _: None,
 ) -> Iterator[bytes]:
-    """Yields the bulk response for these oids, up to `ANSWER_BYTES_MAX`, in blocks of about `SEND_BYTES`."""
-    block, size = bytearray(), 0
+    """Yields the bulk response for these oids, up to `ANSWER_BYTES_MAX`, in blocks of about `SEND_BYTES`.
+
+    A client may pause between two blocks, so each block looks up files and access rules again.
+    """
+    block, size, answered = bytearray(), 0, 0
     changed: list[tuple[Oid, Path]] = []
-    for oid in oids:
-        content = None
-        with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
-            if may_read(oid) and (content := read_found(oid)) is None:
-                content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed)
-        block += encode_size(None if content is None else len(content))
-        block += content or b""
-        if size + len(block) >= ANSWER_BYTES_MAX:
-            break
+    while answered < len(oids) and size + len(block) < ANSWER_BYTES_MAX:
         if len(block) >= SEND_BYTES:
             yield bytes(block)
             size += len(block)
             block.clear()
+        some, block_bytes = oids[answered : answered + FILES_MAX], min(SEND_BYTES, ANSWER_BYTES_MAX - size)
+        allowed: Sequence[Oid] = ()
+        contents = {}
+        with suppress(MegalfsError):
+            allowed = readable(some)
+            contents = read_group(
+                store.index, allowed, bytes_max=BULK_BYTES_MAX, until_bytes=block_bytes - len(block)
+            )
+        for oid in some:
+            if (content := contents.get(oid)) is None and oid in allowed:
+                with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
+                    if (content := read_found(oid)) is None:
+                        content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed)
+            block += encode_size(None if content is None else len(content))
+            block += content or b""
+            answered += 1
+            if len(block) >= block_bytes:
+                break
     with suppress(MegalfsError):
         store.withdraw_all(changed)
     yield bytes(block)
@@ -240,16 +254,16 @@ class Routes:
         """The headers and the body. The body omits a blob that becomes readable after the headers are made."""
         node, models, key = self._node, self._node.found, _asker(self._node, request)
         recorded, found = node.known(oids)
-        allowed = {oid for oid in recorded | found if node.may_read(key, oid)}
+        allowed = set(node.readable(key, recorded | found))
 
-        def may_read(oid: Oid) -> bool:
-            return oid in allowed and node.may_read(key, oid)
+        def readable(some: Sequence[Oid]) -> list[Oid]:
+            return node.readable(key, [oid for oid in some if oid in allowed])
 
         def read_found(oid: Oid) -> bytes | None:
             return models.read(oid, bytes_max=BULK_BYTES_MAX) if models and oid in found else None
 
         headers = {"Content-Type": "application/octet-stream"} | readers_header(node, *allowed)
-        return headers, read_blobs(node.store, oids, may_read, read_found)
+        return headers, read_blobs(node.store, oids, readable, read_found)
 
     async def chunk(self, request: web.Request) -> web.StreamResponse:
         """One chunk by its SHA-256, or by its chunk id after `blake3:`."""

@@ -16,6 +16,7 @@ from megalfs.core.sources import Sources
 from megalfs.errors import NotFoundError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import no_neighbours
+from megalfs.node.http import routes
 from megalfs.node.pull import bulk, leechers, small
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.name_lookup import Names
@@ -168,10 +169,13 @@ def test_a_leecher_outlasts_the_seeder(play, monkeypatch):
     async def story(scene):
         first = await scene.node("first")
         await scene.pull(first)
-        read, may_send = first.store.read_bytes, threading.Event()
-        monkeypatch.setattr(
-            first.store, "read_bytes", lambda *args, **more: may_send.wait(60) and read(*args, **more)
-        )
+        read, may_send = routes.read_group, threading.Event()
+
+        def late(index, *args, **more):
+            assert index is not first.store.index or may_send.wait(60)
+            return read(index, *args, **more)
+
+        monkeypatch.setattr(routes, "read_group", late)
         referred, refer = [], BulkPlan.refer
         monkeypatch.setattr(BulkPlan, "refer", lambda *args: referred.append(refer(*args)))
         pulling = asyncio.create_task(scene.pull(await scene.node("second")))
@@ -201,6 +205,7 @@ def test_wrong_bytes_of_a_leecher_are_rejected(play, monkeypatch):
     async def story(scene):
         liar = await scene.node("liar")
         await scene.pull(liar)
+        monkeypatch.setattr(liar.store.index, "first_files", lambda _: {})
         monkeypatch.setattr(liar.store, "read_bytes", lambda *_, **__: bytes(SIZE))
         assert list((await scene.pull(await scene.node("puller"))).rejected) == [str(place(liar))]
 
