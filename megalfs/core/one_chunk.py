@@ -15,7 +15,13 @@ ONE_CHUNK_BYTES_MAX = DEFAULT_PROFILE.min
 
 
 class OneChunkManifest(EncodedManifest, frozen=True):
-    """A manifest that `one_chunk_manifest` can make again."""
+    """A manifest that `one_chunk_manifest` can make again. `encoded` is empty, since thousands wait for one commit."""
+
+    blake3: bytes
+
+    def encode(self) -> bytes:
+        """Builds the encoded manifest."""
+        return _filled(self.oid, self.size, self.blake3)
 
 
 def one_chunk_manifest(content: bytes, oid: Oid | None = None) -> OneChunkManifest:
@@ -23,13 +29,16 @@ def one_chunk_manifest(content: bytes, oid: Oid | None = None) -> OneChunkManife
     size = len(content)
     assert size <= ONE_CHUNK_BYTES_MAX
     oid = oid or Oid(sha256(content).digest())
-    if size:
-        blake3 = megalfs_ext.blake3_many(content, size.to_bytes(8, "little"))
-        fields = oid.raw.hex().encode(), size, size.to_bytes(4, "little"), blake3, oid.raw
-        encoded = _template(len(str(size))) % fields
-    else:
-        encoded = _encode(oid, 0, b"", b"")
-    return OneChunkManifest(ManifestId(sha256(encoded).digest()), oid, size, min(size, 1), encoded)
+    blake3 = megalfs_ext.blake3_many(content, size.to_bytes(8, "little")) if size else b""
+    manifest_id = ManifestId(sha256(_filled(oid, size, blake3)).digest())
+    return OneChunkManifest(manifest_id, oid, size, min(size, 1), b"", blake3)
+
+
+def _filled(oid: Oid, size: int, blake3: bytes) -> bytes:
+    if not size:
+        return _encode(oid, 0, b"", b"")
+    fields = oid.raw.hex().encode(), size, size.to_bytes(4, "little"), blake3, oid.raw
+    return _template(len(str(size))) % fields
 
 
 @cache

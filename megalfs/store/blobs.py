@@ -668,7 +668,7 @@ class Store:
 
         for place in self.index.each_place(oid):
             with suppress(OSError, ChangedError), os.fdopen(open_regular(place.path), "rb") as file:
-                yield one_chunk_manifest(file.read(ONE_CHUNK_BYTES_MAX)).encoded
+                yield one_chunk_manifest(file.read(ONE_CHUNK_BYTES_MAX)).encode()
 
     def signatures(self, manifest_id: ManifestId, oid: Oid) -> tuple[ManifestSignature, ...]:
         """The signatures of a manifest, not checked."""

@@ -56,9 +56,10 @@ class RecordLog:
     def append(self, records: Mapping[bytes, BlobRecord | None]) -> bool:
         """Adds records by oid. Returns whether compaction is due: each time the size passes a power of two."""
         encode = msgspec.json.Encoder().encode
-        bodies = (b"%b %b\n" % (oid.hex().encode(), encode(record)) for oid, record in records.items())
-        # The first newline ends a line that a killed writer left unfinished.
-        lines = b"\n" + b"".join(b"%08x %b" % (crc32(body), body) for body in bodies)
+        lines = bytearray(b"\n")  # ends a line that a killed writer left unfinished
+        for oid, record in records.items():
+            body = b"%b %b\n" % (oid.hex().encode(), encode(record))
+            lines += b"%08x %b" % (crc32(body), body)
         with map_os_errors(f"cannot write {str(self.path)!r}"), self._locked() as file:
             file.write(lines)
             file.flush()

@@ -22,6 +22,7 @@ from megalfs.errors import TemporaryError
 from megalfs.formats.ids import Oid
 from megalfs.node.http.routes import read_blobs
 from megalfs.node.pull.command import PULLS_AT_ONCE, PullSet
+from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.watch import AWAY_S, Watch
 from megalfs.store.blobs import Store
@@ -190,3 +191,34 @@ def test_a_file_that_is_back_at_once_is_not_reported(store, tmp_path, monkeypatc
     asyncio.run(scan_twice())
     assert set(returned) == set(OIDS)
     assert [text in caplog.text for text in ("is gone", "is served again")] == [not is_brief] * 2
+
+
+def test_a_repeated_pull_examines_only_the_changed_files(store, tmp_path, monkeypatch):
+    """One file is deleted, one is touched, one is withdrawn, and one is edited but keeps its size and mtime."""
+    copy, examined, settle = tmp_path / "copy", [], FromDisk.settle
+    monkeypatch.setattr(
+        FromDisk, "settle", lambda *args: examined.append(args[1].target.name) or settle(*args)
+    )
+
+    def pull():
+        examined.clear()
+        link = f"megalfs:{publish_path(store, tmp_path / 'data').oid},name=data,kind=tree"
+        argv = ["--root", str(store.root.path), "pull", link, "-o", str(copy), "--force", "--no-share"]
+        assert main(argv, {"HOME": str(tmp_path), "MEGALFS_DISCOVER": "no"}) == 0
+        return sorted(examined)
+
+    assert len(pull()) == len(CONTENTS)
+    assert pull() == []
+    (copy / "0").unlink()
+    (copy / "1").touch()
+    store.withdraw(OIDS[2], copy / "2")
+    mtime_ns = (copy / "3").stat().st_mtime_ns
+    (copy / "3").write_bytes(b"the same")
+    os.utime(copy / "3", ns=(mtime_ns, mtime_ns))
+    assert pull() == ["0", "1", "2", "3"]
+    assert [(copy / str(number)).read_bytes() for number in range(len(CONTENTS))] == CONTENTS
+
+    (tmp_path / "data" / "4").chmod(0o755)
+    (tmp_path / "data" / "5").write_bytes(b"a second")
+    assert pull() == ["4", "5"]
+    assert (os.access(copy / "4", os.X_OK), (copy / "5").read_bytes()) == (True, b"a second")

@@ -54,7 +54,7 @@ def test_a_derived_manifest_equals_the_hashed_one(tmp_path: Path, size: int) -> 
     (tmp_path / "file").write_bytes(content := random_bytes(size))
     with (tmp_path / "file").open("rb") as file:
         hashed, derived = hash_file(file.fileno(), size), one_chunk_manifest(content)
-    assert (derived.id, derived.chunk_count, derived.encoded) == (
+    assert (derived.id, derived.chunk_count, derived.encode()) == (
         hashed.id,
         hashed.chunk_count,
         hashed.encoded,

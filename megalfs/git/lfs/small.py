@@ -283,16 +283,15 @@ class SmallObjects:
 
         directory = self._objects.target(transfer.oid, transfer.storage).parent
 
-        def target(oid: Oid) -> BulkTarget:
-            return BulkTarget(directory / str(oid), False, None, lambda: True, partial(arrived, oid))
+        def targets_of(oid: Oid) -> list[BulkTarget]:
+            return [BulkTarget(directory / str(oid), False, None, lambda: True, partial(arrived, oid))]
 
-        wanted = {oid: [target(oid)] for oid in group}
         try:
             await BulkPull(
                 self._node,
                 run.peers,
                 group,
-                wanted,
+                targets_of,
                 wait_s=0.0,
                 files_min=GROUP_FILES,
                 names_first=True,

@@ -48,7 +48,8 @@ CONNECTIONS_MIN = 2
 CONNECTIONS_MAX = 8
 # A group is written once it is large enough to justify a disk sync, or its first blob has waited for GATHER_S.
 GROUP_FILES_MIN = 512
-GROUP_BYTES_MIN = 8 << 20  # also the limit of the queue, so memory holds two groups
+# The limits of the queue, so memory holds two groups. Each file of a group takes about 1.5 kB besides its bytes.
+GROUP_FILES_MAX, GROUP_BYTES_MAX = 2048, 6 << 20
 GATHER_S = 0.3
 RECORDED_LATE_MAX = 8192  # files written but not indexed; after a kill they are hashed again
 # The share of time spent on indexing. Transactions are slower in a large index, so each then covers more files.
@@ -76,14 +77,14 @@ class BulkTarget(Struct, frozen=True):
 
 
 class BulkPull:
-    """Pulls blobs from `peers`. `wanted` maps each blob to its destinations."""
+    """Pulls blobs from `peers`. `targets_of` returns the destinations of a blob."""
 
     def __init__(
         self,
         node: PeerNode,
         peers: Sequence[HostPort],
         sizes: Mapping[Oid, int],
-        wanted: Mapping[Oid, Sequence[BulkTarget]],
+        targets_of: Callable[[Oid], Sequence[BulkTarget]],
         wait_s: float,
         *,
         files_min: int = GROUP_FILES_MIN,
@@ -108,7 +109,7 @@ class BulkPull:
         self.peers = peers
         self._name_of = cache(str)
         self.sizes = sizes
-        self.wanted = wanted
+        self._targets_of = targets_of
         self.wait_s = wait_s
         self.tally = Tally()
         self.plan = BulkPlan(sizes, peers[:CONNECTIONS_MAX])
@@ -318,7 +319,7 @@ class BulkPull:
             return False
         keys = _parsed(tuple(readers))
         with self.changed:
-            while self._ready_bytes >= GROUP_BYTES_MIN and not self.stop.is_set():
+            while self._is_queue_full() and not self.stop.is_set():
                 self.changed.wait()
             self._sent_at[peer] = now = time.monotonic()
             if not self.plan.came(oid):
@@ -341,7 +342,10 @@ class BulkPull:
     # --- writing -------------------------------------------------------------------------------------------
 
     def _is_worth_writing(self) -> bool:
-        return len(self._ready) >= self._files_min or self._ready_bytes >= GROUP_BYTES_MIN
+        return len(self._ready) >= self._files_min or self._is_queue_full()
+
+    def _is_queue_full(self) -> bool:
+        return len(self._ready) >= GROUP_FILES_MAX or self._ready_bytes >= GROUP_BYTES_MAX
 
     def _next_group(self, until: float) -> list[tuple[Oid, bytes, HostPort]] | None:
         """Waits until enough blobs are queued, and returns them. Empty at `until`, and None if no more will arrive."""
@@ -364,7 +368,7 @@ class BulkPull:
             self.node.inherit_readers(readers, *oids)
         files, targets = [], []
         for oid, content, peer in group:
-            for index, target in enumerate(self.wanted[oid]):
+            for index, target in enumerate(self._targets_of(oid)):
                 files.append(
                     NewFile(target.path, oid, content, target.is_executable, target.may_replace, target.below)
                 )
@@ -387,8 +391,8 @@ class BulkPull:
 
     def _fail_rest(self, error: SpaceError) -> None:
         """Fails all remaining files because the disk is full. No other source needs to be asked."""
-        for targets in self.wanted.values():
-            for target in targets:
+        for oid in self.sizes:
+            for target in self._targets_of(oid):
                 target.done(error)
         self.plan.leftover.clear()
 

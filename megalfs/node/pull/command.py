@@ -8,6 +8,7 @@ import os
 import shlex
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -160,9 +161,11 @@ class PullSet:
     async def _run_all(self) -> None:
         jobs = [job for job in self._jobs if not job.is_settled]
         small = [job for job in jobs if job.pull is None and is_small(job)]
-        together = set(small) if len(small) > 1 else set()
-        work = [self._run_small(small)] if together else []
-        work += [self._run(job) for job in self._shuffled([job for job in jobs if job not in together])]
+        work = []
+        if len(small) > 1:
+            work.append(self._run_small(small))
+            jobs = [job for job in jobs if job.pull is not None or not is_small(job)]
+        work += map(self._run, self._shuffled(jobs))
         results = await asyncio.gather(*work, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, MegalfsError):
@@ -460,8 +463,8 @@ class PullSet:
 
     def tally(self) -> Tally:
         """The byte counts by source, over all files."""
-        parts = [job.tally() for job in self._jobs] + [helper.tally() for helper in self._helpers]
-        return Tally.sum(parts if self._small is None else [*parts, self._small.tally()])
+        others = [helper.tally() for helper in self._helpers] + ([self._small.tally()] if self._small else [])
+        return Tally.sum(chain(map(Job.tally, self._jobs), others))
 
     @property
     def bytes_kept(self) -> int:

@@ -10,20 +10,21 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.core.tally import Tally
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.job import Job, is_small
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.threads import StopSignal
+from megalfs.store.batches import BLOBS_MAX
 from megalfs.store.files import map_os_errors, mode_with_x, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import has_modes, is_own_link, link_file
+from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import is_found, note_creating, note_found, note_writing
-from megalfs.store.stamp import ChangedError, stamp_of
+from megalfs.store.stamp import ChangedError, Stamp, stamp_of
 from megalfs.store.target import TRIES_MAX, among_other_pulls, check_target, held_target, in_the_way
 
 if TYPE_CHECKING:
@@ -42,10 +43,30 @@ class FromDisk:
         self._has_modes: dict[int, bool] = {}  # by device
         self._found_files: dict[Oid, list[Path]] = {}  # a blob may have thousands of files to look at
 
-    def prepare_missing(self, jobs: Sequence[Job]) -> set[Job]:
-        """Returns the jobs whose targets are absent and whose blobs are unknown, and notes that they will be written.
+    def keep_unchanged(self, jobs: Sequence[Job]) -> list[Job]:
+        """Finishes the files of trees that have their recorded stamps and the right mode. Returns the other jobs.
 
-        This replaces `settle` for those jobs, and lists each directory only once.
+        This replaces `settle` for most files of a repeated pull, and takes no write lock.
+        """
+        index = self._node.store.index
+        is_recorded = cache(index.has_below)
+        known = [job for job in jobs if job.below is not None and is_recorded(job.below.path)]
+        for start in range(0, len(known), BLOBS_MAX):
+            self.stop.go_on()
+            by_path = {os.fsencode(job.target): job for job in known[start : start + BLOBS_MAX]}
+            for path, oid, stamp in index.good_files(list(by_path)):
+                job = by_path[path]
+                with suppress(OSError):
+                    found = refreshed(job.target, os.lstat(path))
+                    has_mode = job.is_executable == bool(found.st_mode & stat.S_IXUSR)
+                    if oid == job.wanted.oid and has_mode and Stamp.of(found) == stamp:
+                        job.done(stamp.size)
+        return [job for job in jobs if not job.is_settled]
+
+    def prepare_missing(self, jobs: Sequence[Job]) -> list[Job]:
+        """Notes that the absent targets of unknown blobs will be written. Returns the other jobs, which need `settle`.
+
+        This lists each directory only once.
         """
         store, models = self._node.store, self._node.found
         names_in = cache(_names_in)
@@ -63,7 +84,7 @@ class FromDisk:
         for job in lacking:
             if job.on_write is not None:
                 job.on_write()
-        return set(lacking)
+        return [job for job in jobs if job not in lacking]
 
     def settle(self, job: Job, group: LocalGroup | None = None) -> bool:
         """Tries to finish a job without the network. Returns True if it is done or has failed."""
@@ -314,7 +335,7 @@ class FromDisk:
 
     @staticmethod
     def _found_here(job: Job, size: int) -> bool:
-        job.done(size, Tally(bytes_reused=size))
+        job.done(size)
         return True
 
 

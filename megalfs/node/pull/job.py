@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from megalfs.store.target import Directory
 
 SMALL_BYTES_MAX = 64 << 20
+THIS_DISK = ""
 
 
 class FileFetcher(Protocol):
@@ -59,7 +60,7 @@ class Job(Struct, eq=False):
     refusal: MegalfsError | None = None  # raised unless `found` is this blob: the target is the user's
     on_write: Callable[[], None] | None = None  # called before the target is created or replaced
     pull: FileFetcher | None = None
-    final: Tally | None = None
+    final: Tally | str | None = None  # the `source` of `done`
     error: MegalfsError | None = None
     size: int = 0
     jobs: Jobs | None = None  # the totals that count it
@@ -75,16 +76,18 @@ class Job(Struct, eq=False):
         """Whether the job is done or has failed."""
         return self.final is not None or self.error is not None
 
-    def done(self, size: int, tally: Tally) -> None:
-        """Records that the file is at its target."""
-        self.size, self.final = size, tally
+    def done(self, size: int, source: Tally | str = THIS_DISK) -> None:
+        """Records that the file is at its target. The name of a single source takes less memory than a tally."""
+        self.size, self.final = size, source
         if self.jobs is not None:
             self.jobs.watch(self)
 
     def tally(self) -> Tally:
         """The byte counts so far."""
+        if self.final == THIS_DISK:
+            return Tally(bytes_reused=self.size)
         if self.final is not None:
-            return self.final
+            return Tally(by_peer={self.final: self.size}) if isinstance(self.final, str) else self.final
         return self.pull.tally() if self.pull is not None else Tally()
 
     def snapshot(self) -> Snapshot:
@@ -93,7 +96,7 @@ class Job(Struct, eq=False):
             return (
                 self.pull.snapshot() if self.pull is not None else Snapshot(bytes_total=self.wanted.size or 0)
             )
-        return _finished(self.size, self.final)
+        return _finished(self.size, self.tally())
 
     @property
     def bytes_kept(self) -> int:
@@ -158,7 +161,7 @@ class Jobs:
                 del self._watched[job]
             done = _finished(
                 sum(job.size for job in ended if job.final is not None),
-                Tally.sum(job.final for job in ended if job.final is not None),
+                Tally.sum(job.tally() for job in ended if job.final is not None),
             )
             self._ended = _sum([self._ended, done, *(job.snapshot() for job in ended if job.final is None)])
             running = [job.snapshot() for job in self._watched]

@@ -66,14 +66,14 @@ class SmallJobs:
 
     async def run(self, jobs: Sequence[Job], contents: Mapping[Oid, bytes]) -> list[Job]:
         """Returns the jobs that are left because no peer had their blobs. `contents` are proven and need no peer."""
-        lacking = await self._disk.stop.run(self._disk.prepare_missing, jobs)
-        lacking.update(await self.copy([job for job in jobs if job not in lacking]))
-        given = [job for job in jobs if job in lacking and job.wanted.oid in contents]
+        jobs = await self._disk.stop.run(self._disk.keep_unchanged, jobs)
+        await self.copy(await self._disk.stop.run(self._disk.prepare_missing, jobs))
+        given = [job for job in jobs if not job.is_settled and job.wanted.oid in contents]
         for batch in batches(given, lambda job: job.wanted.oid):
             await self._disk.stop.run(
                 self._write, [(job, Fetched(contents[job.wanted.oid])) for job in batch]
             )
-        wanted = [job for job in jobs if job in lacking and not job.is_settled]
+        wanted = [job for job in jobs if not job.is_settled]
         groups: dict[tuple[Sources, bool], list[Job]] = {}
         for job in wanted:  # a peer that is named for some files learns of no others
             groups.setdefault((job.wanted.sources, job.wanted.is_secret), []).append(job)
@@ -170,26 +170,34 @@ class SmallJobs:
             peers = await node.hub.without_overdue(peers[:CONNECTIONS_MAX])
         if not peers:
             return
-        wanted: dict[Oid, list[BulkTarget]] = {}
-        for job in jobs:
-            may_replace = partial(self._may_replace, job)
-            target = BulkTarget(
-                job.target, job.is_executable is True, job.below, may_replace, partial(_done, job)
-            )
-            wanted.setdefault(job.wanted.oid, []).append(target)
         sizes = {job.wanted.oid: job.wanted.size for job in jobs if job.wanted.size is not None}
         is_large = len(sizes) > REFERRED_FILES_MIN or sum(sizes.values()) > REFERRED_BYTES_MIN
         referrers = (peers if node.settings.discover else listed) if is_large and not socks.server() else []
         if not referrers:
             sizes = _shuffled(sizes, node.swarms.make_rng())
         wait_s = min(request.wait_peers_s, BESIDE_ORIGIN_S) if has_origins else request.wait_peers_s
-        pull = BulkPull(node, peers, sizes, wanted, wait_s, has_origins=has_origins, referrers=referrers)
+        targets_of = self._targets(jobs)
+        pull = BulkPull(node, peers, sizes, targets_of, wait_s, has_origins=has_origins, referrers=referrers)
         self._pulls.append(pull)
         await pull.run()
         may_have_origin = request.sources.origins or request.located.origins or request.located.late
         if pull.desertion is not None and not may_have_origin:
             for job in jobs:  # or each of 10,000 files would wait for the lost peers again
                 _done(job, pull.desertion)
+
+    def _targets(self, jobs: Sequence[Job]) -> Callable[[Oid], list[BulkTarget]]:
+        """Returns a function that builds the targets of a blob. All of them at once would take 450 bytes a file."""
+        by_oid: dict[Oid, list[Job]] = {}
+        for job in jobs:
+            by_oid.setdefault(job.wanted.oid, []).append(job)
+
+        def target(job: Job) -> BulkTarget:
+            may_replace = partial(self._may_replace, job)
+            return BulkTarget(
+                job.target, job.is_executable is True, job.below, may_replace, partial(_done, job)
+            )
+
+        return lambda oid: list(map(target, by_oid[oid]))
 
 
 async def _holders(node: PeerNode, peers: Sequence[HostPort], oid: Oid) -> set[HostPort]:
@@ -224,6 +232,5 @@ def _done(job: Job, result: str | MegalfsError) -> None:
         return
     if isinstance(result, MegalfsError):
         job.error = result
-        return
-    size = job.wanted.size or 0
-    job.done(size, Tally(by_peer={result: size}) if result else Tally(bytes_reused=size))
+    else:
+        job.done(job.wanted.size or 0, result)
