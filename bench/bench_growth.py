@@ -79,11 +79,11 @@ class GrowthRun:
         self.figures[f"{what}, s"] = time.monotonic() - began
         self.figures[f"{what}, CPU s"] = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - cpu_s
 
-    def keep(self, root: str, names: list[str], *, until: int) -> float:
-        """Runs a new node until so many names are there. Returns how long SIGTERM then took."""
+    def keep(self, root: str, names: list[str], *, until: int, paths: str = "m*") -> float:
+        """Runs a node until so many of its `paths` are there. Returns how long SIGTERM then took."""
         node = self.serve(root, "node", "start", MEGALFS_KEEP=" ".join(names))
         models, end = self.directory / root / "models", time.monotonic() + WAIT_S_MAX
-        while sum(1 for _ in models.glob("m*")) < until:
+        while sum(1 for _ in models.glob(paths)) < until:
             assert time.monotonic() < end, "the names did not arrive"
             time.sleep(0.25)
         began = time.monotonic()
@@ -113,6 +113,10 @@ def files(run: GrowthRun, count: int) -> None:
         run.run("puller", "pull", "m", "-o", "pulled")
     with run.timed("keep"):
         run.keep("gpu", ["m"], until=1)
+    (run.directory / "m" / "new").touch()
+    run.run("store", "publish", "m", "--name", "m")
+    with run.timed("keep a new version"):
+        run.keep("gpu", ["m"], until=1, paths="m/new")
 
 
 def models(run: GrowthRun, count: int) -> None:

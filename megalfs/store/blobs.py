@@ -35,7 +35,7 @@ from megalfs.store.path_marks import is_found, note_found
 from megalfs.store.record_log import LOGGED_BYTES_MAX
 from megalfs.store.sidecars import Sidecars
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle, stamp_of
-from megalfs.store.state import FileState, best_states, place_state
+from megalfs.store.state import FileState, best_states, file_state, place_state
 from megalfs.store.target import check_target
 
 if TYPE_CHECKING:
@@ -166,6 +166,14 @@ class Store:
                 self._prefer(oid, place.path, tried)
                 return True
         return False
+
+    def holds_all(self, files: Mapping[bytes, Oid]) -> bool:
+        """As `holds`, for many files by path in few queries."""
+        recorded = self.index.good_files(list(files))
+        return len(recorded) == len(files) and all(
+            oid == files[path] and file_state(path, stamp, 0, stamp.size) is FileState.WHOLE
+            for path, oid, stamp in recorded
+        )
 
     def _candidates(self, oid: Oid) -> Iterator[Place]:
         """The files of a blob. The one that `_prefer` has noted comes first."""

@@ -252,10 +252,13 @@ class Index:
         """How many blobs there are."""
         return int(self._ask("SELECT count(*) FROM blobs", ())[0][0])
 
-    def files(self) -> list[tuple[Any, ...]]:
+    def files(self, oids: Iterable[Oid] | None = None) -> list[tuple[Any, ...]]:
         """Each file of each blob: its oid, the blob's size, and a `PlaceRow`. A blob without files has None as path."""
         query = "SELECT oid, blobs.size, path, dev, ino, places.size, mtime_ns, ctime_ns, suspect"
-        return self._ask(query + " FROM blobs LEFT JOIN places USING (oid)", ())
+        query += " FROM blobs LEFT JOIN places USING (oid)"
+        if oids is None:
+            return self._ask(query, ())
+        return self._ask_in(query + " WHERE oid IN ({})", [oid.raw for oid in oids])
 
     def locations(self) -> list[tuple[Any, ...]]:
         """As `files`, with only the oid, the path, and whether the blob is pinned."""

@@ -116,6 +116,25 @@ def link_file(
     return found if made.is_untouched(found) else made  # another pull may have put other bytes there
 
 
+class GroupLinker:
+    """Links many small files that are never edited. It stops trying reflinks after the first refusal."""
+
+    def __init__(self) -> None:
+        self._has_reflinks = True
+
+    def link(self, source: str, name: str, dir_fd: int) -> bool:
+        """Makes a reflink, else a hard link. False if the file needs a copy. Raises OSError or ChangedError."""
+        self._has_reflinks = self._has_reflinks and _reflink(source, name, dir_fd)
+        try:
+            if not self._has_reflinks:
+                os.link(source, name, dst_dir_fd=dir_fd)
+        except OSError as error:
+            if error.errno not in _NO_HARD_LINK:
+                raise
+            return False
+        return True
+
+
 def is_own_link(store: Store, path: Path) -> bool:
     """Whether mode `sym` may have made a symlink: it is absolute, and leads to a known file or to none any more."""
     with suppress(OSError):
@@ -207,7 +226,7 @@ def _hard_or_less(
     return Linked.HARD
 
 
-def _reflink(source: Path, target: Path) -> bool:
+def _reflink(source: Path | str, target: Path | str, dir_fd: int | None = None) -> bool:
     """Shares the blocks of a file; False where the file system cannot."""
     if not sys.platform.startswith("linux"):
         return False
@@ -215,11 +234,11 @@ def _reflink(source: Path, target: Path) -> bool:
 
     fd = open_regular(source)
     try:
-        new = _create(target, fd)
+        new = _create(target, fd, dir_fd)
         try:
             fcntl.ioctl(new, _FICLONE, fd)
         except OSError as error:
-            target.unlink()
+            os.unlink(target, dir_fd=dir_fd)
             if error.errno not in _NO_REFLINK:
                 raise
             return False
@@ -255,9 +274,11 @@ def copy_file(source: Path, target: Path, progress: Callable[[int], None] | None
     return before
 
 
-def _create(target: Path, source_fd: int) -> int:
+def _create(target: Path | str, source_fd: int, dir_fd: int | None = None) -> int:
     mode = 0o666 | (os.fstat(source_fd).st_mode & 0o111)
-    return os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
+    return os.open(
+        target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode, dir_fd=dir_fd
+    )
 
 
 def _copy_bytes(fd: int, new: int, size: int, progress: Callable[[int], None] | None) -> None:

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from megalfs.formats.profile import Profile
     from megalfs.store.blobs import Store
-    from megalfs.store.stamp import Stamp
 
 SMALL_FILES_MAX = 8192  # in one transaction, which rewrites pages all over the index
 
@@ -121,7 +120,7 @@ class _SmallFiles:
         self._is_signed = is_signed
         self._prefix = str(directory.resolve()).rstrip("/")
         self._known = store.index.small_below(directory.resolve(), is_signed=is_signed)
-        self._unread: dict[FileFound, tuple[str, Stamp]] = {}
+        self._unread: dict[FileFound, tuple[str, int]] = {}
         self._bytes_unread = 0
         self._oids: list[Oid] = []
         self._hashed: list[HashedFile] = []
@@ -136,7 +135,7 @@ class _SmallFiles:
         if oid is not None and stamp == found.stamp:
             self._list(found, oid, size)
         else:
-            self._unread[found] = path, found.stamp
+            self._unread[found] = path, size
             self._bytes_unread += size
             if len(self._unread) == FILES_MAX or self._bytes_unread >= LANES_BYTES:
                 self._hash()
@@ -152,14 +151,15 @@ class _SmallFiles:
         """Hashes the waiting files together, since a CPU hashes up to sixteen at once."""
         from megalfs.core.one_segment import one_segment_manifests
 
-        contents = read_files(self._unread)
-        oids = dict(zip(contents, map(Oid, megalfs_ext.sha256_each(contents.values())), strict=True))
-        manifests = one_segment_manifests(dict(zip(oids.values(), contents.values(), strict=True)))
-        for found, (path, scanned) in self._unread.items():
+        files = read_files(self._unread)
+        contents = [file.content for file in files.values()]
+        oids = dict(zip(files, map(Oid, megalfs_ext.sha256_each(contents)), strict=True))
+        manifests = one_segment_manifests(dict(zip(oids.values(), contents, strict=True)))
+        for found, (path, _) in self._unread.items():
             if (oid := oids.get(found)) is None:
                 manifest, stamp = hash_path(path, None, self._progress)
             else:
-                manifest, stamp = manifests[oid], scanned
+                manifest, stamp = manifests[oid], files[found].stamp
                 if self._progress is not None:
                     self._progress(manifest.size)
             self._hashed.append(HashedFile(path, manifest, stamp))

@@ -44,18 +44,18 @@ def best_states(files: Iterable[tuple[Any, ...]]) -> dict[Oid, FileState]:
         oid = Oid(raw)
         before = states.get(oid)
         if before is not FileState.WHOLE:
-            state = FileState.MISSING if path is None else _file_state(path, Stamp(*stamp), doubt, size)
+            state = FileState.MISSING if path is None else file_state(path, Stamp(*stamp), doubt, size)
             states[oid] = state if before is None else min(before, state, key=_RANK.__getitem__)
     return states
 
 
 def place_state(place: Place, size: int) -> FileState:
     """The state of one file of a blob of `size` bytes."""
-    return _file_state(place.path, place.stamp, place.is_suspect + place.is_refuted, size)
+    return file_state(place.path, place.stamp, place.is_suspect + place.is_refuted, size)
 
 
-def _file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> FileState:
-    """`doubt` is 1 for a suspect file and 2 for a refuted one."""
+def file_state(path: Path | bytes, recorded: Stamp, doubt: int, size: int) -> FileState:
+    """The state of a file with a recorded stamp. `doubt` is 1 for a suspect file and 2 for a refuted one."""
     try:
         found = os.lstat(path)
         is_link = stat.S_ISLNK(found.st_mode)

@@ -25,12 +25,13 @@ from megalfs.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription,
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
+from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file
 from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, one_spelling, real_path, write_atomic
 from megalfs.store.moves import follow_move
 from megalfs.store.open_files import is_any_open
 from megalfs.store.removing import remove
-from megalfs.store.state import FileState, place_state
+from megalfs.store.state import FileState, best_states
 from megalfs.store.tree_directory import forget_directory
 
 if TYPE_CHECKING:
@@ -217,17 +218,18 @@ def is_whole(store: Store, version: Version) -> bool:
     with suppress(MegalfsError):
         if indexed_path(version) != Path(version.path):
             follow_move(store, indexed_path(version))
-        return all(store.holds(oid, at=path) for path, oid in _files(store, version))
+        files = batches(_files(store, version), lambda file: file[1])
+        return all(store.holds_all(dict(batch)) for batch in files)
     return False
 
 
-def _files(store: Store, version: Version) -> Iterator[tuple[Path, Oid]]:
-    path, oid = indexed_path(version), Oid.parse(version.oid)
+def _files(store: Store, version: Version) -> Iterator[tuple[bytes, Oid]]:
+    path, oid = str(indexed_path(version)), Oid.parse(version.oid)
     if version.kind == "blob":
-        yield path, oid
+        yield os.fsencode(path), oid
         return
     for entry in Tree.decode(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX)).entries:
-        yield path / entry.path, entry.oid
+        yield os.fsencode(f"{path}/{entry.path}"), entry.oid
 
 
 def make_read_only(version: Version) -> None:
@@ -245,9 +247,9 @@ def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
     """The files at a path or below it."""
     if path.is_dir():
         for folder, _, names in os.walk(path):
-            for name in names:
+            for file in map(Path(folder).joinpath, names):
                 with suppress(FileNotFoundError):
-                    yield Path(folder, name), Path(folder, name).lstat()
+                    yield file, file.lstat()
     elif path.exists():
         yield path, path.lstat()
 
@@ -366,16 +368,11 @@ def free_space(disk: Disk, *, quota: int | None) -> Room:
 
 def missing_bytes(store: Store, version: Version, sizes: Mapping[Oid, int]) -> int:
     """The disk space that a version still needs, without files of other versions and data already pulled."""
-    versions = real_path(Path(version.directory, VERSIONS))
+    inside = os.fsencode(real_path(Path(version.directory, VERSIONS))) + b"/"
     missing = 0
-    for oid, size in sizes.items():
-        blob = store.find(oid)
-        places = blob.places if blob is not None else ()
-        if not any(
-            place.path.is_relative_to(versions) and place_state(place, size) is FileState.WHOLE
-            for place in places
-        ):
-            missing += size
+    for batch in batches(sizes, lambda oid: oid):
+        states = best_states(row for row in store.index.files(batch) if (row[2] or b"").startswith(inside))
+        missing += sum(sizes[oid] for oid in batch if states.get(oid) is not FileState.WHOLE)
     path = indexed_path(version)
     begun = (
         [each for each, _ in _stats(path)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import stat
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ from megalfs.store.files import (
 )
 from megalfs.store.ingest import hash_file
 from megalfs.store.journal import journal
+from megalfs.store.link_file import GroupLinker
 from megalfs.store.stamp import ChangedError, Stamp, open_regular
 from megalfs.store.target import check_target, give_name
 
@@ -59,6 +61,7 @@ class NewFile(Struct, frozen=True):
     is_executable: bool
     may_replace: Callable[[], bool]
     below: Directory | None = None  # the directory of the file's tree
+    source: str | None = None  # an equal file with which it may share its blocks or its inode
 
 
 class _TemporaryFile(Struct, eq=False):
@@ -153,7 +156,7 @@ def _make(
     """Runs each step for all files. Python code is slower between system calls, so those loops do little else."""
     named: dict[_TemporaryFile, Stamp] = {}
     try:
-        written = _each(parts, _write, "cannot write beside", errors)
+        written = _each(parts, partial(_link_or_write, GroupLinker()), "cannot write beside", errors)
         if durable:
             _sync((stamp.dev, part.name, part.dir_fd) for part, stamp in written.items())
         named = _each(written, lambda part: _name(part, written[part]), "cannot finish", errors)
@@ -188,6 +191,21 @@ def _each(
         except MegalfsError as error:
             errors[part.file.target] = error
     return results
+
+
+def _link_or_write(linker: GroupLinker, part: _TemporaryFile) -> Stamp:
+    """Makes a temporary file. A link is read back too, since its source may have been replaced."""
+    file = part.file
+    if file.source is None or not linker.link(file.source, part.name, part.dir_fd):
+        return _write(part)
+    fd = open_regular(part.name, dir_fd=part.dir_fd)
+    try:
+        part.mode = (found := os.fstat(fd)).st_mode
+        if os.pread(fd, len(file.content) + 1, 0) != file.content:
+            raise ChangedError(f"{file.source!r} changed before it was linked")
+        return Stamp.of(found)
+    finally:
+        os.close(fd)
 
 
 def _write(part: _TemporaryFile) -> Stamp:

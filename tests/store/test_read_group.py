@@ -1,4 +1,4 @@
-"""Small files are read in groups. Only a file with its recorded stamp counts."""
+"""Small files are read in groups. A file counts only if it has its recorded stamp or the right SHA-256."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ CHANGES = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_changed_file_is_left_out(store, tmp_path, change):
     CHANGES[change](tmp_path / "data" / "1")
-    assert read_group(store.index, OIDS[:3], bytes_max=SIZE) == {OIDS[0]: CONTENTS[0], OIDS[2]: CONTENTS[2]}
+    (tmp_path / "data" / "2").chmod(0o444)
+    files = read_group(store.index, OIDS[:3], bytes_max=SIZE)
+    assert {oid: file.content for oid, file in files.items()} == {OIDS[0]: CONTENTS[0], OIDS[2]: CONTENTS[2]}
     assert not [fd for fd in Path("/proc/self/fd").iterdir() if f"{tmp_path}/data/" in os.path.realpath(fd)]
 
 
@@ -79,7 +81,8 @@ def test_a_group_keeps_its_limits_and_skips_withdrawn_files(store):
     assert list(read_group(store.index, OIDS[:9], bytes_max=SIZE, until_bytes=SIZE + 1)) == OIDS[1:3]
 
 
-def test_an_answer_takes_one_query_for_each_group(store):
+def test_an_answer_takes_one_query_for_each_group(store, tmp_path):
+    (tmp_path / "data" / "2").chmod(0o444)  # as `keep` does
     queries, checks = [], []
     store.index._current().set_trace_callback(queries.append)
     blocks = routes.read_blobs(store, OIDS, lambda some: checks.append(some) or some)
@@ -127,3 +130,18 @@ def test_published_groups_have_the_manifests_of_single_files(tmp_path):
                 alone = hash_file(file.fileno(), path.stat().st_size)
             assert (entry.oid, entry.size, store.oid_at(path)) == (alone.oid, alone.size, alone.oid)
             assert store.manifests(entry.oid) == [alone.id]
+
+
+@pytest.mark.parametrize("change", ["deleted", "truncated", "a symlink"])
+def test_holds_all_agrees_with_holds(store, tmp_path, change):
+    files = {tmp_path / "data" / str(number): OIDS[number] for number in range(4)}
+    CHANGES[change](tmp_path / "data" / "1")
+    (tmp_path / "data" / "2").chmod(0o444)
+    store.withdraw(OIDS[3])
+    files |= {tmp_path / "data" / "4": OIDS[5], tmp_path / "unknown": OIDS[0]}
+    held = [
+        store.holds_all({bytes(tmp_path / "data" / "9"): OIDS[9], bytes(path): oid})
+        for path, oid in files.items()
+    ]
+    assert held == [store.holds(oid, at=path) for path, oid in files.items()]
+    assert held == [True, False, True, False, False, False]

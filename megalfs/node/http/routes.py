@@ -68,14 +68,15 @@ def read_blobs(
             block.clear()
         some, block_bytes = oids[answered : answered + FILES_MAX], min(SEND_BYTES, ANSWER_BYTES_MAX - size)
         allowed: Sequence[Oid] = ()
-        contents = {}
+        files = {}
         with suppress(MegalfsError):
             allowed = readable(some)
-            contents = read_group(
+            files = read_group(
                 store.index, allowed, bytes_max=BULK_BYTES_MAX, until_bytes=block_bytes - len(block)
             )
         for oid in some:
-            if (content := contents.get(oid)) is None and oid in allowed:
+            content = files[oid].content if oid in files else None
+            if content is None and oid in allowed:
                 with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
                     if (content := read_found(oid)) is None:
                         content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed)

@@ -182,13 +182,7 @@ class FromDisk:
         if group is not None and oid in group.absent:
             return False
         is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
-        if (
-            is_known
-            and group is not None
-            and not stands
-            and self._is_never_linked(target)
-            and group.copy(job)
-        ):
+        if is_known and group is not None and not stands and self._joins(job, group):
             return True
         if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self.stop.go_on)):
             models = self._node.found
@@ -236,10 +230,12 @@ class FromDisk:
             store.add_place(Place(target.absolute(), stamp), oid)
         return self._found_here(job, size)
 
-    def _is_never_linked(self, target: Path) -> bool:
-        """Whether a target gets a copy, wherever its source is."""
-        is_plain = self._node.settings.link in {"auto", "copy"} and self._options.unedited is None
-        return is_plain and not (str(target).startswith(self._in_root) or is_in_cache(target))
+    def _joins(self, job: Job, group: LocalGroup) -> bool:
+        """Hands the group a link between two kept versions, or a target that gets a copy wherever its source is."""
+        if self._options.unedited is not None:
+            return group.link(job, self._options.unedited)
+        may_link = str(job.target).startswith(self._in_root) or is_in_cache(job.target)
+        return self._node.settings.link in {"auto", "copy"} and not may_link and group.copy(job)
 
     def _is_model_data(self, job: Job, source: Path) -> bool:
         """Whether a file is a large file of a found or cached model. Users edit small ones, such as `config.json`."""

@@ -1,4 +1,4 @@
-"""Small files that a pull copies from this disk. A group needs one disk sync, instead of two for each file."""
+"""Small files that a pull copies or links from this disk. A group needs one disk sync, instead of two for each file."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from hashlib import sha256
 from itertools import dropwhile, islice
 from typing import TYPE_CHECKING
 
-import megalfs_ext
 from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX
 from megalfs.errors import MegalfsError
 from megalfs.store.files import fsync_dir, map_os_errors
-from megalfs.store.read_group import FILES_MAX, read_group
+from megalfs.store.read_group import FILES_MAX, ReadFile, read_group
 from megalfs.store.write_group import NewFile, record_group, write_group
 
 if TYPE_CHECKING:
@@ -34,8 +33,9 @@ class LocalGroup:
         self.absent: set[Oid] = set()  # blobs that were looked for on this disk in vain
         self.unknown: set[Oid] = set()  # blobs of a single job that the index lacks
         self.unrecorded: list[HashedFile] = []  # targets that were right already
-        self._contents: dict[Oid, bytes] = {}
+        self._contents: dict[Oid, bytes] = {}  # of blobs whose first file has a fault
         self._unread: dict[Oid, None] = {}  # in the order of the jobs
+        self._read: dict[Oid, ReadFile] = {}
         self._store = store
         self._durable = durable
         self._copies: dict[Job, NewFile] = {}
@@ -69,11 +69,11 @@ class LocalGroup:
 
     def copy(self, job: Job) -> bool:
         """Reads a file of a tree for copying. False for a larger one, which may get a reflink, or a damaged one."""
-        if job.is_executable is None or (job.wanted.size or 0) > ONE_CHUNK_BYTES_MAX:
-            return False
         oid = job.wanted.oid
-        if oid in self._unread:
-            self._read_from(oid)
+        if not _fits(job):
+            return False
+        if (file := self._first_file(oid)) is not None:
+            return self._add(job, file.content)
         if oid not in self._contents:
             try:
                 content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX)
@@ -82,17 +82,31 @@ class LocalGroup:
             if sha256(content).digest() != oid.raw:
                 return False
             self._contents[oid] = content
+        return self._add(job, self._contents[oid])
+
+    def link(self, job: Job, unedited: Path) -> bool:
+        """As `copy`, for a link between two files of a directory whose files are never edited."""
+        inside = f"{unedited}/"
+        file = self._first_file(job.wanted.oid) if _fits(job) and str(job.target).startswith(inside) else None
+        if file is None or not file.path.startswith(inside) or file.is_executable != job.is_executable:
+            return False
+        return self._add(job, file.content, file.path)
+
+    def _add(self, job: Job, content: bytes, source: str | None = None) -> bool:
         self._copies[job] = NewFile(
-            job.target, oid, self._contents[oid], job.is_executable, lambda: False, job.below
+            job.target, job.wanted.oid, content, job.is_executable is True, lambda: False, job.below, source
         )
         return True
 
-    def _read_from(self, first: Oid) -> None:
+    def _first_file(self, oid: Oid) -> ReadFile | None:
         """Reads and proves a blob together with those of the next jobs."""
-        oids = list(islice(dropwhile(first.__ne__, self._unread), FILES_MAX))
-        for oid in oids:
-            del self._unread[oid]
-        read = read_group(self._store.index, oids, bytes_max=ONE_CHUNK_BYTES_MAX)
-        for (oid, content), digest in zip(read.items(), megalfs_ext.sha256_each(read.values()), strict=True):
-            if digest == oid.raw:
-                self._contents[oid] = content
+        if oid in self._unread:
+            oids = list(islice(dropwhile(oid.__ne__, self._unread), FILES_MAX))
+            for each in oids:
+                del self._unread[each]
+            self._read |= read_group(self._store.index, oids, bytes_max=ONE_CHUNK_BYTES_MAX, proves_all=True)
+        return self._read.get(oid)
+
+
+def _fits(job: Job) -> bool:
+    return job.is_executable is not None and (job.wanted.size or 0) <= ONE_CHUNK_BYTES_MAX
