@@ -24,11 +24,12 @@ SIZES = [3, 5 * MIB + 1, 70, DEFAULT_PROFILE.min, 9 * MIB, 11]  # four windows
 PROCESSORS = {"Zen": (1, 2), "Ice Lake": (1, 16), "Skylake": (0, 16), "Alder Lake": (0.7, 2)}
 
 
-@pytest.fixture
-def model(tmp_path):
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
     content = safetensors_bytes({f"t{i}": random_bytes(size, seed=i) for i, size in enumerate(SIZES)})
-    (tmp_path / "file").write_bytes(content)
-    with (tmp_path / "file").open("rb") as file:
+    path = tmp_path_factory.mktemp("model") / "file"
+    path.write_bytes(content)
+    with path.open("rb") as file:
         manifest = hash_file(file.fileno(), len(content))
         assert manifest.oid.raw == hashlib.sha256(content).digest()
         yield SimpleNamespace(fd=file.fileno(), size=len(content), id=manifest.id)
