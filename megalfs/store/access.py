@@ -47,7 +47,7 @@ class AccessRules:
     # --- decisions ---------------------------------------------------------------------------------------
 
     def may_read(self, key: NodeKey | None, what: RepoId | Oid) -> bool:
-        """Whether a node may read a repository or a blob. Every other module asks here.
+        """Whether a node may read a repository or a blob.
 
         Args:
             key: the key that the connection has proven; None without proof.
