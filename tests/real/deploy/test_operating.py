@@ -74,7 +74,8 @@ def test_a_rollout_stops_at_a_failing_hook_and_goes_on_with_a_good_version(lan: 
 def test_a_node_in_a_terminal_reloads_on_sighup_and_ends_with_the_terminal(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     log = tmp_path / "log"
-    command = ["setsid", "--ctty", sys.executable, "-m", "megalfs", "tracker", "--listen", "127.0.0.1:0"]
+    command = ["env", "--default-signal=HUP", "setsid", "--ctty"]  # the suite may run under nohup
+    command += [sys.executable, "-m", "megalfs", "tracker", "--listen", "127.0.0.1:0"]
     with (
         log.open("w") as err,
         subprocess.Popen(command, stdin=theirs, stderr=err, env=environment(tmp_path)) as node,
