@@ -6,6 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from random import Random
 
+from megalfs.core.repos.repoid import RepoId
 from megalfs.formats.ids import Oid
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
@@ -20,6 +21,11 @@ def test_access_lists_name_the_keys_that_may_read(tmp_path, monkeypatch):
         for number, subject in enumerate([*map(Path, ["/a", "/b", "/c,d", "/e"]), *oids[:3]]):
             access.set_readers(subject, random.sample(keys, number % 3))
             access.restrict(subject, random.sample(oids, 8))
+        for readers in (keys[:1], []):
+            repo = RepoId(random.randbytes(32))
+            access.set_readers(repo, readers)
+            access.set_writers(repo, keys[1:2])
+            access.restrict(repo, random.sample(oids, 8))
         private = {oid for oid in oids if not access.may_read(None, oid)}
         assert 5 < len(private) < 35
         assert access.access_lists(oids).keys() == private
