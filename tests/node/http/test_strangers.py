@@ -20,7 +20,7 @@ from manifests import publish
 from msgspec import Struct
 from msgspec.structs import replace
 from nodes import place, running
-from processes import Running, ask
+from processes import Running, ask, wait_until
 from strangers import EVIL, call
 
 from megalfs.core.names import NameRecord, SignedName
@@ -148,8 +148,13 @@ def test_bytes_that_are_not_in_memory_are_read_in_a_thread(tmp_path: Path) -> No
     path.write_bytes(bytes(1 << 20))
     with path.open("r+b") as file:
         os.fsync(file.fileno())
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        assert not is_in_memory(file.fileno(), 0, 1 << 20)
+
+        def is_seen_as_cold() -> bool:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            return not is_in_memory(file.fileno(), 0, 1 << 20)
+
+        # Each sample starts a read, and counts as cached if the disk answers before the call returns.
+        wait_until(is_seen_as_cold, "the dropped pages are missed")
 
 
 def test_a_node_answers_while_a_thousand_signatures_are_checked(
