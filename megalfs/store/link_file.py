@@ -125,14 +125,7 @@ class GroupLinker:
     def link(self, source: str, name: str, dir_fd: int) -> bool:
         """Makes a reflink, else a hard link. False if the file needs a copy. Raises OSError or ChangedError."""
         self._has_reflinks = self._has_reflinks and _reflink(source, name, dir_fd)
-        try:
-            if not self._has_reflinks:
-                os.link(source, name, dst_dir_fd=dir_fd)
-        except OSError as error:
-            if error.errno not in _NO_HARD_LINK:
-                raise
-            return False
-        return True
+        return self._has_reflinks or _hard_link(source, name, dir_fd)
 
 
 def is_own_link(store: Store, path: Path) -> bool:
@@ -194,36 +187,28 @@ def _link(
     if mode == "sym":
         target.symlink_to(source.absolute())
         return Linked.SYM
-    if mode == "hard" or (mode == "auto" and not to_work_tree):
-        return _hard_or_less(source, target, mode, progress)
-    if mode != "copy" and _reflink(source, target):
+    if mode in {"auto", "reflink"} and _reflink(source, target):
         return Linked.REFLINK
-    if mode == "reflink":
-        raise UsageError(f"no reflinks from {str(source)!r} to {str(target.parent)!r}", hint="--link copy")
+    if (mode == "hard" or (mode == "auto" and not to_work_tree)) and _hard_link(source, target):
+        if mode == "hard":
+            target.chmod(source.stat().st_mode & 0o555)  # one inode: a write would damage the seeded file
+        return Linked.HARD
+    if mode in {"reflink", "hard"}:
+        links = "reflinks" if mode == "reflink" else "hard links"
+        raise UsageError(f"no {links} from {str(source)!r} to {str(target.parent)!r}", hint="--link copy")
     copy_file(source, target, progress)
     return Linked.COPY
 
 
-def _hard_or_less(
-    source: Path, target: Path, mode: LinkMode, progress: Callable[[int], None] | None
-) -> Linked:
-    """Mode `hard` makes a hard link or fails. Mode `auto` tries reflink, hard link, then copy."""
-    if mode == "auto" and _reflink(source, target):
-        return Linked.REFLINK
+def _hard_link(source: Path | str, target: Path | str, dir_fd: int | None = None) -> bool:
+    """Shares the inode of a file; False where the file system cannot."""
     try:
-        os.link(source, target)
+        os.link(source, target, dst_dir_fd=dir_fd)
     except OSError as error:
         if error.errno not in _NO_HARD_LINK:
             raise
-        if mode == "hard":
-            raise UsageError(
-                f"no hard links from {str(source)!r} to {str(target.parent)!r}", hint="--link copy"
-            ) from error
-        copy_file(source, target, progress)
-        return Linked.COPY
-    if mode == "hard":
-        target.chmod(source.stat().st_mode & 0o555)  # one inode: a write would damage the seeded file
-    return Linked.HARD
+        return False
+    return True
 
 
 def _reflink(source: Path | str, target: Path | str, dir_fd: int | None = None) -> bool:
