@@ -1,6 +1,6 @@
 """Compares a tenth of a large load with the whole: time should grow in proportion.
 
-    python bench/bench_growth.py [files] [models] [machines]
+    python bench/bench_growth.py [files] [models] [machines] [ranks]
 
 It runs in a network namespace of its own (`unshare`), in which each simulated machine has its own address.
 """
@@ -8,6 +8,7 @@ It runs in a network namespace of its own (`unshare`), in which each simulated m
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import resource
 import subprocess
@@ -15,6 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
@@ -66,10 +68,14 @@ class GrowthRun:
         return process
 
     def run(self, root: str, *argv: str) -> str:
-        process = self._start(root, *argv)
-        out = process.communicate()[0]
-        assert process.returncode == 0, argv
-        return out.strip()
+        return self.run_together([root], *argv)[0]
+
+    def run_together(self, roots: list[str], *argv: str) -> list[str]:
+        processes = [self._start(root, *argv) for root in roots]
+        with ThreadPoolExecutor(len(roots)) as pool:
+            outputs = list(pool.map(lambda process: process.communicate()[0].strip(), processes))
+        assert not any(process.returncode for process in processes), argv
+        return outputs
 
     @contextmanager
     def timed(self, what: str) -> Iterator[None]:
@@ -136,6 +142,21 @@ def models(run: GrowthRun, count: int) -> None:
     run.figures["SIGTERM while names arrive, s"] = run.keep("stopped", names, until=count // 20)
 
 
+def ranks(run: GrowthRun, count: int) -> None:
+    """Processes that pull four files of 128 MiB to one directory at the same time."""
+    (run.directory / "m").mkdir()
+    for number in range(4):
+        (run.directory / "m" / f"{number}.bin").write_bytes(Random(number).randbytes(128 << 20))
+    run.run("store", "publish", "m", "--name", "m")
+    run.serve_store()
+    for what, roots in {"one root": ["job"] * count, "own roots": [f"rank{n}" for n in range(count)]}.items():
+        os.sync()
+        with run.timed(what):
+            outputs = run.run_together(roots, "pull", "m", "-o", what, "--json")
+        fetched = sum(json.loads(out.splitlines()[-1])["bytes_fetched"] for out in outputs)
+        run.figures[f"{what}, MiB fetched"] = fetched >> 20
+
+
 class AnyAnswer(Struct):
     """An answer whose fields are not needed."""
 
@@ -183,6 +204,7 @@ SCENES: dict[str, tuple[Callable[[GrowthRun, int], None], int]] = {
     "files": (files, 50_000),
     "models": (models, 2_000),
     "machines": (machines, 1_000),
+    "ranks": (ranks, 10),
 }
 
 

@@ -99,6 +99,7 @@ class _JsonView:
                 "event": "progress",
                 "name": now.name,
                 "phase": now.phase,
+                "waiting": now.is_waiting,
                 "bytes_total": now.bytes_total,
                 "bytes_verified": now.bytes_verified,
                 "bytes_fetched": now.bytes_fetched,
@@ -209,6 +210,8 @@ def _is_looking(now: Snapshot) -> bool:
 
 def _looking(now: Snapshot, seconds: float) -> str:
     """Tells the waiting user which sources are being asked."""
+    if now.is_waiting:
+        return f"waiting for another pull of the same files on this machine ({_clock(seconds)})"
     what = f"looking for {fit(now.name, NAME_COLUMNS_MAX)}" if now.name else "looking"
     sources = f" at {', '.join(now.asked)}" if now.asked else ""
     return f"{what}{sources} ({_clock(seconds)})"

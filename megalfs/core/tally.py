@@ -87,6 +87,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     peer_count: int = 0
     asked: tuple[str, ...] = ()
     directory: str = ""  # its name, if all files belong to one
+    is_waiting: bool = False  # for an equal pull of this machine
 
     @classmethod
     def of(

@@ -7,12 +7,12 @@ kernel removes it when its process ends. Release 0.1.0 takes no tickets, so a bu
 
 from __future__ import annotations
 
-import fcntl
 import os
-import struct
 from contextlib import ExitStack, contextmanager, suppress
 from time import monotonic, monotonic_ns, sleep
 from typing import TYPE_CHECKING
+
+from megalfs.store.byte_locks import lock_bytes, other_lock, unlock_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,7 +22,6 @@ PAUSE_S = 0.11  # longer than the interval of a waiting writer
 TURN_S_MAX = 2.0
 TICKET_NS_MAX = 10 * 10**9  # an older ticket is ignored, since its process may be stopped
 POLL_S = 0.005
-_FLOCK = struct.Struct("hhqqi0q")  # type, whence, start, length, pid
 
 
 @contextmanager
@@ -34,22 +33,11 @@ def first_in_queue(path: Path) -> Iterator[None]:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             closing.callback(os.close, fd)
             ticket = monotonic_ns()
-            _set_lock(fd, fcntl.F_RDLCK, ticket)
-            closing.callback(_set_lock, fd, fcntl.F_UNLCK, ticket)  # a forked process may keep the file open
-            while _has_ticket(fd, start=max(0, monotonic_ns() - TICKET_NS_MAX), end=ticket):
+            lock_bytes(fd, ticket)
+            closing.callback(unlock_bytes, fd)
+            while other_lock(fd, max(0, monotonic_ns() - TICKET_NS_MAX), ticket) is not None:
                 sleep(POLL_S)
         yield
-
-
-def _set_lock(fd: int, kind: int, ticket: int) -> None:
-    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, ticket, 1, 0))
-
-
-def _has_ticket(fd: int, *, start: int, end: int) -> bool:
-    if start >= end:
-        return False
-    found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, end - start, 0))
-    return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
 
 
 class Turns:

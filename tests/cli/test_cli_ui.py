@@ -128,6 +128,8 @@ def test_line_view_before_anything_is_known() -> None:
     assert view is not None
     view.show(Snapshot(name="model", asked=("the LAN", "10.0.0.7:7427")), 10.0)
     assert err.getvalue() == "megalfs: pull: looking for model at the LAN, 10.0.0.7:7427 (10s)\n"
+    view.show(Snapshot(is_waiting=True), 20.0)
+    assert err.getvalue().endswith("pull: waiting for another pull of the same files on this machine (20s)\n")
 
 
 def test_json_view() -> None:
@@ -142,6 +144,7 @@ def test_json_view() -> None:
         "event": "progress",
         "name": "",
         "phase": "fetching",
+        "waiting": False,
         "bytes_total": 10,
         "bytes_verified": 5,
         "bytes_fetched": 3,

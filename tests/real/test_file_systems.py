@@ -69,9 +69,10 @@ def files_in(directory):
 
 
 def pull_together(user, *argv):
-    for each in [user.start("pull", *argv) for _ in range(4)]:
-        each.wait()
-        assert each.process.returncode == 0, each.err
+    """Returns the bytes that each of four pulls has fetched."""
+    done = [each.wait() for each in [user.start("pull", *argv, "--json") for _ in range(4)]]
+    assert not any(each.code for each in done), [(each.records[-1], each.err) for each in done]
+    return [each.records[-1]["bytes_fetched"] for each in done]
 
 
 def test_a_directory_is_pulled_updated_and_removed(new_node, bob, disk):
@@ -88,6 +89,18 @@ def test_a_directory_is_pulled_updated_and_removed(new_node, bob, disk):
     bob.ok("verify")
     bob.ok("rm", disk / "model")
     assert not files_in(disk)
+
+
+@pytest.mark.parametrize("disk", ["rclone"], indirect=True)
+def test_only_one_pull_replaces_the_files(hub, bob, disk):
+    """rclone loses or truncates a file that one process opens while another replaces it."""
+    for version in (1, 2, 3):
+        files = {f"{number}.json": b"%d " % number * version for number in range(30)}
+        hub.add("acme/minilm", files)
+        assert sum(pull_together(bob, "hf://acme/minilm", "-o", disk / "model")) == sum(
+            map(len, files.values())
+        )
+        assert {name: (disk / "model" / name).read_bytes() for name in files} == files
 
 
 def test_clients_use_a_pulled_model(hub, bob, disk):

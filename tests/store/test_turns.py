@@ -17,17 +17,17 @@ def test_a_busy_writer_does_not_overtake_waiting_ones(
 ) -> None:
     order: list[str] = []
     queued: set[str] = set()
-    has_ticket = turns._has_ticket
+    other_lock = turns.other_lock
 
-    def looking(fd: int, *, start: int, end: int) -> bool:
+    def looking(fd: int, start: int, end: int) -> range | None:
         queued.add(threading.current_thread().name)
-        return has_ticket(fd, start=start, end=end)
+        return other_lock(fd, start, end)
 
     def write(store: Store) -> None:
         with store.index.change():
             order.append(threading.current_thread().name)
 
-    monkeypatch.setattr(turns, "_has_ticket", looking)
+    monkeypatch.setattr(turns, "other_lock", looking)
     monkeypatch.setattr(turns, "TICKET_NS_MAX", 10**12)
     with make_store(tmp_path) as busy, make_store(tmp_path) as first, make_store(tmp_path) as second:
         threads = [threading.Thread(target=write, args=[store]) for store in (first, second)]

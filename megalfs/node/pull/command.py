@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import chain
 from pathlib import Path
@@ -34,12 +34,13 @@ from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.node.pull.job import Job, Jobs, is_small
+from megalfs.node.pull.lock import PullLock
 from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
 from megalfs.node.pull.small import SmallJobs
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread
-from megalfs.store.files import map_os_errors, one_spelling
+from megalfs.store.files import map_os_errors, one_spelling, real_path
 from megalfs.store.ingest import publish_bytes
 from megalfs.store.journal import remove_left_behind
 from megalfs.store.moves import follow_move
@@ -58,6 +59,7 @@ PULLS_AT_ONCE = 4
 # A short file from a distant server mostly waits for round trips. The Hub's clients also fetch eight at once.
 SHORT_PULLS_AT_ONCE, SHORT_BYTES_MAX = 8, 8 << 20
 NAMES_RETRY_S = 1.0
+LISTING_S_MAX = 10.0  # during a longer wait, a model may get a new commit or become private
 
 
 class PullSet:
@@ -75,6 +77,7 @@ class PullSet:
         self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
         self._trees: list[TreeDirectory] = []
         self._opened = ExitStack()  # also has the trees that failed to begin
+        self._lock = PullLock()
         self._hub_pulls: list[HfPull] = []
         self._helpers: list[Pull] = []
         self._small: SmallJobs | None = None
@@ -95,16 +98,21 @@ class PullSet:
             MegalfsError: the error of a single file, or PartialError if some of several files failed.
         """
         self._targets = targets
-        await self._stop.run(remove_left_behind, self._node.store.root)
+        others = [target for target in targets if not target.startswith(HF_SCHEME)]
+        if others and self._options.share:
+            raise UsageError(f"--layers and --experts are for models at {HF_SCHEME}, not for '{others[0]}'")
         try:
-            await self._plan(await self._resolve([t for t in targets if not t.startswith(HF_SCHEME)], names))
-            for target in targets:
-                if target.startswith(HF_SCHEME):
-                    await self._ask_hub(target)
-                elif self._options.share:
-                    raise UsageError(
-                        f"--layers and --experts are for models at {HF_SCHEME}, not for '{target}'"
-                    )
+            wanted = await self._resolve(others, names)
+            models = await self._ask_hub(each for each in targets if each.startswith(HF_SCHEME))
+            listed_at = self._node.now()
+            if wanted or models:
+                await self._lock.acquire(*self._lock_key(wanted))
+            if self._node.now() - listed_at > LISTING_S_MAX:
+                models = await self._ask_hub(text for text, _ in models)
+            await self._stop.run(remove_left_behind, self._node.store.root)
+            await self._plan(wanted)
+            for text, pull in models:
+                await self._plan_model(text, pull)
             await self._run_all()
             for job in [
                 job for job in self._jobs if job.tree is None and await self._stop.run(_is_tree, job)
@@ -118,8 +126,23 @@ class PullSet:
                 paths = [entry.path for entry in each.tree.entries]
                 self._notes += await self._stop.run(shard_notes, each.path, paths)
         finally:
+            self._lock.close()
             self._opened.close()
         self._raise_failures()
+
+    def _lock_key(self, wanted: Sequence[Wanted]) -> tuple[Path, str]:
+        """The destination, and what makes pulls equal. A pull with other sources or limits may be much faster."""
+        options, settings = self._options, self._node.settings
+        place, sources = self._cwd / (options.dest or ""), options.sources | settings.sources
+        what: list[object] = [*self._targets, sources.peers, sources.trackers, sources.origins]
+        what += [options.share, options.force, options.wait_peers_s, settings.limit_down]
+        if options.hf is not None:
+            what += [options.hf.hub.url, options.hf.include, options.hf.exclude, options.hf.is_offline]
+            if options.dest is None and not (wanted or options.share):
+                place = options.hf.cache.directory
+        if any(each.kind != "tree" for each in wanted):
+            what.append(real_path(self._node.store.root.path))  # a file's access list comes with its bytes
+        return place, repr(what)
 
     async def _resolve(self, targets: Sequence[str], names: Names) -> list[Wanted]:
         wanted: list[Wanted] = []
@@ -334,8 +357,11 @@ class PullSet:
         await self._plan([replace(job.wanted, kind="tree")])
         await self._run_all()
 
-    async def _ask_hub(self, text: str) -> None:
-        """Makes jobs for the files that a Hub has under this name."""
+    async def _ask_hub(self, targets: Iterable[str]) -> list[tuple[str, HfPull]]:
+        """The targets whose files the Hub lists, with their pulls."""
+        return [(text, pull) for text in targets if (pull := await self._list_model(text)) is not None]
+
+    async def _list_model(self, text: str) -> HfPull | None:
         from megalfs.node.pull.hf import HfPull  # with its modules, 4 % of a pull's start
 
         options = self._options
@@ -349,6 +375,14 @@ class PullSet:
             if directory is not None:
                 with map_os_errors(f"cannot make the directory {str(directory)!r}"):
                     directory.mkdir(parents=True, exist_ok=True)
+            await in_daemon_thread(pull.look_up)
+        except MegalfsError as error:
+            self._unknown.append((text, error))
+            return None
+        return pull
+
+    async def _plan_model(self, text: str, pull: HfPull) -> None:
+        try:
             self._jobs.extend(await in_daemon_thread(pull.begin))
             self._hub_pulls.append(pull)
         except MegalfsError as error:
@@ -476,7 +510,13 @@ class PullSet:
         now = self._jobs.snapshot()
         latest = "" if self._latest is None else self._latest.name
         directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
-        return replace(now, name=now.name or latest, asked=self._asked(), directory=directory)
+        return replace(
+            now,
+            name=now.name or latest,
+            asked=self._asked(),
+            directory=directory,
+            is_waiting=self._lock.is_waiting,
+        )
 
     def _asked(self) -> tuple[str, ...]:
         """The sources of the latest file. During name lookup, the sources that the user named."""

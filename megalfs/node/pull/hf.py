@@ -92,11 +92,11 @@ class HfPull:
         self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
 
-    def begin(self) -> list[Job]:
-        """Asks the Hub, and reads the small files; the large ones are left to be pulled.
+    def look_up(self) -> None:
+        """Asks the Hub for the list of files.
 
         Raises:
-            MegalfsError: the Hub refuses or is unavailable, there is no such file, or a target may not be replaced.
+            MegalfsError: the Hub refuses or is unavailable, or there is no such file.
         """
         try:
             listing = self._lookup.files(self._target)
@@ -106,7 +106,16 @@ class HfPull:
             elif self._node.cluster.is_alone:
                 error.hint = error.hint or ALONE
             raise
-        self._listing, self._target, commit = listing, listing.target, listing.commit
+        self._listing, self._target = listing, listing.target
+
+    def begin(self) -> list[Job]:
+        """Reads the small files of the list; the large ones are left to be pulled.
+
+        Raises:
+            MegalfsError: the Hub refuses or is unavailable, or a target may not be replaced.
+        """
+        assert self._listing is not None
+        listing, commit = self._listing, self._listing.commit
         files = list(self._allowed(listing.files))
         is_single = [file.path for file in listing.files] == [self._target.path]
         if is_provisional(listing.all_files) and not (is_single or self._access.is_offline):

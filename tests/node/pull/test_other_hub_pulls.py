@@ -38,6 +38,7 @@ FILES = {"config.json": CONFIG, "model.bin": WEIGHTS}
 LAYERS = {f"model.layers.{layer}.weight": f"{layer}.safetensors" for layer in range(2)}
 SHARDS = {file: safetensors.numpy.save({name: np.ones(1000)}) for name, file in LAYERS.items()}
 SHARDS["model.safetensors.index.json"] = json.dumps({"weight_map": LAYERS}).encode()
+UNEQUAL = {"wait_peers_s": 11.0}  # an equal pull would wait for the first
 
 
 @pytest.fixture
@@ -190,7 +191,7 @@ def found_blobs(home):
 
 def test_a_small_blob_that_another_pull_has_not_recorded_yet_is_not_found(tmp_path, hub, monkeypatch):
     hub.add(NAME, FILES)
-    before(monkeypatch, hf, "publish_many", lambda: pull(tmp_path, hub))
+    before(monkeypatch, hf, "publish_many", lambda: pull(tmp_path, hub, **UNEQUAL))
     pull(tmp_path, hub)
     assert found_blobs(tmp_path) == []
     with store_of(tmp_path) as store:  # a mark would claim a client's later download
@@ -281,7 +282,7 @@ def test_a_node_may_free_the_name_of_a_blob(tmp_path, hub, monkeypatch, owner, s
 
 def test_a_large_blob_that_another_pull_has_not_recorded_yet_is_not_found(tmp_path, hub, monkeypatch):
     hub.add(NAME, FILES)
-    before(monkeypatch, placing, "publish_many", lambda: pull(tmp_path, hub))
+    before(monkeypatch, placing, "publish_many", lambda: pull(tmp_path, hub, **UNEQUAL))
     pull(tmp_path, hub)
     assert found_blobs(tmp_path) == []
 

@@ -44,7 +44,9 @@ def test_simultaneous_pulls_of_two_versions_all_succeed(tmp_path):
                 (source / name).write_bytes(content)
             served = seeder.seed(source)
             argv = served.link, "--peer", served.address, "--no-discover", "-o", place
-            done = [pull.wait() for pull in [task.start("pull", *argv) for task in tasks]]
+            # Different options keep the pulls from waiting for each other, as on different machines.
+            pulls = [task.start("pull", *argv, "--wait-peers", f"{30 + n}s") for n, task in enumerate(tasks)]
+            done = [pull.wait() for pull in pulls]
             assert [each.code for each in done] == [0, 0, 0], [each.err[-300:] for each in done]
             assert {path.name: path.read_bytes() for path in place.iterdir()} == contents
             served.stop()
