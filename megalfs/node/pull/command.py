@@ -105,7 +105,7 @@ class PullSet:
             wanted = await self._resolve(others, names)
             models = await self._ask_hub(each for each in targets if each.startswith(HF_SCHEME))
             listed_at = self._node.now()
-            if wanted or models:
+            if (wanted or models) and self._options.unedited is None:  # a kept version has only one pull
                 await self._lock.acquire(*self._lock_key(wanted))
             if self._node.now() - listed_at > LISTING_S_MAX:
                 models = await self._ask_hub(text for text, _ in models)

@@ -76,8 +76,9 @@ class PullLock:
                     yield opened[directory], int.from_bytes(hashed) % _PULLS * _HOLDERS * _BEATS
 
             def other() -> range | None:
+                """A longer range is another program's, and would stop all pulls."""
                 found = (other_lock(fd, start, start + _HOLDERS * _BEATS) for fd, start in ranges())
-                return next(filter(None, found), None)
+                return next((each for each in found if each and each.stop - each.start < _BEATS), None)
 
             if (held := other()) or (nearest := next(ranges(), None)) is None:
                 return held

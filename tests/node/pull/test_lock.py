@@ -83,11 +83,12 @@ def test_a_pull_gives_way_to_one_that_locks_at_the_same_moment(tmp_path, monkeyp
     assert starts(hold(tmp_path)) == [5]
 
 
-def test_the_locks_of_other_programs_are_ignored(tmp_path, request):
+@pytest.mark.parametrize("length", [0, 1 << 62], ids=["endless", "long"])
+def test_the_locks_of_other_programs_are_ignored(tmp_path, request, length):
     fd = os.open(tmp_path, os.O_RDONLY)
     request.addfinalizer(lambda: os.close(fd))
     fcntl.flock(fd, fcntl.LOCK_EX)  # as in `flock DIR megalfs pull`
-    lock.lock_bytes(fd, 0, 0)
+    lock.lock_bytes(fd, 0, length)
     assert starts(hold(tmp_path)) == [0]
 
 
