@@ -20,7 +20,7 @@ from manifests import publish
 from msgspec import Struct
 from msgspec.structs import replace
 from nodes import place, running
-from processes import Running, ask, wait_until
+from processes import Running, ask
 from strangers import EVIL, call
 
 from megalfs.core.names import NameRecord, SignedName
@@ -154,7 +154,7 @@ def test_bytes_that_are_not_in_memory_are_read_in_a_thread(tmp_path: Path) -> No
             return not is_in_memory(file.fileno(), 0, 1 << 20)
 
         # Each sample starts a read, and counts as cached if the disk answers before the call returns.
-        wait_until(is_seen_as_cold, "the dropped pages are missed")
+        assert any(is_seen_as_cold() for _ in range(5))
 
 
 def test_a_node_answers_while_a_thousand_signatures_are_checked(
