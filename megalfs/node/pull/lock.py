@@ -26,6 +26,7 @@ BEAT_S = 1.0
 SILENCE_S_MAX = 10.0  # the holder may be stopped, as by Ctrl-Z
 POLL_S_MIN, POLL_S_MAX = 0.01, 0.25
 _PULLS, _HOLDERS, _BEATS = 1 << 26, 1 << 14, 1 << 22  # the parts of an offset
+_WON = 2  # the first length of a holder's lock; a pull that still checks for rivals locks one byte
 _random = random.SystemRandom()  # the ranks of a job often seed `random` alike
 
 
@@ -48,7 +49,7 @@ class PullLock:
                     self.is_waiting = True
                     if other != last:
                         last, heard_at = other, clock()
-                    if len(other) > 1:
+                    if len(other) >= _WON:
                         holders.add(other.start)
                     if len(holders) > HOLDERS_MAX or clock() - heard_at > SILENCE_S_MAX:
                         break
@@ -76,7 +77,7 @@ class PullLock:
                     yield opened[directory], int.from_bytes(hashed) % _PULLS * _HOLDERS * _BEATS
 
             def other() -> range | None:
-                """A longer range is another program's, and would stop all pulls."""
+                """The lock of an equal pull. A range that is too long for a heartbeat belongs to another program."""
                 found = (other_lock(fd, start, start + _HOLDERS * _BEATS) for fd, start in ranges())
                 return next((each for each in found if each and each.stop - each.start < _BEATS), None)
 
@@ -87,7 +88,7 @@ class PullLock:
             stack.callback(unlock_bytes, fd)
             if held := other():
                 return held
-            lock_bytes(fd, start, 2)
+            lock_bytes(fd, start, _WON)
             stack.callback(asyncio.create_task(_beat(fd, start)).cancel)
             self._held = stack.pop_all()
         return None
@@ -95,7 +96,7 @@ class PullLock:
 
 async def _beat(fd: int, start: int) -> None:
     with suppress(OSError):
-        for length in range(3, _BEATS):
+        for length in range(_WON + 1, _BEATS):
             await asyncio.sleep(BEAT_S)
             lock_bytes(fd, start, length)
 
