@@ -7,17 +7,15 @@ import ipaddress
 import os
 import pwd
 import socket
-import sys
 from asyncio import BaseTransport
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from megalfs.core.places import is_loopback
 from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.net.socket_owner import owner_of
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -25,8 +23,7 @@ if TYPE_CHECKING:
 GROUP = "megalfs"  # its members choose what a machine keeps for all its users
 # Headers in which proxies describe their clients.
 _PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Real-IP", "Via")
-# Cached for each connection. The kernel lists all sockets of the machine, which is slower than serving a small object.
-_asked: WeakKeyDictionary[BaseTransport, int | None] = WeakKeyDictionary()
+_asked: WeakKeyDictionary[BaseTransport, int | None] = WeakKeyDictionary()  # the uid of each connection
 
 
 def is_proxied(request: web.Request) -> bool:
@@ -73,28 +70,5 @@ def uid_of(request: web.Request) -> int | None:
     if transport is None or not ours or not theirs or not is_from_here(request):
         return None
     if transport not in _asked:
-        pair = [_kernel_name(theirs), _kernel_name(ours)]
-        # The kernel reports a closed socket as owned by root, without an inode. A closed socket never reopens, so the
-        # owner counts only if a second lookup still finds the socket open.
-        uid = next(_owners(pair), None)
-        _asked[transport] = uid if next(_owners(pair), None) is not None else None
+        _asked[transport] = owner_of(theirs, connected_to=ours)
     return _asked[transport]
-
-
-def _owners(pair: list[str]) -> Iterator[int]:
-    """Yields the uid that owns the open socket with this local and remote address."""
-    mapped = [f"0000000000000000FFFF0000{name}" for name in pair]  # IPv4-mapped IPv6 addresses
-    for path, ends in (("/proc/net/tcp", pair), ("/proc/net/tcp6", pair), ("/proc/net/tcp6", mapped)):
-        try:
-            with Path(path).open(encoding="ascii") as table:
-                rows = (fields for line in table if (fields := line.split())[1:3] == ends)
-                yield from (int(fields[7]) for fields in rows if fields[9] != "0")
-        except OSError:
-            continue
-
-
-def _kernel_name(address: tuple[str, int]) -> str:
-    """An address as /proc/net/tcp writes it: 32-bit words in native byte order."""
-    packed = ipaddress.ip_address(address[0].partition("%")[0]).packed
-    words = (int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4))
-    return "".join(f"{word:08X}" for word in words) + f":{address[1]:04X}"
