@@ -4,8 +4,7 @@ A node announces `_megalfs._tcp.local.` with its port and instance. A pull brows
 node that it finds. A node does not announce its blobs: peers must ask, and may be refused. A node uses only the
 interface that it listens on, so a node on loopback sends nothing to the LAN.
 
-Some addresses of a machine do not lead to it: every Docker host has 172.17.0.1. Addresses also change, when a laptop
-switches networks or a node starts before its network.
+Addresses change when a laptop switches networks, or a node starts before its network. The node then joins again.
 
 The LAN is queried only if the user named no other source.
 """
@@ -21,8 +20,10 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING
 
-from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
+from megalfs.net.interfaces import interfaces
+from megalfs.net.lan_addresses import LanAddresses
+from megalfs.net.sockets import watch_network
 from megalfs.net.tasks import Tasks, wait_at_most
 
 if TYPE_CHECKING:
@@ -34,46 +35,12 @@ log = logging.getLogger(__name__)
 SERVICE = "_megalfs._tcp.local."
 RESOLVE_MS = 2000
 NEIGHBOURS_MAX = 256
-ADDRESSES_S = 5.0  # the interval of checks for new local addresses, about 0.1 ms each
+ADDRESSES_S = 5.0  # between checks for new local addresses; a check of 2,000 takes 0.1 s
 SECOND_QUERY_S = 0.15  # zeroconf sends its first query within 120 ms
 USUAL_ANSWER_S = 0.25  # responders wait up to 120 ms (RFC 6762)
 # zeroconf would repeat its goodbye for 0.25 s. A node that misses the goodbye only dials a closed port.
 GOODBYE_S = 0.01
 _PTR, _IN = 12, 1  # the type and class of a DNS question
-
-
-def lan_addresses() -> list[str]:
-    """Every IPv4 address of this machine that is not loopback."""
-    return [str(each.ip) for each in _interfaces()]
-
-
-def ipv6_addresses() -> list[str]:
-    """Every IPv6 address of this machine that is neither loopback nor link-local."""
-    import ifaddr
-
-    every = [each for adapter in ifaddr.get_adapters() for each in adapter.ips if each.is_IPv6]
-    found = [ipaddress.IPv6Address(each.ip[0]) for each in every]
-    return [str(each) for each in found if not (each.is_loopback or each.is_link_local)]
-
-
-def _interfaces() -> list[ipaddress.IPv4Interface]:
-    import ifaddr
-
-    every = [each for adapter in ifaddr.get_adapters() for each in adapter.ips if each.is_IPv4]
-    found = [ipaddress.IPv4Interface(f"{each.ip}/{each.network_prefix}") for each in every]
-    return [each for each in found if not each.is_loopback]
-
-
-def leading(addresses: Sequence[str], ours: Sequence[ipaddress.IPv4Interface]) -> Sequence[str]:
-    """Selects the addresses at which to dial a peer. Prefers one that is on our networks and is not also ours.
-
-    Args:
-        ours: this machine's interfaces. If the peer is on none of their networks, any of its addresses may work.
-    """
-    own = {str(each.ip) for each in ours}
-    strange = [each for each in addresses if each not in own]
-    near = [each for each in strange if any(ipaddress.ip_address(each) in our.network for our in ours)]
-    return near[:1] or strange or addresses[:1]  # if all are ours, the peer runs on this machine
 
 
 class Lan:
@@ -84,12 +51,12 @@ class Lan:
         self._announced: tuple[int, str] | None = None  # port and instance
         self._found: Callable[[Sequence[HostPort], str], None] | None = None
         self._lost: Callable[[str], None] | None = None
-        self._at: list[str] = []  # our addresses when we joined the LAN
+        self._own = LanAddresses(interfaces(), listen_host)
         self._following: asyncio.Task[None] | None = None
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
         self._tasks = Tasks()
-        self._there: set[str] = set()  # the nodes that are announced now
+        self._there: dict[str, asyncio.Task[None]] = {}  # the announced nodes, each with its latest lookup
         self._is_full = False  # the warning was logged
         self._usual_at = -math.inf  # when the answers to the first two queries should be here
 
@@ -105,7 +72,7 @@ class Lan:
 
         assert self._announced is not None
         port, instance = self._announced
-        addresses = [ipaddress.ip_address(text).packed for text in self._addresses()]
+        addresses = [ipaddress.ip_address(text).packed for text in self._own.announced]
         info = AsyncServiceInfo(
             SERVICE,
             f"{instance}.{SERVICE}",
@@ -177,12 +144,11 @@ class Lan:
     def _changed(self, zeroconf: Zeroconf, name: str, *, is_there: bool) -> None:
         """Handles a node that joined, changed its addresses, or left."""
         if not is_there:
-            self._there.discard(name)
+            self._there.pop(name, None)
             if self._lost is not None:
                 self._lost(name.removesuffix(f".{SERVICE}"))
         elif name in self._there or len(self._there) < NEIGHBOURS_MAX:
-            self._there.add(name)
-            self._tasks.start(self._resolve(zeroconf, name))
+            self._there[name] = self._tasks.start(self._resolve(zeroconf, name))
         elif not self._is_full:
             self._is_full = True
             log.warning("more than %d nodes on this LAN: the others are not asked", NEIGHBOURS_MAX)
@@ -204,56 +170,58 @@ class Lan:
             await opened.async_close()
 
     def _follow(self) -> None:
-        if self._is_everywhere and self._following is None:
+        if self._following is None:
             self._following = self._tasks.start(self._follow_addresses())
 
     async def _follow_addresses(self) -> None:
         """Rejoins the LAN whenever this machine's addresses change."""
-        while True:
-            await asyncio.sleep(ADDRESSES_S)
-            if self._addresses() == self._at:
-                continue
-            await self._leave()
-            self._there.clear()
-            self._at = self._addresses()
-            if self._announced is not None:
-                await self._announce()
-            if self._found is not None:
-                await self._browse()
+        changed = asyncio.Event()
+        stop_watching = watch_network(changed.set)
+        try:
+            while True:
+                await asyncio.sleep(ADDRESSES_S)
+                changed.clear()
+                before, self._own = (
+                    self._own,
+                    LanAddresses(await asyncio.to_thread(interfaces), self._listen_host),
+                )
+                if self._own.differs_from(before):
+                    await self._rejoin()
+                await changed.wait()
+        finally:
+            stop_watching()
+
+    async def _rejoin(self) -> None:
+        await self._leave()
+        self._there.clear()
+        if self._announced is not None:
+            await self._announce()
+        if self._found is not None:
+            await self._browse()
 
     async def _open(self) -> AsyncZeroconf:
         if self._zeroconf is None:
-            from zeroconf import InterfaceChoice, IPVersion
+            from zeroconf import IPVersion
             from zeroconf.asyncio import AsyncZeroconf
 
-            self._at = self._addresses()
-            interfaces = InterfaceChoice.All if self._is_everywhere else [self._listen_host]
-            self._zeroconf = AsyncZeroconf(interfaces=interfaces, ip_version=IPVersion.V4Only)
+            if left_out := ", ".join(self._own.left_out):
+                log.info("no LAN discovery on %s: raise the sysctl net.ipv4.igmp_max_memberships", left_out)
+            self._zeroconf = AsyncZeroconf(interfaces=self._own.joined, ip_version=IPVersion.V4Only)
         return self._zeroconf
-
-    @property
-    def _is_everywhere(self) -> bool:
-        return self._listen_host in {"", "0.0.0.0", "::"}  # noqa: S104 - compared
-
-    def _addresses(self) -> list[str]:
-        """Where others reach us: the address listened on, or all that this machine has."""
-        return lan_addresses() if self._is_everywhere else [self._listen_host]
 
     async def _resolve(self, zeroconf: Zeroconf, name: str) -> None:
         from zeroconf import IPVersion
         from zeroconf.asyncio import AsyncServiceInfo
 
-        info = AsyncServiceInfo(SERVICE, name)
-        if not await info.async_request(zeroconf, RESOLVE_MS) or not info.port:
-            self._there.discard(name)
+        info, places = AsyncServiceInfo(SERVICE, name), []
+        if await info.async_request(zeroconf, RESOLVE_MS) and info.port:
+            places = await self._own.choose(info.parsed_addresses(IPVersion.V4Only), info.port)
+        if self._there.get(name) is not asyncio.current_task():  # it has left or moved meanwhile
             return
-        raw = info.properties.get(b"instance") or b""
-        places = []
-        for address in leading(info.parsed_addresses(IPVersion.V4Only), _interfaces()):
-            with contextlib.suppress(UsageError):
-                places.append(HostPort.parse(str(HostPort(address, info.port))))
-        if places and self._found is not None:
-            self._found(places, raw.decode("ascii", "replace"))
+        if not places:
+            del self._there[name]
+        elif self._found is not None:
+            self._found(places, (info.properties.get(b"instance") or b"").decode("ascii", "replace"))
 
 
 # The time for answers if the first queries are lost, and zeroconf repeats them.

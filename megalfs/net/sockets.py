@@ -22,14 +22,13 @@ from msgspec import Struct
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import socks
+from megalfs.net.interfaces import ELSEWHERE, interfaces, ipv6_addresses, source_towards
 
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
     from megalfs.net.tls_socket import TlsSocket
 
-# Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
-_ELSEWHERE = ("192.0.2.1", "2001:db8::1")
 # A lossy path may need three SYN retransmissions (1 + 2 + 4 s). After that the host counts as dead.
 CONNECT_S_MAX = 7.0
 # By default TCP probes after two hours, and gives up after 15 minutes. Queues on slow links hold at most 10 s.
@@ -88,28 +87,14 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
         return bound
     if socks.server():
         return socks.LOOPBACK
-    for there in (*towards, *_ELSEWHERE):
-        if (bound == "::" or ":" not in there) and (found := _route_from(there)):
+    for there in (*towards, *ELSEWHERE):
+        if (bound == "::" or ":" not in there) and (found := source_towards(there)):
             return found
-    from megalfs.net.lan import ipv6_addresses, lan_addresses  # loads asyncio, which publish avoids
-
     # A network without a router has no default route. A machine without IPv4 uses IPv6: a node listens on both.
-    return (
-        next(iter(lan_addresses()), None)
-        or _route_from(_ELSEWHERE[1])
-        or next(iter(ipv6_addresses()), "127.0.0.1")
-    )
-
-
-def _route_from(there: str) -> str | None:
-    """The source address of our route to a host; None without a route."""
-    family = socket.AF_INET6 if ":" in there else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((there, 9))  # on UDP this only asks the routing table
-            return str(probe.getsockname()[0])
-    except OSError:
-        return None
+    ipv4 = interfaces()
+    if ipv4 and ipv4[0].is_external:
+        return ipv4[0].host
+    return source_towards(ELSEWHERE[1]) or [*(each.host for each in ipv4), *ipv6_addresses(), "127.0.0.1"][0]
 
 
 def notice_death(sock: socket.socket | TransportSocket, *, is_always_read: bool = False) -> None:
