@@ -59,6 +59,15 @@ def is_loopback(address: str) -> bool:
     return (getattr(ip, "ipv4_mapped", None) or ip).is_loopback
 
 
+def host_named_by(sender: str, host: str) -> str:
+    """The host that a node at `sender` means. It knows the peers on its own machine by a loopback address.
+
+    That is common, since Debian and Ubuntu resolve a machine's own name to 127.0.1.1. An empty `sender` is unknown.
+    """
+    is_its_own = host.lower() == "localhost" or is_loopback(host)
+    return sender if is_its_own and sender and not is_loopback(sender) else host
+
+
 def is_public(host: str) -> bool:
     """Whether a host means the same machine everywhere: a global address, or a name that is not local."""
     try:

@@ -168,9 +168,14 @@ class Session(Struct, eq=False):
         return self.control.peer
 
     @property
+    def host(self) -> str:
+        """The peer's IP address. Empty with a relay or a proxy."""
+        return self.control.connection.remote[0]
+
+    @property
     def is_exposed(self) -> bool:
         """Whether an attacker could be on the path, because the peer is on another machine."""
-        return not is_loopback(self.control.connection.remote[0])
+        return not is_loopback(self.host)
 
     @property
     def is_closed(self) -> bool:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from megalfs.core.places import is_loopback
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError, TemporaryError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import socks
@@ -88,7 +89,11 @@ def reachable_host(bound: str, *, towards: Sequence[str] = ()) -> str:
     if socks.server():
         return socks.LOOPBACK
     for there in (*towards, *ELSEWHERE):
-        if (bound == "::" or ":" not in there) and (found := source_towards(there)):
+        if (
+            (bound == "::" or ":" not in there)
+            and (found := source_towards(there))
+            and not is_loopback(found)
+        ):
             return found
     # A network without a router has no default route. A machine without IPv4 uses IPv6: a node listens on both.
     ipv4 = interfaces()

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from megalfs.config import Settings
 from megalfs.core.names import SignedName
+from megalfs.core.places import host_named_by
 from megalfs.core.sources import place_of
 from megalfs.core.tracker import (
     BLOBS_PER_PART_MAX,
@@ -237,7 +238,7 @@ class Announcer:
                 relayed, own = found
                 announcement = replace(announcement, host=relayed.host, port=relayed.port, within=str(own))
             try:
-                answer = await self._ask(tracker, "announce", announcement, _Announced, self._announced)
+                _, answer = await self._ask(tracker, "announce", announcement, _Announced, self._announced)
             except MegalfsError as error:
                 self._note_result(tracker, error)
                 return RETRY_S
@@ -358,12 +359,12 @@ class Announcer:
         Raises:
             TemporaryError, RemoteProtocolError: the tracker did not answer, or its response is invalid.
         """
-        listed = await self._ask(tracker, "peers", _PeersQuery(oid.raw), _Listed, self._listed)
+        sender, listed = await self._ask(tracker, "peers", _PeersQuery(oid.raw), _Listed, self._listed)
         peers = [place_of(tracker)] if listed.is_here else []
         for each in listed.peers:
             if each.instance != self._hub.instance:
                 with contextlib.suppress(UsageError):
-                    peers.append(HostPort.parse(str(HostPort(each.host, each.port))))
+                    peers.append(HostPort.parse(str(HostPort(host_named_by(sender, each.host), each.port))))
         return peers
 
     async def listed_peers(
@@ -422,20 +423,27 @@ class Announcer:
         question: Question,
         shape: type[Found],
         answer: Callable[[Asker, Question], Awaitable[Found]],
-    ) -> Found:
-        """Asks a tracker. Calls `answer` if this node is the tracker, as when all machines share one list."""
+    ) -> tuple[str, Found]:
+        """Asks a tracker, and returns its IP address and its answer.
+
+        Calls `answer` if this node is the tracker, as when all machines share one list.
+        """
         place = place_of(tracker)
         try:
+            if isinstance(question, TrackerAnnouncement) and not question.host:
+                session = await self._hub.connect(place.host, place.port)
+                if own := self._hub.unseen_address(session.control.connection):
+                    question = replace(question, host=own.host)
             session, found = await self._hub.calls.ask_with_session(place, service, question, shape)
         except MegalfsError as error:
             self._note_answer(tracker, error)
             if not isinstance(error, OwnNodeError):
                 raise
-            return await answer(Asker(self._hub.key.public, self._hub.instance, place.host), question)
+            return "", await answer(Asker(self._hub.key.public, self._hub.instance, place.host), question)
         self._note_answer(tracker, None)
         if isinstance(question, TrackerAnnouncement):
             self._sessions[tracker] = session
-        return found
+        return session.host, found
 
     def _note_answer(self, tracker: str, error: MegalfsError | None) -> None:
         if tracker in self._settings.trackers:  # a repository's tracker knows no names

@@ -119,12 +119,11 @@ class Calls:
             waiting.set_exception(error_of(message.kind, message.reason))
 
     async def _answer(self, session: Session, call: Call) -> None:
-        host = session.control.connection.remote[0]
-        asker_address.set(host)
+        asker_address.set(session.host)
         reply: Answer | Refuse
         try:
             body = await self._reply(
-                Asker(session.key, session.hello.instance, host), call.service, call.body
+                Asker(session.key, session.hello.instance, session.host), call.service, call.body
             )
             reply = Answer(call.number, body)
         except MegalfsError as error:

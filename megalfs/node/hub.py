@@ -39,7 +39,7 @@ from megalfs.core.messages import (
     SwarmMessage,
 )
 from megalfs.core.node_key import NodeKey
-from megalfs.core.places import crowd_of, is_loopback, network_of
+from megalfs.core.places import crowd_of, is_loopback, is_public, network_of, place_fault
 from megalfs.core.signing import SigningKey
 from megalfs.core.swarm.effects import PeerId
 from megalfs.core.topology import Labels, Tier, tier_between
@@ -147,7 +147,7 @@ class PeerHub:
         self.streams = Reception(self._admits)
         self.key = key
         self.instance = secrets.token_bytes(16)
-        self.port = 0
+        self.host, self.port = "", 0  # where the node listens
         self.relayed: tuple[HostPort, ...] = ()  # our addresses at relays, in addition to the direct one
         self.sessions: dict[int, Session] = {}
         self.rejected: dict[str, int] = {}
@@ -402,7 +402,7 @@ class PeerHub:
                 return
         text = f"all {count} connection slots are taken: raise connections_max in the settings"
         self._troubles.say(text, topic="full")
-        hosts = {session: session.control.connection.remote[0] for session in self.sessions.values()}
+        hosts = {session: session.host for session in self.sessions.values()}
         if (crowd := crowd_of(hosts.values(), host)) is None:
             raise TemporaryError(f"{count} sessions are open already")
         most = [session for session, its_host in hosts.items() if network_of(its_host) == crowd]
@@ -463,7 +463,7 @@ class PeerHub:
         Keys are free to create, so a malicious peer would otherwise return at once. Processes with our own key are
         banned individually.
         """
-        until, host = self._loop.time() + BAN_S, session.control.connection.remote[0]
+        until, host = self._loop.time() + BAN_S, session.host
         is_ours = session.key == self.key.public
         self._banned[(session.key, session.hello.instance) if is_ours else session.key] = until
         if host and not is_loopback(host):
@@ -499,13 +499,24 @@ class PeerHub:
 
     # --- handshake -----------------------------------------------------------------------------------
 
+    def unseen_address(self, connection: Connection) -> HostPort | None:
+        """The only address at which this node listens, if a direct connection comes from another of its networks."""
+        if place_fault(self.host, self.port) or not (peer := connection.remote[0]):
+            return None
+        if is_public(peer) and not is_public(
+            self.host
+        ):  # a router may forward the address that the peer sees
+            return None
+        source = (connection.transport.get_extra_info("sockname") or [self.host])[0]
+        return None if source == self.host else HostPort(self.host, self.port)
+
     def _hello(self, connection: Connection) -> Hello:
         options = self._options
         assert connection.peer is not None
         return Hello(
             instance=self.instance,
             port=self.port,
-            advertise=options.advertise,
+            advertise=options.advertise or str(self.unseen_address(connection) or ""),
             labels=options.labels,
             machine=machine_proof(self.key.public, connection.peer)
             if is_loopback(connection.remote[0])
@@ -651,7 +662,7 @@ class PeerHub:
             else SealedLane(sock, session.root, ticket, sends=sends)
         )
         if not is_plain and (session.hello.decodes if sends else can_decode()):
-            lane = EncodedLane(lane, encodes=not is_loopback(session.control.connection.remote[0]))
+            lane = EncodedLane(lane, encodes=not is_loopback(session.host))
         (self._start_sending if sends else self._start_receiving)(session, lane)
 
     def _tier(self, session: Session) -> Tier:

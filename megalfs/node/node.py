@@ -23,12 +23,15 @@ from functools import cached_property, partial
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec.structs import replace
+
 from megalfs.config import Settings
 from megalfs.core.fleet import Trouble
 from megalfs.core.keep import Keeping
 from megalfs.core.messages import Join, PeerAddress, Peers
 from megalfs.core.names import SignedName
 from megalfs.core.node_key import NodeKey
+from megalfs.core.places import host_named_by
 from megalfs.core.relaying import split_relayed
 from megalfs.core.signing import SigningKey
 from megalfs.core.sources import place_of
@@ -290,7 +293,7 @@ class PeerNode:
             socks.direct("a socket that listens beyond loopback")
         sock = opened or _listen(listen, ports)
         self.host, self.port = sock.getsockname()[:2]
-        self.hub.port = 0 if socks.server() else self.port
+        self.hub.host, self.hub.port = self.host, 0 if socks.server() else self.port
         self._unmark.append(reach.listening(self.port))
         if answers_at_once or self.services:
             await self._http_protocol()
@@ -567,7 +570,8 @@ class PeerNode:
             driver.update_addresses(session, own)
         listener = self.peer_listeners.get(message.manifest)
         if listener is not None and self.settings.discover:
-            listener([peer for peer in message.peers if peer.instance != self.hub.instance])
+            others = [peer for peer in message.peers if peer.instance != self.hub.instance]
+            listener([replace(peer, host=host_named_by(session.host, peer.host)) for peer in others])
 
 
 def _hub_options(settings: Settings, labels: Labels, *, is_tracker: bool) -> PeerHubOptions:

@@ -16,7 +16,7 @@ from itertools import chain
 import msgspec
 
 from megalfs.core.node_key import NodeKey
-from megalfs.core.places import is_public
+from megalfs.core.places import is_loopback, is_public
 from megalfs.core.relaying import ObservedAddress, at_relay
 from megalfs.errors import MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
@@ -73,7 +73,17 @@ class Reached:
     @property
     def addresses(self) -> tuple[HostPort, ...]:
         """Our confirmed addresses: direct ones, then relayed ones."""
-        return tuple(dict.fromkeys([*self._seen.values(), *self.relayed]))
+        return tuple(dict.fromkeys([*self._direct, *self.relayed]))
+
+    @property
+    def _direct(self) -> list[HostPort]:
+        """A node on this machine may see us on loopback, which is of no use to other machines."""
+        return [each for each in self._seen.values() if not is_loopback(each.host)]
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether any node reaches us or relays for us, even one on this machine."""
+        return bool(self._seen or self._relays)
 
     @property
     def relays(self) -> tuple[HostPort, ...]:
@@ -105,7 +115,7 @@ class Reached:
             own: our listening address according to the routing table.
         """
         await self.settle()
-        found = [*self._seen.values(), *self._relays, own]
+        found = [*self._direct, *self._relays, own]
         best, *others = sorted(found, key=lambda each: not is_public(each.host))
         is_good = is_public(best.host)
         also = [

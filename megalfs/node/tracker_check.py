@@ -39,6 +39,6 @@ async def _check(node: PeerNode, tracker: str) -> str | None:
         return None
     except TimeoutError as error:
         raise TemporaryError("timed out") from error
-    if node.reached.addresses or node.settings.advertise is not None:
+    if node.reached.is_confirmed or node.settings.advertise is not None:
         return None
     return f"the tracker {tracker} cannot reach this machine and does not relay; it needs relay = true"

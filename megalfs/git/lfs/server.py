@@ -44,6 +44,7 @@ from megalfs.git.lfs.locks import LockedError, Locks
 from megalfs.git.lfs.setup import MEDIA_TYPE
 from megalfs.git.lfs.transfer import PEERS_HEADER
 from megalfs.git.lfs.users import Users, basic_login
+from megalfs.node.http.callers import host_for
 from megalfs.node.http.requests import read_json
 from megalfs.node.pull.offers import ask_offers
 from megalfs.node.threads import for_asker
@@ -79,7 +80,7 @@ class _ObjectStatus(Struct):
 
     wanted: _Object
     is_here: bool = False
-    others: list[str] = field(default_factory=list)
+    others: list[HostPort] = field(default_factory=list)
     fault: str = ""
 
 
@@ -228,13 +229,13 @@ class LfsServer:
         if batch.operation == "upload":
             self._writer(request)
         transfer, way = batch.transfer, ClientRoute.of(request, self._node.settings.advertise)
-        repo, silent = request.match_info["repo"], set[str]()
+        repo, silent = request.match_info["repo"], set[HostPort]()
         may_read, operation = self._may_read(request), batch.operation
         found = await for_asker(
             lambda: [self._look(repo, each, operation, may_read) for each in batch.objects]
         )
         answers = [
-            await self._object(way, repo, each, operation, silent, is_ours=transfer == "megalfs")
+            await self._object(request, way, each, operation, silent, is_ours=transfer == "megalfs")
             for each in found
         ]
         return _json({"transfer": transfer, "objects": answers, "hash_algo": "sha256"})
@@ -263,11 +264,11 @@ class LfsServer:
 
     async def _object(
         self,
+        request: web.Request,
         way: ClientRoute,
-        repo: str,
         found: _ObjectStatus,
         operation: str,
-        silent: set[str],
+        silent: set[HostPort],
         *,
         is_ours: bool,
     ) -> dict[str, object]:
@@ -279,7 +280,9 @@ class LfsServer:
         oid = Oid.parse(found.wanted.oid)
         if operation == "download":
             is_here = found.is_here
-            peers = [*way.peer, *found.others] if is_here else await self._holders(oid, found.others, silent)
+            others = found.others if is_here else await self._holders(oid, found.others, silent)
+            peers = [*way.peer] if is_here else []
+            peers += [str(HostPort(host_for(request, each.host), each.port)) for each in others]
             if not is_here and not peers:
                 return {**answer, "error": {"code": 404, "message": "not at this node"}}
             origin, headers = (way.origin, dict(way.login)) if is_here else (f"http://{peers[0]}", {})
@@ -287,7 +290,7 @@ class LfsServer:
                 headers[PEERS_HEADER] = ", ".join(peers[:PEERS_TOLD_MAX])
             answer["actions"] = {"download": {"href": f"{origin}/v1/file/{oid}", "header": headers}}
         elif not found.is_here:
-            base = f"{way.origin}/{way.quoted(repo)}.git/info/lfs"
+            base = f"{way.origin}/{way.quoted(request.match_info['repo'])}.git/info/lfs"
             answer["actions"] = {
                 "upload": {"href": f"{base}/objects/{oid}", "header": way.login},
                 "verify": {"href": f"{base}/verify", "header": way.login},
@@ -310,11 +313,11 @@ class LfsServer:
         if blob is not None and blob.size != size:
             raise UsageError(f"wrong size: the object has {blob.size} bytes")
 
-    def _others(self, oid: Oid) -> list[str]:
+    def _others(self, oid: Oid) -> list[HostPort]:
         """The peers that announced the object here."""
-        return [str(HostPort(peer.host, peer.port)) for peer, _ in self._node.announcer.peers_of(oid)]
+        return [HostPort(peer.host, peer.port) for peer, _ in self._node.announcer.peers_of(oid)]
 
-    async def _holders(self, oid: Oid, others: Sequence[str], silent: set[str]) -> list[str]:
+    async def _holders(self, oid: Oid, others: Sequence[HostPort], silent: set[HostPort]) -> list[HostPort]:
         """Finds a peer that has an object which this node lacks. Clients without megalfs download it there.
 
         Args:
@@ -323,7 +326,7 @@ class LfsServer:
         """
         for peer in [each for each in others if each not in silent][:PEERS_ASKED_MAX]:
             try:
-                offers = await ask_offers(self._node.calls, HostPort.parse(peer), oid)
+                offers = await ask_offers(self._node.calls, peer, oid)
             except NotFoundError:
                 continue
             except MegalfsError:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from megalfs.core.places import is_loopback
+from megalfs.core.places import host_named_by, is_loopback
 from megalfs.errors import UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.socket_owner import owner_of
@@ -47,6 +47,11 @@ def is_from_here(request: web.Request) -> bool:
         return bool(ipaddress.ip_address(host.partition("%")[0]))
     own = socket.gethostname().lower().partition(".")[0]
     return host == "localhost" or host.endswith(".localhost") or host.partition(".")[0] == own
+
+
+def host_for(request: web.Request, host: str) -> str:
+    """The host at which a client reaches a peer that this node knows as `host`."""
+    return host if is_from_here(request) else host_named_by(request.url.host or "", host)
 
 
 def may_steer(request: web.Request) -> bool:

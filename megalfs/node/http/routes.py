@@ -28,6 +28,7 @@ from megalfs.net.bulk import BULK_PATH
 from megalfs.net.webseed import READERS_HEADER
 from megalfs.node.events import tell
 from megalfs.node.http import status as node_status
+from megalfs.node.http.callers import host_for
 from megalfs.node.http.control_routes import control_routes
 from megalfs.node.http.requests import Handler, checked, send_blocks
 from megalfs.node.http.sending import holding_of, range_of, send_range
@@ -373,7 +374,10 @@ class Routes:
         """The peers that announced a blob, and this node if it has the blob."""
         oid = Oid.parse(request.match_info["oid"])
         known = await for_asker(self._node.announcer.peers_of, oid, _asker(self._node, request))
-        others = [peer.to_json(is_complete=is_complete) for peer, is_complete in known]
+        others = [
+            peer.to_json(is_complete=is_complete) | {"host": host_for(request, peer.host)}
+            for peer, is_complete in known
+        ]
         # Use the port that the client has just reached. With https that may be a proxy, which carries no peer calls.
         port = self._node.port if request.scheme == "https" else request.url.port or self._node.port
         own = await for_asker(self._own_entry, oid, HostPort(request.url.host or "", port))

@@ -18,6 +18,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Protocol
 
 from megalfs.core.bulk import DIRECT_BYTES_MIN, BulkPlan, direct_bytes
+from megalfs.core.places import host_named_by
 from megalfs.errors import IntegrityError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.node.questions import AVOIDED_MAX, Referrals, WantedReferrals
@@ -69,6 +70,7 @@ class Leechers:
         self._request_s = 0.0
         self._running: dict[HostPort, threading.Event] = {}  # each referral sets the leecher's event
         self._avoided: set[HostPort] = set()  # they have failed
+        self._spellings: dict[HostPort, str] = {}  # how the peers name the leechers
         self._public: set[Oid] = set()  # referred blobs that have no access list at the peer
 
     @property
@@ -83,21 +85,28 @@ class Leechers:
             return taken
         count = max(1, bisect_right(list(accumulate(plan.sizes[oid] for oid in taken)), size))
         with pull.changed:
-            oids, avoided = plan.unreferred(taken), list(map(str, self._avoided))[:AVOIDED_MAX]
+            oids, avoided = (
+                plan.unreferred(taken),
+                [self._spellings[each] for each in self._avoided][:AVOIDED_MAX],
+            )
         wanted = WantedReferrals([oid.raw for oid in oids], pull.node.settings.share, count, avoided)
         try:
-            call = pull.node.calls.ask(peer, "referrals", wanted, Referrals)
-            found = wait_for_loop(self._loop, call, is_in_no_pool=True)
-            leechers = {each: HostPort.parse(each) for each in set(found.leechers) if each}
+            call = pull.node.calls.ask_with_session(peer, "referrals", wanted, Referrals)
+            session, found = wait_for_loop(self._loop, call, is_in_no_pool=True)
+            named = {each: HostPort.parse(each) for each in set(found.leechers) if each}
         except (MegalfsError, RuntimeError, CancelledError) as error:  # an older peer, or our node is closing
             log.info("%s makes no referrals: %s", peer, error)
             self._referrers.pop(peer, None)
             return taken
+        leechers = {
+            text: HostPort(host_named_by(session.host, at.host), at.port) for text, at in named.items()
+        }
         referred = set()
         with pull.changed:
             now = time.monotonic()
             for oid, address in zip(oids, found.leechers, strict=False):
                 if address and self._wake(leechers[address]):
+                    self._spellings[leechers[address]] = address
                     plan.refer(oid, leechers[address], now)
                     referred.add(oid)
             if found.is_public:
