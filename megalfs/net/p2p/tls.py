@@ -135,6 +135,8 @@ async def _resolve(address: HostPort) -> list[tuple[int, tuple[object, ...]]]:
     except ValueError:
         loop = asyncio.get_running_loop()
         found = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        # systemd resolves a machine's own name to a link-local address first. No node would pass on such a source.
+        found = sorted(found, key=lambda each: ipaddress.ip_address(each[4][0]).is_link_local)
         return [(family, place) for family, _, _, _, place in found]
     family = socket.AF_INET6 if numeric.version == 6 else socket.AF_INET
     return [(family, (address.host, address.port))]
