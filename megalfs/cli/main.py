@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from megalfs.cli import persona, petnames
 from megalfs.cli.arguments import COMMON, add_common, near, show_help
+from megalfs.cli.limits import save_address_space, shortage
 from megalfs.cli.ui import Ui
 from megalfs.errors import MegalfsError, UsageError
 from megalfs.version import __version__
@@ -104,6 +105,7 @@ def entry() -> NoReturn:
     # numpy's OpenBLAS would start one thread per core, each with 30 MB of address space. megalfs does no linear
     # algebra.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    save_address_space()
     # Imported objects stay alive. At the default threshold of 700 the collector scans them hundreds of times.
     gc.set_threshold(GC_THRESHOLD, 10, 10)
     code = main(sys.argv[1:], os.environ)
@@ -154,18 +156,18 @@ def _unrecognised(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> Us
 
 
 def _unexpected(ui: Ui, error: Exception) -> int:
-    """Reports an unusable path (too long, or no permission) as a user error, and anything else as a bug."""
-    if not isinstance(error, OSError) or error.filename is None:
+    """Reports a shortage or an unusable path (too long, or no permission) as such, and anything else as a bug."""
+    known: MegalfsError | None = shortage(error)
+    if known is None and isinstance(error, OSError) and error.filename is not None:
+        from megalfs.store.files import mapped_error
+
+        known = mapped_error(error, f"cannot use {error.filename!r}")
+    if known is None:
         ui.unexpected(error)
         return EXIT_UNEXPECTED
-    from megalfs.store.files import map_os_errors
-
-    try:
-        with map_os_errors(f"cannot use {error.filename!r}"):
-            raise error
-    except MegalfsError as mapped:
-        ui.error(mapped)
-        return mapped.exit_code
+    known.__cause__ = error
+    ui.error(known)
+    return known.exit_code
 
 
 def _run(run: Callable[[Context], int], context: Context) -> int:

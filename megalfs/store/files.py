@@ -48,7 +48,12 @@ _RENAME_NOREPLACE = 1
 _RENAME_EXCHANGE = 2
 _AT_FDCWD = -100
 _FOLLOWS_ALWAYS = os.link not in os.supports_follow_symlinks  # macOS cannot link a symlink itself
-_NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_FREE_SPACE = "free some space and run the same command again: it resumes"
+_SPACE_HINTS = {
+    errno.ENOSPC: _FREE_SPACE,
+    errno.EDQUOT: f"a quota limits bytes or the number of files; {_FREE_SPACE}",
+    errno.EFBIG: "ulimit -f or the file system limits a file's size; FAT32 allows 4 GiB",
+}
 # Impossible requests: a file in a directory's place, a name that is too long, a symlink loop.
 _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELOOP})
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
@@ -87,9 +92,8 @@ def mapped_error(error: OSError, what: str) -> MegalfsError:
             f"{what}: the file system has no free inodes, so it takes no more files",
             hint="delete some files (df -i counts them) and run the same command again: it resumes",
         )
-    if error.errno in _NO_SPACE:
-        quota = "a quota limits bytes or the number of files; " * (error.errno == errno.EDQUOT)
-        return SpaceError(line, hint=f"{quota}free some space and run the same command again: it resumes")
+    if error.errno in _SPACE_HINTS:
+        return SpaceError(line, hint=_SPACE_HINTS[error.errno])
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return NotAuthorisedError(line)
     if error.errno in (errno.ENOENT, errno.ENOTDIR):
