@@ -173,7 +173,9 @@ class HubGateway:
         async def respond(request: web.Request) -> web.StreamResponse:
             if not self._is_client(request):
                 return _refusal(
-                    403, "only clients on the node's machine or in hub_clients may request models"
+                    403,
+                    f"this node serves no models to {request.remote}: on its machine, use 127.0.0.1 in HF_ENDPOINT"
+                    " and no proxy; otherwise add the address to hub_clients",
                 )
             try:
                 return await self._outlasting(handler, request)
