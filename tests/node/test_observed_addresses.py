@@ -1,6 +1,8 @@
 """A node passes on the addresses at which it sees its peers. Other machines must be able to use them."""
 
+import asyncio
 import json
+import socket
 import sys
 from hashlib import sha256
 from random import Random
@@ -10,6 +12,8 @@ import pytest
 from machines import CONFIGURATION, lan
 from processes import wait_until
 
+from megalfs.formats.hostport import HostPort
+from megalfs.net.p2p.tls import _resolve
 from megalfs.node.hub import PeerHub
 
 __all__ = ["lan"]
@@ -128,3 +132,12 @@ def test_a_node_beside_its_bootstrap_node_gossips_an_address_of_the_network(mach
     wait_until(lambda: ":9500" in ann.ok("megalfs node list --json").out, "Ann hears of the second node")
     listed = ann.ok("megalfs node list --json").out
     assert (f"{head.address}:9500" in listed, "127.0." in listed) == (True, False)
+
+
+def test_a_link_local_address_is_dialled_last(monkeypatch):
+    """nss-myhostname of systemd 252 gives this order for a machine's own name."""
+    places = [(socket.AF_INET6, ("fe80::1", 7427, 0, 2)), (socket.AF_INET, ("10.77.0.1", 7427))]
+    monkeypatch.setattr(
+        "socket.getaddrinfo", Mock(return_value=[(family, 1, 6, "", at) for family, at in places])
+    )
+    assert asyncio.run(_resolve(HostPort("head", 7427))) == places[::-1]
