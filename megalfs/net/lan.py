@@ -171,7 +171,7 @@ class Lan:
 
     def _follow(self) -> None:
         if self._following is None:
-            self._following = self._tasks.start(self._follow_addresses())
+            self._following = self._tasks.keep_running(self._follow_addresses)
 
     async def _follow_addresses(self) -> None:
         """Rejoins the LAN whenever this machine's addresses change."""

@@ -36,7 +36,7 @@ class ResolvedHosts:
             except ValueError:
                 if not socks.server():
                     lookups.append(self._tasks.start(self._resolve(host)))
-                    self._tasks.start(self._renew(host))
+                    self._tasks.keep_running(self._renew, host)
         if lookups:
             await asyncio.wait(lookups, timeout=START_S_MAX)
 

@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from megalfs.errors import MegalfsError
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
+
+RESTART_S_MIN, RESTART_S_MAX = 1.0, 60.0
 
 
 async def wait_at_most(seconds: float, event: asyncio.Event) -> bool:
@@ -66,16 +69,31 @@ class Tasks:
         task.add_done_callback(self._ended)
         return task
 
+    def keep_running(
+        self, work: Callable[P, Awaitable[None]], *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Task[None]:
+        """As `start`, for a loop that lives as long as its node. It restarts after an error, with growing pauses."""
+
+        async def run() -> None:
+            clock, pause_s = asyncio.get_running_loop().time, 0.0
+            while True:
+                began = clock()
+                try:
+                    return await work(*args, **kwargs)
+                except Exception as error:
+                    if task.cancelling():  # its clean-up has failed
+                        raise
+                    _log_failure(error)
+                pause_s = max(RESTART_S_MIN, min(2 * pause_s, RESTART_S_MAX) - (clock() - began))
+                await asyncio.sleep(pause_s)
+
+        task = self.start(run())
+        return task
+
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
-        if task.cancelled() or (error := task.exception()) is None:
-            return
-        if isinstance(error, MegalfsError):
-            log.warning("%s", str(error) or type(error).__name__)
-        else:
-            log.error(
-                "a task failed: %s", f"{type(error).__name__}: {error}".removesuffix(": "), exc_info=error
-            )
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log_failure(error)
 
     async def until_fewer(self, count: int) -> None:
         """Waits until fewer than `count` tasks run."""
@@ -94,3 +112,10 @@ class Tasks:
             for task in self._running:
                 task.cancel()
         await self.join()
+
+
+def _log_failure(error: BaseException) -> None:
+    if isinstance(error, MegalfsError):
+        log.warning("%s", str(error) or type(error).__name__)
+    else:
+        log.error("a task failed: %s", f"{type(error).__name__}: {error}".removesuffix(": "), exc_info=error)

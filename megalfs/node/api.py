@@ -273,7 +273,7 @@ async def run_node(
             node.is_ready = True
             node.look_after_files()
             if not tracker_only:
-                beside.start(watch_twins(node))
+                beside.keep_running(watch_twins, node)
             node.announcer.wake()
             published = tuple(publishing.result())
             on_ready(NodeInfo(key.public, node.host, node.port, node.link_port, published))

@@ -143,7 +143,7 @@ class FleetService:
             log.warning("cannot read the list of machines %s: %s", self._path, error)
         else:
             self._fleet.recall(saved, now=self._node.now(), date=time.time())  # noqa: TID251 - outlives this process
-        self._tasks.start(self._tell())
+        self._tasks.keep_running(self._tell)
 
     def _read(self) -> list[SavedReport]:
         """Reads the saved reports. Nodes of release 0.1.0 saved them in the tracker's file."""

@@ -122,7 +122,7 @@ class GossipDriver:
     def start(self) -> None:
         """Begins to tick and to dial."""
         for work in (self._tick_for_ever, self._keep_neighbours):
-            self._tasks.start(work())
+            self._tasks.keep_running(work)
 
     async def close(self) -> None:
         """Ends every stream."""

@@ -163,11 +163,11 @@ class Keeper:
         sources = self._settings.sources
         if self._settings.discover and not sources and self._all_subscriptions():
             await self._node.neighbours.browse(self._node.host)
-        self._tasks.start(
-            self._follower.run(lambda: {subscription.name for subscription in self._all_subscriptions()})
+        self._tasks.keep_running(
+            self._follower.run, lambda: {subscription.name for subscription in self._all_subscriptions()}
         )
-        self._tasks.start(self._run())
-        self._tasks.start(self._check_files())
+        self._tasks.keep_running(self._run)
+        self._tasks.keep_running(self._check_files)
 
     async def close(self) -> None:
         """Stops all fetches. They resume at the next start."""
@@ -590,6 +590,10 @@ class Keeper:
             self._failures[version.path] = error, self._node.now() + RETRY_S
             topic = "fetch", version.path, error.exit_code
             self._troubles.say(f"{version.name} is not here: {error.line}", topic=topic)
+        except Exception as error:  # such as a lack of threads
+            unexpected = MegalfsError(f"unexpected {type(error).__name__}: {error}")
+            self._failures[version.path] = unexpected, self._node.now() + RETRY_S
+            raise
         else:
             if (failure := self._failures.pop(version.path, None)) is not None:
                 self._troubles.end(("fetch", version.path, failure[0].exit_code))

@@ -302,13 +302,13 @@ class PeerNode:
         for service in self.services:
             await service.start()
         self.hub.start()
-        self._tasks.start(self.swarms.close_idle())
-        self._tasks.start(self.announcer.run())
+        self._tasks.keep_running(self.swarms.close_idle)
+        self._tasks.keep_running(self.announcer.run)
         self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
 
     def look_after_files(self) -> None:
         """Starts rehashing files that change. Meant for a long-running node."""
-        self._tasks.start(self.watch.run())
+        self._tasks.keep_running(self.watch.run)
 
     def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
         """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""

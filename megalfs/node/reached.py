@@ -136,7 +136,7 @@ class Reached:
         """Starts testing reachability."""
         self._own_host = reachable_host("::")
         self._stop_watching = watch_network(self._network_changed)
-        self._tasks.start(self._ask_for_ever(after_s))
+        self._tasks.keep_running(self._ask_for_ever, after_s)
 
     async def close(self) -> None:
         """Stops testing, and disconnects from all relays."""

@@ -109,6 +109,7 @@ class Watch:
     async def run(self) -> None:
         """Scans until cancelled."""
         self._is_running = True
+        self._stop.clear()
         try:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(_sweep, self._store.root)

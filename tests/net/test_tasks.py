@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -57,3 +58,36 @@ def test_a_task_that_is_cancelled_at_its_start_still_cleans_up() -> None:
 
     asyncio.run(run())
     assert ended == ["a connection"]
+
+
+def test_a_loop_restarts_with_growing_pauses(monkeypatch, caplog):
+    monkeypatch.setattr("asyncio.sleep", sleep := AsyncMock())
+    work = AsyncMock(side_effect=[*[ValueError("a bug")] * 8, None])
+
+    async def run():
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 0.0)
+        await Tasks().keep_running(work)
+
+    asyncio.run(run())
+    assert [call.args[0] for call in sleep.call_args_list] == [1, 2, 4, 8, 16, 32, 60, 60]
+    assert caplog.messages == ["a task failed: ValueError: a bug"] * 8
+
+
+def test_a_loop_that_fails_while_it_is_cancelled_does_not_restart(caplog):
+    starts = []
+
+    async def work():
+        starts.append(1)
+        if len(starts) == 1:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise TemporaryError("no goodbye")
+
+    async def run():
+        tasks = Tasks()
+        tasks.keep_running(work)
+        await tasks.close()
+
+    asyncio.run(run())
+    assert (starts, caplog.messages) == ([1], ["no goodbye"])

@@ -55,7 +55,7 @@ class CopyLfs:
 
     def start(self) -> None:
         """Starts processing `queue`."""
-        self._tasks.start(self.queue.run())
+        self._tasks.keep_running(self.queue.run)
 
     async def close(self) -> None:
         """Stops the running work. Partials are kept."""

@@ -40,7 +40,7 @@ class _Idle:
 
     async def start(self) -> None:
         """As `node.node.Service`."""
-        self._tasks.start(self._watch())
+        self._tasks.keep_running(self._watch)
 
     async def close(self) -> None:
         """As `node.node.Service`."""

@@ -30,7 +30,7 @@ class BridgeSync:
 
     def start(self) -> None:
         """Starts the bridges."""
-        self._tasks.start(self._watch())
+        self._tasks.keep_running(self._watch)
 
     async def close(self) -> None:
         """Stops them. A notice that is being sent stays pending."""
@@ -46,7 +46,7 @@ class BridgeSync:
             for relay in await asyncio.to_thread(self._repos.bridges):
                 if relay not in self._news:
                     self._news[relay] = asyncio.Event()
-                    self._tasks.start(self._run(relay, self._news[relay]))
+                    self._tasks.keep_running(self._run, relay, self._news[relay])
             for news in self._news.values():
                 news.set()
             await self._wake.wait()

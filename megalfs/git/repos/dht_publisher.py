@@ -68,7 +68,7 @@ class DhtPublisher:
     def start(self) -> None:
         """Begins to publish, if the settings allow it."""
         if self._finder.is_on:
-            self._tasks.start(self._run())
+            self._tasks.keep_running(self._run)
 
     async def close(self) -> None:
         """Stops. The entries expire by themselves."""

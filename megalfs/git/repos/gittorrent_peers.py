@@ -51,7 +51,7 @@ class GittorrentPeers:
 
     def start(self) -> None:
         """Begins the daily review of mirrors."""
-        self._tasks.start(self._review())
+        self._tasks.keep_running(self._review)
 
     async def close(self) -> None:
         """Stops."""

@@ -81,7 +81,7 @@ class NoteSync:
     def start(self) -> None:
         """Starts the sync loop."""
         self._stop_watching = watch_network(self._network_changed)
-        self._tasks.start(self._look_for_ever())
+        self._tasks.keep_running(self._look_for_ever)
 
     async def close(self) -> None:
         """Cancels running exchanges. The remaining notes are synced later."""

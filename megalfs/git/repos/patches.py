@@ -95,7 +95,7 @@ class PatchKeeper:
 
     def start(self) -> None:
         """Starts processing `queue`."""
-        self._tasks.start(self.queue.run())
+        self._tasks.keep_running(self.queue.run)
 
     async def close(self) -> None:
         """Cancels the running tasks."""

@@ -79,7 +79,7 @@ class RelaySync:
 
     def start(self) -> None:
         """Starts the sync loop."""
-        self._tasks.start(self._look_for_ever())
+        self._tasks.keep_running(self._look_for_ever)
 
     async def close(self) -> None:
         """Cancels the running tasks."""
@@ -100,7 +100,7 @@ class RelaySync:
             for relay in relays:
                 if relay not in self._news:
                     self._news[relay] = asyncio.Event()
-                    self._tasks.start(self._stay_connected(relay))
+                    self._tasks.keep_running(self._stay_connected, relay)
             for news in self._news.values():
                 news.set()
             await self._wake.wait()

@@ -94,7 +94,7 @@ class RepoSync:
             if repo.path:
                 self._announce(repo, await asyncio.to_thread(self._repos.states.newest, repo.id))
         for wake, is_external in zip(self._wakes, (False, True), strict=True):
-            self._tasks.start(self._sync_loop(wake, is_external=is_external))
+            self._tasks.keep_running(self._sync_loop, wake, is_external=is_external)
 
     async def close(self) -> None:
         """Cancels the running tasks. Unfinished work is picked up at the next start."""

@@ -51,9 +51,9 @@ class LoadedModels:
     async def start(self) -> None:
         """Starts scanning the caches."""
         await in_daemon_thread(self._found.drop_unused_lists)
-        self._tasks.start(self._watch())
+        self._tasks.keep_running(self._watch)
         if self._hub.url:
-            self._tasks.start(self._keep_confirming())
+            self._tasks.keep_running(self._keep_confirming)
 
     async def close(self) -> None:
         """Stops scanning."""
@@ -64,7 +64,10 @@ class LoadedModels:
         for place in self._node.settings.hub_caches:
             if not await in_daemon_thread(os.access, place, os.R_OK | os.X_OK):
                 log.warning("hub_caches names %s, which is missing or unreadable", place)
-        self._tasks.start(self._follow_downloads())
+        self._tasks.keep_running(self._scan_for_ever)
+        self._tasks.keep_running(self._follow_downloads)
+
+    async def _scan_for_ever(self) -> None:
         while True:
             cpu_s = await in_daemon_thread(self._scan)
             self._asked.clear()

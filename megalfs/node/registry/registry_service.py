@@ -46,7 +46,7 @@ class RegistryService:
     def start(self) -> None:
         """Starts to follow the chain."""
         if self.resolver.chain is not None:
-            self._tasks.start(self._follow(self.resolver.chain))
+            self._tasks.keep_running(self._follow, self.resolver.chain)
 
     async def close(self) -> None:
         """Stops following."""
