@@ -24,7 +24,7 @@ def save_address_space() -> None:
 
 
 def shortage(error: Exception) -> TemporaryError | None:
-    """The error for users if this process has run out of threads or memory."""
+    """The error for users if this process has run out of threads, memory or file descriptors."""
     if isinstance(error, RuntimeError) and error.args == ("can't start new thread",):
         return TemporaryError(
             "the system refuses another thread",
@@ -34,4 +34,6 @@ def shortage(error: Exception) -> TemporaryError | None:
         return TemporaryError(
             "out of memory", hint="raise ulimit -v or the job's memory, and run the same command again"
         )
+    if isinstance(error, OSError) and error.errno == errno.EMFILE:
+        return TemporaryError("too many open files", hint="raise ulimit -n, and run the same command again")
     return None

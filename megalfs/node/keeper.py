@@ -454,11 +454,21 @@ class Keeper:
                 # The kept names report the error, and the fleet must still list this machine.
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in list(self._notes.versions):
-                if version.is_whole and not await asyncio.to_thread(is_whole, self._node.store, version):
+                if version.is_whole and await self._has_lost_files(version):
                     log.warning("%s lost files; they are fetched again", version.path)
                     self._note(version, is_whole=False)
                     self._wake.set()
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
+
+    async def _has_lost_files(self, version: Version) -> bool:
+        """False if the check itself fails. Programs would otherwise lose the path of a model that is intact."""
+        try:
+            is_intact = await asyncio.to_thread(is_whole, self._node.store, version)
+        except MegalfsError as error:
+            self._troubles.say(f"{version.name} is not checked: {error.line}", topic=("check", version.path))
+            return False
+        self._troubles.end(("check", version.path))
+        return not is_intact
 
     async def _write(self) -> None:
         """Returns when the current notes are on disk. Concurrent callers share the next write."""

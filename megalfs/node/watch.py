@@ -152,7 +152,7 @@ class Watch:
         return [small, *([blob] for blob in blobs if blob.size > SMALL_FILE_BYTES_MAX)]
 
     async def _hash(self, blobs: Sequence[Blob]) -> dict[Oid, FileState]:
-        """Hashes the changed files of these blobs, and returns their new states."""
+        """Hashes the changed files of these blobs, and returns the states that are now known."""
 
         def in_turn() -> Iterator[Blob]:
             for blob in blobs:
@@ -169,7 +169,7 @@ class Watch:
         finally:
             self.hashing = None
         self._states |= states
-        return states
+        return {oid: state for oid, state in states.items() if state is not FileState.SUSPECT}
 
     def _hashed(self, size: int) -> None:
         self._stop.go_on()

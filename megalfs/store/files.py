@@ -425,12 +425,18 @@ def write_json(path: Path, document: dict[str, Json]) -> None:
 
 
 def read_json(path: Path) -> dict[str, Json] | None:
-    """The JSON object in `path`; None if the file is missing, unreadable or damaged."""
+    """The JSON object in `path`; None if the file is missing, unreadable or damaged.
+
+    Raises:
+        StoreError: the process lacks descriptors or memory, which says nothing about the file.
+    """
     try:
         if path.stat().st_size > SIDECAR_BYTES_MAX:
             return None
         document = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except (OSError, ValueError, RecursionError) as error:
+        if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM}:
+            raise mapped_error(error, f"cannot read {str(path)!r}") from error
         return None
     return cast("dict[str, Json]", document) if isinstance(document, dict) else None
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import os
 import re
 import threading
@@ -48,6 +49,7 @@ SEARCH_ENTRIES_MAX = 10_000  # for one place
 DIRECTORY_ENTRIES_MAX = 1000  # a larger directory holds data, and would use up the search
 RESCAN_BYTES_MIN = 1 << 20  # a smaller file is cheaper to download than to search for
 RESCAN_REST = 20  # the pause before such a search, as a multiple of the last scan's CPU time
+REREAD_S_MIN = 10.0  # the pause after a failed read, or RESCAN_REST times its duration
 KEPT_SUFFIX = ".megalfs"  # marks the second link that a node holds while a client may replace the file
 CLIENT_NOTES = Path(".cache/huggingface/download")  # in a directory that `hf download --local-dir` filled
 LISTS_NAME = "hub-lists"  # in the root; see `note_list`
@@ -128,7 +130,7 @@ class FoundModels:
         self._rescan_at = self._refresh_at = 0.0
         self._rescanning = threading.Lock()
         self._hashing: dict[Oid, threading.Lock] = {}
-        self._wrong: dict[Path, Stamp] = {}  # files whose content does not match their name
+        self._rejected: dict[Path, tuple[Stamp, float]] = {}  # until the stamp changes, or the time comes
         self._shared: set[Oid] = set()
         self._public: set[Oid] = set()  # all files passed to `share`, also those that have yet to arrive
         self._unlinked: dict[Path, tuple[list[int], dict[str, list[Path]]]] = {}  # see `_small_unlinked`
@@ -268,7 +270,8 @@ class FoundModels:
         for found in self._files.get(oid, ()):
             path = real_path(found.path)
             with suppress(OSError):
-                if path.is_file() and self._wrong.get(path) != (stamp := Stamp.of(path.stat())):
+                stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get(path, (None, 0.0))
+                if path.is_file() and (stamp != rejected or time.monotonic() >= until):
                     yield path, stamp
 
     def has_model(self, repo: HfRepo) -> bool:
@@ -311,11 +314,27 @@ class FoundModels:
         with turn if may_wait else nullcontext():
             if self._store.holds(oid) and (blob := self._store.find(oid)) is not None and blob.manifests:
                 return True
-            for path, stamp in self._candidates(oid):
-                if take_up_found(self._store, path, oid, progress=progress, is_shared=oid in self._shared):
-                    return True
-                self._reject(path, stamp)
-            return False
+            return any(self._hash(oid, path, stamp, progress) for path, stamp in self._candidates(oid))
+
+    def _hash(self, oid: Oid, path: Path, stamp: Stamp, progress: Callable[[int], None] | None) -> bool:
+        """As `take_up`, for one file. It gets another try later if it cannot be read to its end."""
+        began, unread = time.monotonic(), stamp.size
+
+        def count(size: int) -> None:
+            nonlocal unread
+            unread -= size
+            if progress is not None:
+                progress(size)
+
+        if take_up_found(self._store, path, oid, progress=count, is_shared=oid in self._shared):
+            return True
+        if unread:
+            log.warning("%s cannot be read now, and is not used", path)
+            now = time.monotonic()
+            self._rejected[path] = stamp, now + max(REREAD_S_MIN, RESCAN_REST * (now - began))
+        else:
+            self._reject(path, stamp)
+        return False
 
     def read(self, oid: Oid, *, bytes_max: int) -> bytes | None:
         """The proven bytes of a short blob. Hashing it for each reader costs less than a record."""
@@ -328,8 +347,8 @@ class FoundModels:
         return None
 
     def _reject(self, path: Path, stamp: Stamp) -> None:
-        log.warning("%s is damaged or unreadable, and is not used", path)
-        self._wrong[path] = stamp
+        log.warning("%s is damaged, and is not used", path)
+        self._rejected[path] = stamp, math.inf
 
     def restrict(self, oids: Iterable[Oid]) -> None:
         """Restricts the found files of a gated model together. `take_up` would wait for the disk for each one."""

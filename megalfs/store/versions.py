@@ -23,7 +23,7 @@ from msgspec import Struct, field
 
 from megalfs.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription, Version
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
-from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
+from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file
@@ -31,6 +31,7 @@ from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, one_spelling,
 from megalfs.store.moves import follow_move
 from megalfs.store.open_files import is_any_open
 from megalfs.store.removing import remove
+from megalfs.store.stamp import ChangedError
 from megalfs.store.state import FileState, best_states
 from megalfs.store.tree_directory import forget_directory
 
@@ -214,12 +215,22 @@ def indexed_path(version: Version) -> Path:
 
 
 def is_whole(store: Store, version: Version) -> bool:
-    """Whether every file of a version exists and is unchanged since it was verified."""
-    with suppress(MegalfsError):
+    """Whether every file of a version exists and is unchanged since it was verified.
+
+    Raises:
+        BusyError, StoreError: that is unknown, because the index or the tree cannot be read now.
+    """
+    try:
         if indexed_path(version) != Path(version.path):
             follow_move(store, indexed_path(version))
         files = batches(_files(store, version), lambda file: file[1])
         return all(store.holds_all(dict(batch)) for batch in files)
+    except ChangedError as error:
+        if store.holds(Oid.parse(version.oid)):
+            raise StoreError(f"cannot open the list of the files of {version.path}") from error
+    except MegalfsError as error:
+        if isinstance(error, BusyError | StoreError):
+            raise
     return False
 
 

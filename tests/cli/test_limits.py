@@ -46,6 +46,7 @@ def test_a_limit_on_file_sizes_is_not_called_a_full_disk(megalfs, link):
         (RuntimeError("can't start new thread"), 5, "ulimit -u"),
         (MemoryError(), 5, "ulimit -v"),
         (OSError(errno.ENOMEM, "Cannot allocate memory"), 5, "ulimit -v"),
+        (OSError(errno.EMFILE, "Too many open files"), 5, "ulimit -n"),
         (RuntimeError("a bug"), 1, "unexpected"),
     ],
 )

@@ -1,6 +1,8 @@
 """A node resumes its background work after an error, such as a lack of threads or a failing disk."""
 
 import asyncio
+import errno
+from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
@@ -8,10 +10,15 @@ from hub_nodes import fill_cache, hub_node, oid_of
 from nodes import keeper, publish, running, until, url
 from stand_in_hub import StandInHub, example
 
-from megalfs.errors import StoreError
+from megalfs.errors import BusyError, StoreError
 from megalfs.node.pull.command import PullSet
+from megalfs.store.blobs import Store
+from megalfs.store.hf_found import FoundModels
+from megalfs.store.publishing import publish_link
+from megalfs.store.root import Root
 
 NO_THREAD = "can't start new thread"
+NO_DESCRIPTOR = OSError(errno.EMFILE, "Too many open files")
 
 
 @pytest.fixture(autouse=True)
@@ -69,6 +76,77 @@ def test_a_fetch_that_fails_unexpectedly_is_reported_and_waits(tmp_path, monkeyp
 
     asyncio.run(run())
     assert pull.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("function", "error"),
+    [
+        ("megalfs.store.blobs.open_regular", NO_DESCRIPTOR),
+        ("megalfs.store.index.Index.good_files", BusyError("the index is busy")),
+        ("megalfs.store.index.Index.good_files", StoreError("cannot use the index")),
+    ],
+)
+def test_a_kept_model_stays_while_it_cannot_be_checked(tmp_path, monkeypatch, caplog, function, error):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_SHARE", 0)
+    kept = tmp_path / "kept/model/weights"
+
+    async def run():
+        async with running(tmp_path / "store") as store, keeping(tmp_path, store, store):
+            publish(store, tmp_path / "model/weights", b"weights", name="model/")
+            await until(kept.exists)
+            with monkeypatch.context() as patch:
+                patch.setattr(function, Mock(side_effect=error))
+                await until(lambda: "is not checked" in caplog.text or "lost files" in caplog.text)
+                assert ("lost files" in caplog.text, kept.exists()) == (False, True)
+            kept.unlink()
+            await until(kept.exists)
+
+    asyncio.run(run())
+
+
+@pytest.fixture
+def cached(tmp_path, monkeypatch):
+    """The models of a cache, and the oid and the path of a large file there."""
+    monkeypatch.setattr("megalfs.store.hf_found.REREAD_S_MIN", 0.0)
+    monkeypatch.setattr("megalfs.store.hf_found.RESCAN_REST", 0)
+    path = (
+        fill_cache(tmp_path / "hub", "acme/model", StandInHub().add("acme/model", example()))
+        / "model.safetensors"
+    )
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        yield FoundModels(store, [tmp_path / "hub"]), oid_of(path.read_bytes()), path
+
+
+@pytest.mark.parametrize(
+    ("function", "error"),
+    [
+        ("megalfs.store.ingest.open_regular", NO_DESCRIPTOR),
+        ("os.preadv", OSError(errno.EIO, "Input/output error")),
+    ],
+)
+def test_a_cached_file_is_tried_again_after_a_failed_read(cached, monkeypatch, function, error):
+    found, oid, _ = cached
+    with monkeypatch.context() as patch:
+        patch.setattr(function, Mock(side_effect=error))
+        assert not found.take_up(oid)
+    assert found.take_up(oid)
+
+
+def test_a_damaged_cached_file_is_not_tried_again(cached):
+    found, oid, path = cached
+    path.write_bytes(path.read_bytes()[:-4] + b"oops")
+    assert (found.take_up(oid), found.has(oid)) == (False, False)
+
+
+def test_an_index_is_not_rebuilt_without_the_records_that_cannot_be_opened(tmp_path, monkeypatch):
+    (tmp_path / "model").write_bytes(b"weights")
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        oid = publish_link(store, tmp_path / "model").link.oid
+        with monkeypatch.context() as patch, suppress(StoreError):
+            patch.setattr("pathlib.Path.read_bytes", Mock(side_effect=NO_DESCRIPTOR))
+            store.repair()
+        assert store.holds(oid)
 
 
 def keeping(directory, publisher, tracker):
