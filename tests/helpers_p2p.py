@@ -22,7 +22,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.push_log import read_pushes
 from megalfs.git.repos.service import repo_layer
 from megalfs.net import reach
-from megalfs.net.p2p.certificates import contexts_of
+from megalfs.net.p2p.certificates import server_context
 from megalfs.net.p2p.connection import Connection
 from megalfs.net.p2p.quic import QuicCarrier
 from megalfs.net.p2p.stream import Handler, IsAllowed, PeerLink, Reception
@@ -61,7 +61,7 @@ class TlsPeer(TlsCarrier):
 
     async def listen(self, address: HostPort, handler: Handler) -> Listener:
         reception = Reception(self.is_allowed, handler)
-        make = partial(Connection, contexts_of(self.private).server, made=reception.take)
+        make = partial(Connection, server_context(self.private), made=reception.take)
         try:
             server = await asyncio.get_running_loop().create_server(make, address.host, address.port)
         except OSError as error:

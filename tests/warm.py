@@ -1,7 +1,7 @@
 """Commands without the second that Python needs to import megalfs and its libraries.
 
 One process imports everything and forks for each command. The command is a process of its own, with its own pid,
-environment, directory, limits and file descriptors. It differs from a cold one only in what is imported already.
+environment, directory, limits and file descriptors. It differs from a cold one only in what is loaded already.
 Tests of imports, and of settings of the interpreter, start cold processes. There are two ways to a warm one:
 
 `WarmPopen` is `subprocess.Popen` for `python -m megalfs ARGUMENTS`: the command becomes a child of the test's process.
@@ -16,6 +16,7 @@ import atexit
 import contextlib
 import ctypes
 import gc
+import gettext
 import importlib
 import io
 import json
@@ -78,6 +79,7 @@ LATE_IMPORTS = (
     "btclib_libsecp256k1",
     "concurrent.futures.thread",
     "cryptography.hazmat.primitives.ciphers.aead",
+    "encodings.ascii",
     "encodings.idna",
     "ifaddr",
     "numpy.ma",
@@ -315,6 +317,17 @@ def _import_everything() -> None:
         importlib.import_module(name)
 
 
+def _warm_libraries() -> None:
+    """Fills the caches of `re`, `gettext` and OpenSSL. Otherwise each command fills them again."""
+    from megalfs.cli.main import make_parser
+    from megalfs.core.signing import SigningKey
+    from megalfs.net.p2p.certificates import client_context
+
+    gettext.find = cache(gettext.find)
+    make_parser().parse_args(["--root", "root", "pull", "target", "-o", "file", "--json"])
+    client_context(SigningKey(bytes(32)))
+
+
 def _open_streams() -> None:
     sys.stdin = open(0, closefd=False)  # noqa: SIM115 - for the life of the process
     for fd, name, errors in ((1, "stdout", "strict"), (2, "stderr", "backslashreplace")):
@@ -327,6 +340,7 @@ def _open_streams() -> None:
 def _main(sock: str, until: str, place: str) -> None:
     sys.path[0] = str(REPOSITORY)
     _import_everything()
+    _warm_libraries()
     assert len(list(Path("/proc/self/task").iterdir())) == 1, (
         "a library started a thread, which no fork would have"
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from megalfs.errors import UsageError
 
 ALPHABET = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
@@ -9,6 +11,7 @@ CHARS_MAX = 128  # the arithmetic is quadratic; a key needs 52
 _DIGIT = {char: digit for digit, char in enumerate(ALPHABET)}
 
 
+@lru_cache(maxsize=1024)  # each query and each message names the same few keys
 def encode(raw: bytes) -> str:
     """Bytes to base58btc, without the multibase `z`."""
     number = int.from_bytes(raw, "big")

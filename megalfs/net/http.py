@@ -39,7 +39,7 @@ from megalfs.errors import (
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach, socks
 from megalfs.net.idle import idle
-from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of, key_of
+from megalfs.net.p2p.certificates import ALPN_HTTP, client_context, key_of
 from megalfs.net.proxy import Proxy
 from megalfs.net.sockets import bytes_waiting, send_at_once, wait_for_bytes
 from megalfs.net.tls_socket import RECEIVE_BYTES, TlsSocket, system_context
@@ -227,7 +227,7 @@ class _NodeConnection(_PlainConnection):
             self.sock = open_waiting(address, self._private)
             self.sock.settimeout(self.timeout)
             send_at_once(self.sock)
-        context = contexts_of(self._private, ALPN_HTTP).client
+        context = client_context(self._private, ALPN_HTTP)
         self.sock = sock = TlsSocket(self.sock, context, None)
         peer = key_of(sock.certificate)
         if waiting is not None and peer != waiting[1]:

@@ -51,7 +51,7 @@ from megalfs.net.cluster import Cluster
 from megalfs.net.encoded import EncodedLane, can_decode
 from megalfs.net.lanes import Lane, ReceiveLane, SealedLane, SendLane
 from megalfs.net.limiter import TierLimits
-from megalfs.net.p2p.certificates import contexts_of
+from megalfs.net.p2p.certificates import server_context
 from megalfs.net.p2p.connection import Connection
 from megalfs.net.p2p.relayed import Guest
 from megalfs.net.p2p.stream import FIRST_BYTES, Reception, opens_stream
@@ -329,7 +329,7 @@ class PeerHub:
             sock.close()
             return
         way = sock.way if isinstance(sock, Guest) else None
-        connection = Connection(contexts_of(self.key).server, way=way)
+        connection = Connection(server_context(self.key), way=way)
         try:
             tune(sock, self._options.socket)
             await self._loop.connect_accepted_socket(lambda: connection, sock)

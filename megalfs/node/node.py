@@ -50,7 +50,7 @@ from megalfs.net.cluster import Cluster, read_secrets
 from megalfs.net.http import HttpClient
 from megalfs.net.lan import Neighbours
 from megalfs.net.limiter import TierLimits
-from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of
+from megalfs.net.p2p.certificates import ALPN_HTTP, server_context
 from megalfs.net.p2p.relayed import MEET, answer_meeting
 from megalfs.net.session import Session
 from megalfs.net.sockets import SocketOptions, cannot_listen, reachable_host
@@ -242,7 +242,7 @@ class PeerNode:
             lane=self.hub.accept_lane,
             http=self._http_protocol,
             https=self._https_context,
-            node_http=lambda: contexts_of(self.key, ALPN_HTTP).server,
+            node_http=lambda: server_context(self.key, ALPN_HTTP),
             relay=self.relay,
         )
 
@@ -297,7 +297,7 @@ class PeerNode:
         self._unmark.append(reach.listening(self.port))
         if answers_at_once or self.services:
             await self._http_protocol()
-            contexts_of(self.key)  # cached, so that the first session does not wait 10 ms at each end
+            server_context(self.key)  # cached, so that the first session does not wait for it
         self._answer_at(sock, "" if opened else listen.host)
         for service in self.services:
             await service.start()

@@ -28,8 +28,9 @@ from megalfs.net.p2p.certificates import (
     _PRIVATE_KEY_HEAD,
     AUTHORITY,
     certificate_of,
-    contexts_of,
+    client_context,
     key_of,
+    server_context,
 )
 from megalfs.net.p2p.connection import UNPROVEN_BYTES_MAX, Connection
 
@@ -61,7 +62,7 @@ class Server:
         self.server: asyncio.Server
 
     async def __aenter__(self) -> Server:
-        make = partial(Connection, contexts_of(BOB).server, made=self.connections.put_nowait)
+        make = partial(Connection, server_context(BOB), made=self.connections.put_nowait)
         self.server = await asyncio.get_running_loop().create_server(make, "127.0.0.1", 0)
         return self
 
@@ -148,7 +149,7 @@ def test_a_certificate_with_a_key_of_small_order_is_rejected(point: int, sign: i
 
 def test_both_ends_are_authenticated_and_no_session_is_resumable() -> None:
     async def work(server: Server) -> None:
-        make = partial(Connection, contexts_of(ALICE).client, expected=BOB.public)
+        make = partial(Connection, client_context(ALICE), expected=BOB.public)
         _, connection = await asyncio.get_running_loop().create_connection(make, *server.address)
         assert await connection.shake() == BOB.public
         assert await server.outcome() == ALICE.public
@@ -271,7 +272,7 @@ def test_a_server_with_the_wrong_key_does_not_learn_the_clients_key() -> None:
     def answer() -> None:
         connection, _ = sock.accept()
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        tls = contexts_of(BOB).server.wrap_bio(incoming, outgoing, server_side=True)
+        tls = server_context(BOB).wrap_bio(incoming, outgoing, server_side=True)
         with connection:
             while octets := connection.recv(65536):
                 heard.append(octets)
@@ -281,7 +282,7 @@ def test_a_server_with_the_wrong_key_does_not_learn_the_clients_key() -> None:
                 connection.sendall(outgoing.read())
 
     async def work() -> None:
-        make = partial(Connection, contexts_of(ALICE).client, expected=SigningKey(b"c" * 32).public)
+        make = partial(Connection, client_context(ALICE), expected=SigningKey(b"c" * 32).public)
         _, connection = await asyncio.get_running_loop().create_connection(make, *sock.getsockname())
         with pytest.raises(NotAuthorisedError, match="is not 12D3KooW"):
             await connection.shake()

@@ -22,7 +22,7 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.formats.hostport import HostPort
-from megalfs.net.p2p.certificates import contexts_of
+from megalfs.net.p2p.certificates import client_context
 from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Handler, Stream
 
 ALICE, BOB, MALLORY = (SigningKey(bytes([number]) * 32) for number in (1, 2, 3))
@@ -348,7 +348,7 @@ def test_hostile_first_frames_reach_no_handler(octets: bytes) -> None:
             reader, writer = await asyncio.open_connection(
                 listener.address.host,
                 listener.address.port,
-                ssl=contexts_of(MALLORY).client,
+                ssl=client_context(MALLORY),
                 server_hostname="",
             )
             writer.write(octets)

@@ -14,7 +14,7 @@ from processes import wait_until
 from megalfs.core.client_hello import parse_client_hello
 from megalfs.core.signing import SigningKey
 from megalfs.errors import TemporaryError
-from megalfs.net.p2p.certificates import ALPN, ALPN_HTTP, contexts_of
+from megalfs.net.p2p.certificates import ALPN, ALPN_HTTP, client_context, server_context
 from megalfs.net.sealed import LANE_MAGIC, TICKET_BYTES
 from megalfs.node import front_door
 from megalfs.node.front_door import HEAD_BYTES_MAX, FrontDoor, HttpProtocol
@@ -66,7 +66,7 @@ class House:
             lane=lambda sock, ticket: self.lanes.put_nowait((sock, ticket)),
             http=self._http,
             https=self._https,
-            node_http=lambda: contexts_of(SigningKey(bytes(32)), ALPN_HTTP).server,
+            node_http=lambda: server_context(SigningKey(bytes(32)), ALPN_HTTP),
             relay=Relay(SigningKey(bytes(32)), is_open=False),
         )
         self.door.listen(self.sock)
@@ -178,7 +178,7 @@ def test_incomplete_openings_time_out_and_do_not_block_others(monkeypatch: pytes
 
 def test_an_https_client_without_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(front_door, "FIRST_WORDS_S_MAX", DEADLINE_S)
-    context = contexts_of(SigningKey(b"c" * 32), ALPN_HTTP).client
+    context = client_context(SigningKey(b"c" * 32), ALPN_HTTP)
     heard = asyncio.Queue[bytes]()
 
     class Watched(front_door._FirstRequest):

@@ -16,7 +16,7 @@ from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
-from megalfs.net.p2p.certificates import ALPN_HTTP, contexts_of
+from megalfs.net.p2p.certificates import ALPN_HTTP, client_context
 from megalfs.net.p2p.stream import PeerLink
 from megalfs.net.p2p.tls import connect
 from megalfs.node.api import http_server
@@ -74,7 +74,7 @@ async def stream(node: PeerNode, _: PeerNode, stack: contextlib.AsyncExitStack) 
     await link.open("unknown")
 
 
-CLIENT = contexts_of(OTHER_KEY, ALPN_HTTP).client
+CLIENT = client_context(OTHER_KEY, ALPN_HTTP)
 CALLERS: dict[str, Caller] = {
     "http": http(REQUEST, None),
     "https": http(REQUEST, CLIENT),

@@ -16,7 +16,6 @@ import ssl
 import tempfile
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
 
 from megalfs.core.node_key import KEY_BYTES, NodeKey
 from megalfs.core.signing import SIGNATURE_BYTES, SigningKey, is_anybodys
@@ -51,13 +50,6 @@ AUTHORITY = bytes.fromhex(
 _PRIVATE_KEY_HEAD = bytes.fromhex("302e020100300506032b657004220420")
 
 
-class Contexts(NamedTuple):
-    """A node's TLS contexts for incoming and outgoing connections."""
-
-    server: ssl.SSLContext
-    client: ssl.SSLContext
-
-
 def certificate_of(key: NodeKey) -> bytes:
     """A node's certificate (DER, 243 bytes). Making it needs only the public key; using it needs the private key."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -88,23 +80,32 @@ def key_of(certificate: bytes | None) -> NodeKey:
 
 
 @lru_cache(maxsize=8)
-def contexts_of(private: SigningKey, protocol: str = ALPN) -> Contexts:
-    """The contexts of a node: TLS 1.3, certificates of nodes from both ends, one protocol, no resumption.
+def server_context(private: SigningKey, protocol: str = ALPN) -> ssl.SSLContext:
+    """A node's TLS context for incoming connections. It allows no resumption."""
+    context = _set_up(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), private, protocol)
+    context.num_tickets = 0
+    return context
+
+
+@lru_cache(maxsize=8)
+def client_context(private: SigningKey, protocol: str = ALPN) -> ssl.SSLContext:
+    """A node's TLS context for outgoing connections."""
+    return _set_up(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), private, protocol)
+
+
+def _set_up(context: ssl.SSLContext, private: SigningKey, protocol: str) -> ssl.SSLContext:
+    """Requires TLS 1.3, a node's certificate at both ends, and one protocol.
 
     Not `create_default_context`, which trusts the system's authorities and writes keys to SSLKEYLOGFILE.
     """
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=AUTHORITY)
+    context.set_alpn_protocols([protocol])
     chain = _pem("CERTIFICATE", certificate_of(private.public))
-    chain += _pem("PRIVATE KEY", _PRIVATE_KEY_HEAD + private.seed)
-    made = Contexts(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-    for context in made:
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(cadata=AUTHORITY)
-        context.set_alpn_protocols([protocol])
-        _load_chain(context, chain)
-    made.server.num_tickets = 0
-    return made
+    _load_chain(context, chain + _pem("PRIVATE KEY", _PRIVATE_KEY_HEAD + private.seed))
+    return context
 
 
 def _pem(kind: str, der: bytes) -> str:

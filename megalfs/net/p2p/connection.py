@@ -29,7 +29,7 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.relaying import Ends, server_name
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, NotAuthorisedError, RemoteProtocolError, TemporaryError
-from megalfs.net.p2p.certificates import ALPN, contexts_of, key_of
+from megalfs.net.p2p.certificates import ALPN, client_context, key_of
 from megalfs.net.sockets import connect_again, notice_death, send_at_once
 
 Socket = socket.socket  # `Connection.socket` shadows the module
@@ -71,7 +71,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """
         Args:
-            context: from `contexts_of`. It determines whether this end is client or server.
+            context: from `client_context, server_context`. It determines whether this end is client or server.
             expected: the key that the peer must have. None accepts any key.
             made: called with this connection when it has a transport.
             way: how the connection was established, if not by a direct dial.
@@ -109,7 +109,7 @@ class Connection(asyncio.Protocol):
         way: DialRoute | None = None,
     ) -> Connection:
         """Runs the client's handshake on a connected socket. Raises the same errors as `shake`."""
-        make = partial(cls, contexts_of(private).client, expected=expected, way=way)
+        make = partial(cls, client_context(private), expected=expected, way=way)
         _, connection = await asyncio.get_running_loop().create_connection(make, sock=sock)
         await connection.shake()
         return connection

@@ -18,7 +18,7 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.errors import MegalfsError, NotAuthorisedError
 from megalfs.formats.hostport import HostPort
-from megalfs.net.p2p.certificates import ALPN, certificate_of, contexts_of
+from megalfs.net.p2p.certificates import ALPN, certificate_of, client_context, server_context
 from megalfs.net.p2p.connection import Connection
 from megalfs.net.p2p.stream import PeerLink, Reception, unreachable
 from megalfs.net.p2p.tls import settled
@@ -71,7 +71,7 @@ class QuicCarrier:
             raise
 
     async def _connect(self, protocol: QuicConnectionProtocol, key: NodeKey) -> Connection:
-        connection = Connection(contexts_of(self._private).client, expected=key)
+        connection = Connection(client_context(self._private), expected=key)
         _StreamTransport(*await protocol.create_stream()).carry(connection)
         await connection.shake()
         return connection
@@ -188,7 +188,7 @@ class QuicListener:
         def opened(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             deadline.cancel()
             peername = quic._network_paths[0].addr  # noqa: SLF001 - aioquic does not tell
-            connection = Connection(contexts_of(self._private).server, made=self._reception.take)
+            connection = Connection(server_context(self._private), made=self._reception.take)
             _StreamTransport(reader, writer, peername=peername).carry(connection)
 
         protocol = QuicConnectionProtocol(quic, stream_handler=opened)
