@@ -71,7 +71,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """
         Args:
-            context: from `client_context, server_context`. It determines whether this end is client or server.
+            context: from `client_context` or `server_context`.
             expected: the key that the peer must have. None accepts any key.
             made: called with this connection when it has a transport.
             way: how the connection was established, if not by a direct dial.
