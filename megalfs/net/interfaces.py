@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import re
 import socket
@@ -85,9 +86,12 @@ def source_towards(there: str) -> str | None:
 def _adapters() -> list[Adapter]:
     import ifaddr
 
-    with suppress(OSError):  # a sandbox may forbid netlink
+    try:
         return list(ifaddr.get_adapters())
-    return []
+    except OSError as error:
+        if error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM}:  # the addresses are still there
+            raise
+        return []  # a sandbox may forbid netlink
 
 
 def _flags(device: str) -> int:

@@ -181,10 +181,8 @@ class Lan:
             while True:
                 await asyncio.sleep(ADDRESSES_S)
                 changed.clear()
-                before, self._own = (
-                    self._own,
-                    LanAddresses(await asyncio.to_thread(interfaces), self._listen_host),
-                )
+                before = self._own
+                self._own = LanAddresses(await asyncio.to_thread(interfaces), self._listen_host)
                 if self._own.differs_from(before):
                     await self._rejoin()
                 await changed.wait()

@@ -1,6 +1,7 @@
 """Servers with many networks find each other with default settings."""
 
 import asyncio
+import errno
 import socket
 from contextlib import ExitStack
 from hashlib import sha256
@@ -13,7 +14,7 @@ from processes import free_port, wait_until
 
 from megalfs.formats.hostport import HostPort
 from megalfs.net import lan_addresses
-from megalfs.net.interfaces import Interface
+from megalfs.net.interfaces import Interface, interfaces
 from megalfs.net.lan import SERVICE, Lan
 from megalfs.net.lan_addresses import LanAddresses
 
@@ -150,3 +151,11 @@ def test_a_probe_does_not_bring_back_a_neighbour_that_has_left_or_moved(monkeypa
 
     asyncio.run(hear())
     assert [call.args[0] for call in node._found.call_args_list] == reported
+
+
+def test_a_lack_of_descriptors_does_not_look_like_a_lost_network(monkeypatch):
+    errors = OSError(errno.EAFNOSUPPORT, "no netlink"), OSError(errno.EMFILE, "too many open files")
+    monkeypatch.setattr("ifaddr.get_adapters", Mock(side_effect=errors))
+    assert interfaces() == []
+    with pytest.raises(OSError, match="too many"):
+        interfaces()
