@@ -39,7 +39,7 @@ class Line:
     closing_reason = "closed"
     key = cast(Any, None)
     hello = SimpleNamespace(instance=b"")
-    control = SimpleNamespace(connection=SimpleNamespace(remote=("127.0.0.1", 1)))
+    host = "127.0.0.1"
 
     def __init__(self) -> None:
         self.sent: list[Any] = []
