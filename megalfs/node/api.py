@@ -180,7 +180,8 @@ async def _ends_before(stop: asyncio.Event, work: asyncio.Task[Any]) -> bool:
     stopping = asyncio.create_task(stop.wait())
     await asyncio.wait({work, stopping}, return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
-    if work.done():
+    # A thread of the work may see `stop` before this task does.
+    if work.done() and not (stop.is_set() and isinstance(work.exception(), CancelledByUserError)):
         work.result()
         return True
     work.cancel()

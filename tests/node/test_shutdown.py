@@ -13,13 +13,13 @@ import pytest
 
 from megalfs.config import load
 from megalfs.core.signing import SigningKey
-from megalfs.errors import MegalfsError, TemporaryError
+from megalfs.errors import CancelledByUserError, MegalfsError, TemporaryError
 from megalfs.formats.hostport import HostPort
 from megalfs.net import reach
 from megalfs.net.p2p.certificates import ALPN_HTTP, client_context
 from megalfs.net.p2p.stream import PeerLink
 from megalfs.net.p2p.tls import connect
-from megalfs.node.api import http_server
+from megalfs.node.api import _ends_before, http_server
 from megalfs.node.node import PeerNode
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
@@ -151,3 +151,16 @@ def test_a_closed_node_dials_no_peer(tmp_path: Path) -> None:
 
     with Store(Root.open(tmp_path, create=True)) as store:
         asyncio.run(run())
+
+
+def test_work_that_notices_a_stop_first_has_not_failed():
+    stop = asyncio.Event()
+
+    async def work():
+        stop.set()
+        raise CancelledByUserError("stopped", exit_code=143)
+
+    async def run():
+        return await _ends_before(stop, asyncio.create_task(work()))
+
+    assert asyncio.run(run()) is False
