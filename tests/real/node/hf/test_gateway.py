@@ -297,7 +297,7 @@ def test_a_full_disk_of_the_node_costs_its_clients_nothing(new_gateway: NewGatew
     node, _ = new_gateway()
     prlimit(node.process.pid, RLIMIT_FSIZE, (1 << 20, 1 << 20))
     assert ask(node.address, "/acme/minilm/resolve/main/model.safetensors").body == WEIGHTS
-    assert "free some space" in node.err
+    assert "ulimit -f" in node.err
 
 
 def test_a_killed_node_resumes_its_download(new_gateway: NewGateway, upstream: StandInHub) -> None:
