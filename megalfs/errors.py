@@ -5,6 +5,11 @@ Missing data and corrupt data have different classes because the reactions diffe
 source that sent wrong bytes.
 """
 
+import errno
+
+# A process lacks descriptors or memory. That says nothing about the file or device that it wanted.
+SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+
 
 class MegalfsError(Exception):
     """Base of everything megalfs raises on purpose.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import re
 import socket
@@ -13,6 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+
+from megalfs.errors import SHORTAGES
 
 if TYPE_CHECKING:
     from ifaddr import Adapter
@@ -89,7 +90,7 @@ def _adapters() -> list[Adapter]:
     try:
         return list(ifaddr.get_adapters())
     except OSError as error:
-        if error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM}:  # the addresses are still there
+        if error.errno in SHORTAGES:  # the addresses are still there
             raise
         return []  # a sandbox may forbid netlink
 

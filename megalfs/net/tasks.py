@@ -84,6 +84,7 @@ class Tasks:
                     if task.cancelling():  # its clean-up has failed
                         raise
                     _log_failure(error)
+                # A long run brings the pause back to its minimum.
                 pause_s = max(RESTART_S_MIN, min(2 * pause_s, RESTART_S_MAX) - (clock() - began))
                 await asyncio.sleep(pause_s)
 

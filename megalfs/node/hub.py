@@ -500,12 +500,11 @@ class PeerHub:
     # --- handshake -----------------------------------------------------------------------------------
 
     def unseen_address(self, connection: Connection) -> HostPort | None:
-        """The only address at which this node listens, if a direct connection comes from another of its networks."""
+        """This node's listening address, if the peer sees another address at which the node does not listen."""
         if place_fault(self.host, self.port) or not (peer := connection.remote[0]):
             return None
-        if is_public(peer) and not is_public(
-            self.host
-        ):  # a router may forward the address that the peer sees
+        # A router may forward the address that a public peer sees.
+        if is_public(peer) and not is_public(self.host):
             return None
         source = (connection.transport.get_extra_info("sockname") or [self.host])[0]
         return None if source == self.host else HostPort(self.host, self.port)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from megalfs.errors import (
+    SHORTAGES,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
@@ -428,14 +429,14 @@ def read_json(path: Path) -> dict[str, Json] | None:
     """The JSON object in `path`; None if the file is missing, unreadable or damaged.
 
     Raises:
-        StoreError: the process lacks descriptors or memory, which says nothing about the file.
+        StoreError: the process lacks descriptors or memory.
     """
     try:
         if path.stat().st_size > SIDECAR_BYTES_MAX:
             return None
         document = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
-        if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM}:
+        if isinstance(error, OSError) and error.errno in SHORTAGES:
             raise mapped_error(error, f"cannot read {str(path)!r}") from error
         return None
     return cast("dict[str, Json]", document) if isinstance(document, dict) else None

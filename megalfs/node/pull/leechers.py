@@ -85,10 +85,8 @@ class Leechers:
             return taken
         count = max(1, bisect_right(list(accumulate(plan.sizes[oid] for oid in taken)), size))
         with pull.changed:
-            oids, avoided = (
-                plan.unreferred(taken),
-                [self._spellings[each] for each in self._avoided][:AVOIDED_MAX],
-            )
+            oids = plan.unreferred(taken)
+            avoided = [self._spellings[each] for each in self._avoided][:AVOIDED_MAX]
         wanted = WantedReferrals([oid.raw for oid in oids], pull.node.settings.share, count, avoided)
         try:
             call = pull.node.calls.ask_with_session(peer, "referrals", wanted, Referrals)
