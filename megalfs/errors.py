@@ -5,11 +5,6 @@ Missing data and corrupt data have different classes because the reactions diffe
 source that sent wrong bytes.
 """
 
-import errno
-
-# A process lacks descriptors or memory. That says nothing about the file or device that it wanted.
-SHORTAGES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-
 
 class MegalfsError(Exception):
     """Base of everything megalfs raises on purpose.
@@ -156,3 +151,24 @@ def error_class(exit_code: int) -> type[MegalfsError]:
     """The class of an error that another process has reported by its exit code."""
     own = (each for each in MegalfsError.__subclasses__() if each.__module__ == __name__)
     return next((each for each in own if each.exit_code == exit_code != 1), MegalfsError)
+
+
+def shortage(error: Exception) -> TemporaryError | None:
+    """The error for users if this process has run out of threads, memory or file descriptors.
+
+    Such a failure says nothing about the file or device that the process wanted.
+    """
+    import errno  # `import megalfs` loads no other module
+
+    if isinstance(error, RuntimeError) and error.args == ("can't start new thread",):
+        return TemporaryError(
+            "the system refuses another thread",
+            hint="raise ulimit -u, ulimit -v or the job's limit of tasks, and run the same command again",
+        )
+    if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
+        return TemporaryError(
+            "out of memory", hint="raise ulimit -v or the job's memory, and run the same command again"
+        )
+    if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE}:
+        return TemporaryError("too many open files", hint="raise ulimit -n, and run the same command again")
+    return None

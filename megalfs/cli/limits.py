@@ -1,11 +1,8 @@
-"""Batch systems and login nodes limit a process's address space and its number of threads."""
+"""Batch systems and login nodes limit a process's address space."""
 
 from __future__ import annotations
 
-import errno
 import resource
-
-from megalfs.errors import TemporaryError
 
 STACK_BYTES = 8 << 20  # the usual `ulimit -s`
 ARENAS = 2
@@ -21,19 +18,3 @@ def save_address_space() -> None:
 
         call_libc("mallopt", _M_ARENA_MAX, ARENAS)
         threading.stack_size(STACK_BYTES)
-
-
-def shortage(error: Exception) -> TemporaryError | None:
-    """The error for users if this process has run out of threads, memory or file descriptors."""
-    if isinstance(error, RuntimeError) and error.args == ("can't start new thread",):
-        return TemporaryError(
-            "the system refuses another thread",
-            hint="raise ulimit -u, ulimit -v or the job's limit of tasks, and run the same command again",
-        )
-    if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
-        return TemporaryError(
-            "out of memory", hint="raise ulimit -v or the job's memory, and run the same command again"
-        )
-    if isinstance(error, OSError) and error.errno == errno.EMFILE:
-        return TemporaryError("too many open files", hint="raise ulimit -n, and run the same command again")
-    return None

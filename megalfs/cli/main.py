@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, NoReturn
 
 from megalfs.cli import persona, petnames
 from megalfs.cli.arguments import COMMON, add_common, near, show_help
-from megalfs.cli.limits import save_address_space, shortage
+from megalfs.cli.limits import save_address_space
 from megalfs.cli.ui import Ui
-from megalfs.errors import MegalfsError, UsageError
+from megalfs.errors import MegalfsError, UsageError, shortage
 from megalfs.version import __version__
 
 if TYPE_CHECKING:

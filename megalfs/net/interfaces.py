@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from megalfs.errors import SHORTAGES
+from megalfs.errors import shortage
 
 if TYPE_CHECKING:
     from ifaddr import Adapter
@@ -90,7 +90,7 @@ def _adapters() -> list[Adapter]:
     try:
         return list(ifaddr.get_adapters())
     except OSError as error:
-        if error.errno in SHORTAGES:  # the addresses are still there
+        if shortage(error):  # the addresses are still there
             raise
         return []  # a sandbox may forbid netlink
 

@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from megalfs.errors import (
-    SHORTAGES,
     MegalfsError,
     NotAuthorisedError,
     NotFoundError,
     SpaceError,
     StoreError,
     UsageError,
+    shortage,
 )
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def mapped_error(error: OSError, what: str) -> MegalfsError:
         return NotFoundError(line)
     if error.errno in _NONSENSE:
         return UsageError(line)
-    return StoreError(line)
+    return StoreError(line, hint=short.hint if (short := shortage(error)) else None)
 
 
 def _lacks_inodes(error: OSError, what: str) -> bool:
@@ -436,7 +436,7 @@ def read_json(path: Path) -> dict[str, Json] | None:
             return None
         document = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
-        if isinstance(error, OSError) and error.errno in SHORTAGES:
+        if isinstance(error, OSError) and shortage(error):
             raise mapped_error(error, f"cannot read {str(path)!r}") from error
         return None
     return cast("dict[str, Json]", document) if isinstance(document, dict) else None

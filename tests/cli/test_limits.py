@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from megalfs.cli.main import main
+from megalfs.store.files import mapped_error
 
 FILES = {f"{number}.bin": Random(number).randbytes(3_000_000) for number in range(6)}
 
@@ -47,6 +48,7 @@ def test_a_limit_on_file_sizes_is_not_called_a_full_disk(megalfs, link):
         (MemoryError(), 5, "ulimit -v"),
         (OSError(errno.ENOMEM, "Cannot allocate memory"), 5, "ulimit -v"),
         (OSError(errno.EMFILE, "Too many open files"), 5, "ulimit -n"),
+        (mapped_error(OSError(errno.EMFILE, "Too many open files"), "cannot read"), 1, "ulimit -n"),
         (RuntimeError("a bug"), 1, "unexpected"),
     ],
 )
