@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -51,6 +52,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(
         key=lambda item: (item.path.name != "test_transcripts.py", any(map(item.path.is_relative_to, pure)))
     )
+
+
+@pytest.fixture(autouse=True)
+def _no_lasting_messages() -> Iterator[None]:
+    """A command that runs in this process leaves a log handler, whose stream pytest then closes."""
+    yield
+    for handler in list(logging.root.handlers):
+        if type(handler).__module__ == "megalfs.cli.messages":
+            logging.root.removeHandler(handler)
 
 
 @pytest.fixture

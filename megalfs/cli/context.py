@@ -74,8 +74,10 @@ class Context(Struct, frozen=True):
 
     def hub_caches(self) -> list[Path]:
         """This user's directories of Hub models: the cache of the Hub's clients, and the setting `hub_caches`."""
+        from megalfs.cli.messages import send_logs_to
         from megalfs.store.hf_cache import HfCache
 
+        send_logs_to(self.ui)  # a search warns of the places that it skips
         return [HfCache.of(self.environ).directory, *map(Path, self.settings().hub_caches)]
 
     def settings(self) -> Settings:

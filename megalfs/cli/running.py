@@ -1,4 +1,4 @@
-"""Runs one coroutine as a command: signals ask it to stop, a second signal kills, logs become messages."""
+"""Runs one coroutine as a command: signals ask it to stop, and a second signal kills."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from msgspec import Struct
 
-from megalfs.cli.log import SentSummary
+from megalfs.cli.messages import send_logs_to
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.node.event_loop import run_loop
 from megalfs.node.events import EVENTS
@@ -43,7 +43,7 @@ def run_until_signal(
     Args:
         is_server: also log the events of serving peers.
     """
-    _send_logs_to(ui)
+    send_logs_to(ui)
     if is_server:
         logging.getLogger(EVENTS).setLevel(logging.INFO)
     threading.excepthook = lambda args: ui.unexpected(args.exc_value or args.exc_type())
@@ -79,36 +79,3 @@ async def _run(work: Callable[[asyncio.Event], Awaitable[T]]) -> RunResult[T]:
 
 def _word(number: signal.Signals) -> str:
     return "interrupted" if number == signal.SIGINT else "terminated"
-
-
-class _Messages(logging.Handler):
-    """Prints log records: warnings always, a server's events for its operator, the rest with `--verbose`."""
-
-    def __init__(self, ui: Ui) -> None:
-        super().__init__()
-        self._ui = ui
-        self._sent = SentSummary(lambda facts: ui.event("sent", "", facts))
-
-    def flush(self) -> None:
-        self._sent.flush()
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if record.name == EVENTS:
-            fields, lines = vars(record), self._ui.lines
-            if fields["event"] == "sent" and lines is not None and not (lines.as_json or self._ui.is_verbose):
-                self._sent.add(fields["facts"])
-            else:
-                is_warning = record.levelno >= logging.WARNING
-                self._ui.event(fields["event"], record.getMessage(), fields["facts"], is_warning=is_warning)
-        else:
-            show = self._ui.warn if record.levelno >= logging.WARNING else self._ui.detail
-            show(record.getMessage())
-
-
-def _send_logs_to(ui: Ui) -> None:
-    root = logging.getLogger()
-    root.addHandler(_Messages(ui))
-    logging.getLogger("megalfs").setLevel(logging.DEBUG if ui.is_verbose else logging.WARNING)
-    # Networks that disappear, and malformed requests from unknown clients, are not worth logging.
-    for library in ("aiohttp", "zeroconf"):
-        logging.getLogger(library).setLevel(logging.CRITICAL)
