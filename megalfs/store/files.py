@@ -48,6 +48,7 @@ SIDECAR_BYTES_MAX = 64 << 20  # the JSON beside a blob lists its places; 64 MiB 
 _RENAME_NOREPLACE = 1
 _RENAME_EXCHANGE = 2
 _AT_FDCWD = -100
+_STATX_FORCE_SYNC, _STATX_BASIC_STATS = 0x2000, 0x7FF
 _FOLLOWS_ALWAYS = os.link not in os.supports_follow_symlinks  # macOS cannot link a symlink itself
 _FREE_SPACE = "free some space and run the same command again: it resumes"
 _SPACE_HINTS = {
@@ -59,6 +60,7 @@ _SPACE_HINTS = {
 _NONSENSE = frozenset({errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG, errno.ELOOP})
 PATH_BYTES_MAX = 4096  # PATH_MAX of Linux
 NO_SYNC = frozenset({errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF})
+ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})  # after other errors, a path may still exist
 # How a file system refuses links or modes if it has none. rclone reports EIO.
 UNSUPPORTED = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIO})
 _NO_LINK = UNSUPPORTED | {errno.EMLINK, errno.EXDEV, errno.EINVAL}
@@ -355,6 +357,14 @@ def exchange(one: Path, other: Path) -> bool:
     return call_libc("renameat2", _AT_FDCWD, names[0], _AT_FDCWD, names[1], _RENAME_EXCHANGE) == 0
 
 
+def refresh_attributes(path: Path | str) -> None:
+    """Makes the kernel ask the server of a network or FUSE mount for a file's times. Ignores errors."""
+    import ctypes
+
+    answer = ctypes.create_string_buffer(256)  # struct statx
+    call_libc("statx", _AT_FDCWD, os.fsencode(path), _STATX_FORCE_SYNC, _STATX_BASIC_STATS, answer)
+
+
 def call_libc(name: str, *arguments: object) -> int:
     """Makes a system call of Linux that Python lacks. Returns 0 or errno; ENOSYS if the C library lacks it too."""
     function = getattr(_libc(), name, None)
@@ -447,7 +457,7 @@ def exists(path: Path) -> bool:
     try:
         path.stat()
     except OSError as error:
-        if error.errno not in {errno.ENOENT, errno.ENOTDIR, errno.ELOOP}:
+        if error.errno not in ABSENT:
             raise
         return False
     except ValueError:  # a zero byte

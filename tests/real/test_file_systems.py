@@ -182,3 +182,17 @@ def test_hosts_of_one_root_update_each_others_directory(new_node, disk, tmp_path
             host.ok("pull", link, "--peer", ann.started[0].address, "-o", disk / "model")
             assert files_in(disk / "model") == files
             shutil.rmtree(ann.directory / "model")
+
+
+@ONLY_BINDFS
+def test_a_root_on_fuse_publishes_a_directory_and_keeps_a_model(hub, bob, tmp_path):
+    (shared := tmp_path / "shared").mkdir()
+    bob.root = shared / "root"
+    hub.add("acme/minilm", FILES)
+    with ExitStack() as stack:
+        run(need(BINDFS) / "bindfs", shared, shared)
+        stack.callback(run, "umount", "--lazy", shared)
+        bob.ok("pull", "hf://acme/minilm/vae", "-o", "model")
+        bob.ok("publish", "model")
+        bob.serve("node", "start", "--addr", "127.0.0.1:0")
+        assert files_in(shared / bob.ok("keep", "hf://acme/minilm").out.strip()) == FILES
