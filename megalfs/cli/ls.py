@@ -19,6 +19,7 @@ from megalfs.store.gc import half_done
 from megalfs.store.hf_directory import noted_directories, pulled_together
 from megalfs.store.hf_found import is_in_cache, models_in
 from megalfs.store.holdings import holdings, is_published_here, without_evicted
+from megalfs.store.mounts import hangs, is_gone, real_unless_hanging
 from megalfs.store.path_marks import is_found
 from megalfs.store.repos import Repos
 from megalfs.store.root import REPOS_NAME
@@ -91,8 +92,8 @@ def _lines(store: Store, models: list[Model], readers_of: Callable[[Oid], list[s
 def _downloads(found: list[Holding]) -> dict[Path, dict[Path, Holding]]:
     """The directories that `pull hf:// -o DIR` filled, with their files."""
     files = {path: held for held in found if not held.is_directory for path in held.paths}
-    trees = {real_path(path) for held in found if held.is_directory for path in held.paths}
-    folders = {path.parent for path in files}
+    trees = {real_unless_hanging(path) for held in found if held.is_directory for path in held.paths}
+    folders = {path.parent for path in files if not hangs(path)}
     downloads = {}
     for directory in sorted({each for folder in folders for each in noted_directories(folder)} - trees):
         paths = (directory / name for name in pulled_together(directory))
@@ -104,7 +105,7 @@ def _downloads(found: list[Holding]) -> dict[Path, dict[Path, Holding]]:
 def _as_directory(store: Store, directory: Path, files: dict[Path, Holding]) -> Holding:
     """Sums up files. A whole copy elsewhere does not count for their state."""
     places = filter(None, (store.index.place_at(path) for path in files))
-    states = Counter(place_state(place, files[place.path].size) for _, place in places)
+    states = Counter(place_state(place, files[place.path].size, may_wait=False) for _, place in places)
     return replace(
         max(files.values(), key=lambda held: held.added_s),
         is_directory=True,
@@ -124,6 +125,8 @@ def _without_model_files(
     kept = {path for held in found if held.is_directory for path in held.paths if VERSIONS in path.parts}
 
     def is_covered(path: Path) -> bool:
+        if hangs(path):
+            return False
         if path in downloaded or is_in_cache(path) or (kept and not kept.isdisjoint(path.parents)):
             return True
         is_of_model = "snapshots" in path.parts or is_found(store.root, path)
@@ -197,8 +200,8 @@ def blob_row(blob: Blob, names: list[str], readers: list[str]) -> dict[str, obje
 def _has_changed(store: Store, model: Model) -> bool:
     """Whether the index knows that a large file of a model has other bytes now."""
     return any(
-        place_state(place, blob.size) is FileState.CHANGED
-        and real_path(place.path) == real_path(model.files[blob.oid])
+        place_state(place, blob.size, may_wait=False) is FileState.CHANGED
+        and real_path(place.path) == real_unless_hanging(model.files[blob.oid])
         for blob in store.blobs(model.files)
         for place in blob.places
     )
@@ -211,7 +214,9 @@ def _model_line(model: Model, state: str) -> str:
 
 
 def _is_closed(path: Path) -> bool:
-    """Whether the mode of a file or of a directory above it keeps this user out."""
+    """Whether the mode of a file or of a directory above it keeps this user out, or its mount hangs."""
+    if hangs(path):
+        return True
     try:
         path.stat()
     except OSError as error:
@@ -222,12 +227,13 @@ def _is_closed(path: Path) -> bool:
 def _found_row(model: Model, oid: Oid) -> dict[str, object]:
     """As `blob_row`, for a model's file that is not hashed yet. It is hashed on the first request."""
     path, size = model.files[oid], 0
+    is_held = not hangs(path) and os.access(path, os.R_OK)
     with suppress(OSError):
-        size = path.stat().st_size
+        size = 0 if hangs(path) else path.stat().st_size
     return {
         "oid": str(oid),
         "size": size,
-        "held": os.access(path, os.R_OK),
+        "held": is_held,
         "pinned": False,
         "added": model.at_s,
         "names": [model.name],
@@ -244,7 +250,7 @@ def _line(held: Holding, tags: list[str], *, is_served: bool, has_oid: bool = Tr
     if held.is_directory and held.files_held < held.files:
         state = f"{held.files_held} of {held.files} files, {state}"
     # The state is that of the best path, so a removed path is shown only if all are gone.
-    paths = tuple(filter(os.path.lexists, held.paths)) or held.paths
+    paths = tuple(path for path in held.paths if not (hangs(path) or is_gone(path))) or held.paths
     where = f"{paths[0]}{'/' if held.is_directory else ''}" if paths else ""
     more = [f"and {count_text(len(paths) - 1, 'other place')}"] if len(paths) > 1 else []
     tags += ["pinned"] if held.is_pinned else []

@@ -20,6 +20,7 @@ from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache
 from megalfs.store.hf_contents import ModelFile, actual_etag, files_of, model_folder, record_damage
 from megalfs.store.hf_found import candidate_folders, how_to_remove, hub_name, is_local_download
 from megalfs.store.holdings import tree_of, without_evicted
+from megalfs.store.mounts import waiting
 from megalfs.store.moves import trees_around
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class _Work(NamedTuple):
     files: list[ModelFile]  # checked against their ETags
 
 
+@waiting()
 def run_verify(context: Context) -> int:
     """Checks the TARGETs, or everything.
 

@@ -204,6 +204,7 @@ class SealedLane(Lane):
 
 
 SEND_BLOCK_BYTES = 4 << 20
+DISK_ERRORS = frozenset({errno.EIO, errno.ESTALE})  # sockets never report these
 
 
 class UploadFile(Protocol):
@@ -415,7 +416,7 @@ class SendLane(threading.Thread):
             abort(self._lane.sock)
             raise
         except OSError as error:
-            if error.errno == errno.EIO:  # a disk error: sockets never report EIO
+            if error.errno in DISK_ERRORS:
                 upload.source.spoil()
             raise TemporaryError(f"the connection broke: {error.strerror or error}") from error
         finally:

@@ -32,6 +32,7 @@ from megalfs.node.record_questions import mark_of
 from megalfs.node.swarms import Swarms
 from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.blobs import Store
+from megalfs.store.mounts import MountHangError
 
 if TYPE_CHECKING:
     from megalfs.store.hf_found import FoundModels
@@ -116,11 +117,14 @@ class Answers:
     def _held(self, asker: Asker, oid: Oid) -> Held:
         self._check(asker, oid)
         held = self._swarms.offers(oid)
-        if held or self._store.holds(oid):  # `/v1/file` serves the whole blob even without a manifest
+        if held or self._store.holds(
+            oid, may_wait=False
+        ):  # `/v1/file` serves the whole blob even without a manifest
             readers = self._readers_of(oid)
             return Held(held, readers=None if readers is None else [key.raw for key in readers][:READERS_MAX])
         absence = self._absence(f"manifest of {oid}", oid)
-        if isinstance(absence, TemporaryError):
+        # A mount may hang for hours, so the asker must turn to its other sources.
+        if isinstance(absence, TemporaryError) and not isinstance(absence, MountHangError):
             return Held([], HASHING_S)
         raise absence
 

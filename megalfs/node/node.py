@@ -73,6 +73,7 @@ from megalfs.node.threads import in_daemon_thread
 from megalfs.node.watch import Watch
 from megalfs.store.blobs import Store
 from megalfs.store.files import exists
+from megalfs.store.mounts import MountHangError
 from megalfs.store.root import REPOS_NAME
 from megalfs.store.state import FileState, state_of
 
@@ -329,7 +330,7 @@ class PeerNode:
         """The keys that may read every restricted blob among these; None if all are public. Thread-safe."""
         # A found file enters the table before it stops being private here, so the order matters.
         found = self.found
-        has_found = found is not None and any(found.is_private(oid) and found.has(oid) for oid in oids)
+        has_found = found is not None and any(found.is_private(oid) and found.may_have(oid) for oid in oids)
         listed = self.repos.access.readers_of(oids) if self._has_repos else None
         # A receiver takes an empty list for public.
         return frozenset({self.key.public}) if has_found or listed == frozenset() else listed
@@ -382,7 +383,7 @@ class PeerNode:
         if (found := self.found) is not None:
             here = {oid for oid in oids if found.is_private(oid) and found.has(oid)}
             oids = tuple(oid for oid in oids if oid not in here and not found.is_public(oid))
-        if new := {oid for oid in oids if not self.store.holds(oid)}:
+        if new := {oid for oid in oids if not self.store.holds(oid, may_wait=False)}:
             access = self.repos.access
             access.set_readers_of_all(new - access.access_lists(new).keys(), {self.key.public, *readers})
 
@@ -415,6 +416,8 @@ class PeerNode:
         is_lost = blob is None or state_of(blob) not in {FileState.WHOLE, FileState.SUSPECT}
         if oid is not None and is_lost and self._is_being_hashed(oid):  # also if another model has lost it
             return TemporaryError(f"no {what} here yet: its file is being hashed")
+        if blob is not None and is_lost and self.store.hangs(blob.oid):
+            return MountHangError(f"no {what} here now: its disk does not answer")
         if blob is not None and self.watch.expects(blob):
             return TemporaryError(f"no {what} here yet: its file changed and is being checked")
         return NotFoundError(f"no {what} here")

@@ -73,7 +73,8 @@ class Totals(Struct):
 class _Active(Struct, eq=False):
     driver: SwarmDriver
     source: OpenBlob
-    is_pull: bool
+    is_pull: bool = True
+    is_on_nfs: bool = False  # the open file would make `rm -r` and `hf cache rm` fail
     seeds_since: float = 0.0
     idle_since: float | None = None
 
@@ -83,10 +84,20 @@ class _Active(Struct, eq=False):
             peer.uploading or peer.rate_out > IDLE_BYTES_PER_S for peer in self.driver.swarm.peers(now)
         )
 
-    @property
-    def is_on_nfs(self) -> bool:
-        """Whether the open file would make `rm -r` and `hf cache rm` fail."""
-        return self.source.stamp is not None and is_on_nfs(self.source.fd, self.source.stamp.dev)
+    def begin_seeding(self, now: float) -> None:
+        """Looks at the file system now, while it is known to answer."""
+        self.is_pull, self.seeds_since = False, now
+        self.is_on_nfs = self.source.stamp is not None and is_on_nfs(self.source.fd, self.source.stamp.dev)
+
+    def is_lost(self) -> bool:
+        """Whether the file cannot be served now. A pull waits for its own disk."""
+        if self.source.stamp is not None and self.source.hangs():
+            return not self.is_pull
+        try:
+            self.source.check()
+        except ChangedError:
+            return True
+        return False
 
     def is_idle(self, now: float) -> bool:
         """Whether the swarm has no peers. On NFS, only peers that need it count."""
@@ -176,13 +187,13 @@ class Swarms:
         """Registers the swarm of a pull."""
         self.remove(driver.manifest.id)
         self._make_room()
-        self._active[driver.manifest.id] = _Active(driver, source, is_pull=True)
+        self._active[driver.manifest.id] = _Active(driver, source)
         self.has_news.set()
 
     def keep_seeding(self, manifest_id: ManifestId) -> None:
         """Turns the swarm of a successful pull into a seeding swarm, which is closed when idle."""
         if (active := self._active.get(manifest_id)) is not None:
-            active.is_pull, active.seeds_since = False, self._loop.time()
+            active.begin_seeding(self._loop.time())
             active.driver.drop_origins()
 
     def open(self, join: Join) -> SwarmDriver | None:
@@ -191,7 +202,7 @@ class Swarms:
         if not known:
             return None
         try:
-            source = self._store.open(join.oid)
+            source = self._store.open(join.oid, may_wait=False)
             if join.manifest in known:
                 manifest = self._store.load_manifest(join.manifest, join.oid)
             elif growing := Growing.named(join.manifest, join.oid, source.size, self._hub.key):
@@ -215,7 +226,8 @@ class Swarms:
             exchanges=self._settings.discover,
         )
         self._make_room()
-        self._active[manifest.id] = _Active(driver, source, is_pull=False, seeds_since=self._loop.time())
+        active = self._active[manifest.id] = _Active(driver, source)
+        active.begin_seeding(self._loop.time())
         return driver
 
     def _make_room(self) -> None:
@@ -240,12 +252,9 @@ class Swarms:
             active.source.close()
 
     def close_lost(self, oid: Oid | None = None) -> None:
-        """Closes the swarms whose file was changed or deleted: those of one blob, or all."""
+        """Closes the swarms whose file was changed or deleted, or hangs: those of one blob, or all."""
         for active in list(self._active.values()):
-            try:
-                if oid is None or oid == active.driver.manifest.oid:
-                    active.source.check()
-            except ChangedError:
+            if oid in {None, active.driver.manifest.oid} and active.is_lost():
                 self.withdrawn(active.driver.manifest)
 
     async def close_idle(self) -> None:
@@ -301,7 +310,10 @@ class Swarms:
         """The manifests under which this node has pieces of a blob."""
         held: tuple[ManifestId, ...] = ()
         # Only opening the file reveals that it was removed. A peer would otherwise wait for a missing file.
-        with contextlib.suppress(NotFoundError, ChangedError), self._store.open(oid) as opened:
+        with (
+            contextlib.suppress(NotFoundError, ChangedError),
+            self._store.open(oid, may_wait=False) as opened,
+        ):
             blob = self._store.find(opened.oid)
             held = blob.manifests if blob is not None else ()
         entries = [

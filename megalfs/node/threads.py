@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 
 from megalfs.errors import CancelledByUserError
 from megalfs.net.tasks import to_the_end
+from megalfs.store import mounts
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -107,8 +108,14 @@ class _Answering:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.pool = ThreadPoolExecutor(ANSWERING_MAX, thread_name_prefix="megalfs-answer")
         self.turns = Turns(ANSWERING_MAX)
+        self._pools: dict[int, ThreadPoolExecutor] = {}
+
+    def pool(self, outages: int) -> ThreadPoolExecutor:
+        """A new pool follows each outage of a mount, since the threads of the old one may be stuck."""
+        if outages not in self._pools:
+            self._pools = {outages: ThreadPoolExecutor(ANSWERING_MAX, thread_name_prefix="megalfs-answer")}
+        return self._pools[outages]
 
 
 async def for_asker(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -117,7 +124,15 @@ async def for_asker(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs)
     if answering is None or answering.loop is not asyncio.get_running_loop():
         answering = _thread.answering = _Answering()
     async with answering.turns.turn():
-        return await answering.loop.run_in_executor(answering.pool, partial(function, *args, **kwargs))
+        outages = mounts.outages()
+        call = answering.loop.run_in_executor(answering.pool(outages), partial(function, *args, **kwargs))
+        try:
+            while not call.done() and mounts.outages() == outages:
+                await asyncio.wait({call}, timeout=mounts.POLL_S)
+        except asyncio.CancelledError:
+            call.cancel()
+            raise
+    return await call  # a call that is stuck has given up its turn
 
 
 class StopSignal(threading.Event):

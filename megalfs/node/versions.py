@@ -98,9 +98,9 @@ class VersionsService:
     def _has(self, wanted: _CompleteQuery, asker: Asker) -> bool:
         """Whether the version is complete here and the caller may read it. Blocks."""
         oid, store = Oid(wanted.oid), self._node.store
-        if not self._node.may_read(asker.key, oid) or not store.holds(oid):
+        if not self._node.may_read(asker.key, oid) or not store.holds(oid, may_wait=False):
             return False
-        return all(store.holds(entry.oid) for entry in self._entries(oid, wanted.kind))
+        return all(store.holds(entry.oid, may_wait=False) for entry in self._entries(oid, wanted.kind))
 
     def _entries(self, oid: Oid, kind: str) -> tuple[TreeEntry, ...]:
         """The files of a directory. Blocks."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,6 +26,7 @@ from megalfs.store.blobs import SMALL_FILE_BYTES_MAX, Store
 from megalfs.store.gc import temporaries
 from megalfs.store.index import Blob
 from megalfs.store.journal import remove_left_behind
+from megalfs.store.mounts import hangs
 from megalfs.store.root import Root
 from megalfs.store.stamp import Stamp, stamp_of
 from megalfs.store.state import FileState, state_of
@@ -35,12 +37,13 @@ LOOK_S = 5.0
 REST_SHARE = 50  # pause as a multiple of the scan time; scanning 100,000 files takes a second
 # A file that was moved, unmounted or overwritten is back, or known to differ, within seconds.
 AWAY_S = 10.0
+REREAD_S = 10.0  # the pause after read errors, or REST_SHARE times as long as the reads took
 LOGGED_FILES_MAX = 8  # if more files enter one state together, only their count is logged
 
 _NEWS = {
     FileState.WHOLE: "is whole, and is served again",
     FileState.SUSPECT: "was written to, and is served again when it has been hashed",
-    FileState.UNREADABLE: "is not readable by this user, and is not served",
+    FileState.UNREADABLE: "is not readable by this user, or its disk fails; it is not served until it can be read",
     FileState.CHANGED: "holds other bytes, and is not served; megalfs publish serves the new content",
     FileState.MISSING: "is gone, and is not served until it is back",
 }
@@ -71,6 +74,7 @@ class Watch:
         self._states: dict[Oid, FileState] = {}
         self._away: dict[Oid, tuple[tuple[Stamp | None, ...], float]] = {}
         self._reported: set[Oid] = set()  # the log has said that these are not served
+        self._reread_at = 0.0
         self._is_running = False
 
     def wake(self) -> None:
@@ -89,7 +93,8 @@ class Watch:
 
     def _note_away(self, blob: Blob) -> float:
         """Notes that no file holds a blob. Returns the seconds since its files were last seen to change."""
-        seen, now = tuple(stamp_of(place.path) for place in blob.places), self._loop.time()
+        seen = tuple(None if hangs(place.path) else stamp_of(place.path) for place in blob.places)
+        now = self._loop.time()
         before, since = self._away.get(blob.oid, (None, now))
         if seen != before:  # the file is still being written
             since = now
@@ -113,14 +118,16 @@ class Watch:
         try:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(_sweep, self._store.root)
+            took_s = math.inf
             while True:
                 self._wake.clear()
-                took_s = 0.0
+                before_s, took_s = took_s, 0.0
                 try:
                     took_s = await self._look()
                 except MegalfsError as error:  # the root failed, and may recover by the next scan
                     log.warning("cannot check the served files: %s", error)
-                await wait_at_most(max(LOOK_S, REST_SHARE * took_s), self._wake)
+                # A single slow scan has probably waited for a mount.
+                await wait_at_most(max(LOOK_S, REST_SHARE * min(before_s, took_s)), self._wake)
         finally:
             self._is_running = False
             self._stop.set()
@@ -134,7 +141,15 @@ class Watch:
         await self._tell(
             {oid: state for oid, state in states.items() if state is not before.get(oid, FileState.WHOLE)}
         )
-        suspects = [oid for oid, state in states.items() if state is FileState.SUSPECT]
+        unread = [oid for oid, state in states.items() if state is FileState.UNREADABLE]
+        await self._hash_all([oid for oid, state in states.items() if state is FileState.SUSPECT])
+        if unread and (started := self._loop.time()) >= self._reread_at:
+            await self._hash_all(unread)
+            if FileState.UNREADABLE in self._states.values():
+                self._reread_at = started + max(REREAD_S, REST_SHARE * (self._loop.time() - started))
+        return took_s
+
+    async def _hash_all(self, suspects: Sequence[Oid]) -> None:
         hashed: dict[Oid, FileState] = {}
         for start in range(0, len(suspects), FILES_MAX):
             for blobs in await asyncio.to_thread(self._groups, suspects[start : start + FILES_MAX]):
@@ -143,7 +158,6 @@ class Watch:
                     await self._tell(news)
         if len(suspects) > LOGGED_FILES_MAX:
             await self._tell(hashed)
-        return took_s
 
     def _groups(self, oids: Sequence[Oid]) -> list[list[Blob]]:
         """The small blobs together, since a transaction costs more than hashing one; then each large blob. Blocks."""
@@ -152,7 +166,7 @@ class Watch:
         return [small, *([blob] for blob in blobs if blob.size > SMALL_FILE_BYTES_MAX)]
 
     async def _hash(self, blobs: Sequence[Blob]) -> dict[Oid, FileState]:
-        """Hashes the changed files of these blobs, and returns the states that are now known."""
+        """Hashes the changed files of these blobs, and returns their new states."""
 
         def in_turn() -> Iterator[Blob]:
             for blob in blobs:
@@ -168,8 +182,11 @@ class Watch:
             states = await asyncio.to_thread(recheck)
         finally:
             self.hashing = None
+        news: dict[Oid, FileState] = {
+            oid: state for oid, state in states.items() if state not in {FileState.SUSPECT, self._states[oid]}
+        }
         self._states |= states
-        return {oid: state for oid, state in states.items() if state is not FileState.SUSPECT}
+        return news
 
     def _hashed(self, size: int) -> None:
         self._stop.go_on()

@@ -135,7 +135,7 @@ class Bases:
         manifests = []
         for manifest in _manifests(self._store, blobs):
             with suppress(MegalfsError):
-                self._open[manifest.oid] = self._store.open(manifest.oid)
+                self._open[manifest.oid] = self._store.open(manifest.oid, may_wait=False)
                 manifests.append(manifest)
         self._alike = alike(self._manifest, manifests)
         self._starts = [each.offset for each in self._alike]

@@ -29,6 +29,7 @@ from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.batches import FILES_MAX
 from megalfs.store.files import exists, map_os_errors, one_spelling, pread_into, real_path
 from megalfs.store.index import PLACES_AT_ONCE, Blob, Index, KnownManifest, Place
+from megalfs.store.mounts import hangs, watched
 from megalfs.store.nfs import is_on_nfs, refreshed
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.path_marks import is_found, note_found
@@ -156,16 +157,20 @@ class Store:
         """How many blobs are known."""
         return self.index.count()
 
-    def holds(self, oid: Oid, *, at: Path | None = None) -> bool:
-        """Whether any file, or the file `at`, holds the blob now. Costs a stat."""
+    def holds(self, oid: Oid, *, at: Path | None = None, may_wait: bool = True) -> bool:
+        """Whether any file, or the file `at`, holds the blob now. Costs a stat. `may_wait` is as for `open`."""
         if at is not None:
             place = self.index.place_of(oid, at)
             return place is not None and place_state(place, place.stamp.size) is FileState.WHOLE
         for tried, place in enumerate(self._candidates(oid)):
-            if place_state(place, place.stamp.size) is FileState.WHOLE:
+            if place_state(place, place.stamp.size, may_wait=may_wait) is FileState.WHOLE:
                 self._prefer(oid, place.path, tried)
                 return True
         return False
+
+    def hangs(self, oid: Oid) -> bool:
+        """Whether a blob has a file on a mount that hangs, and no other."""
+        return not self.holds(oid, may_wait=False) and any(hangs(each.path) for each in self._candidates(oid))
 
     def holds_all(self, files: Mapping[bytes, Oid]) -> bool:
         """As `holds`, for many files by path in few queries."""
@@ -191,7 +196,8 @@ class Store:
 
     def states(self) -> dict[Oid, FileState]:
         """The state of every blob. Checking takes about 10 microseconds per file."""
-        return best_states(self.index.files())
+        files = self.index.files()
+        return watched(lambda: best_states(files, may_wait=False))
 
     def trees(self) -> list[Oid]:
         """The blobs that are directories here."""
@@ -227,13 +233,16 @@ class Store:
         held = (oid for oid, size in sizes.items() if stamp_holding(path, oid, size=size, progress=progress))
         return next(held, None)
 
-    def open(self, oid: Oid, *, changed: list[tuple[Oid, Path]] | None = None) -> OpenBlob:
+    def open(
+        self, oid: Oid, *, changed: list[tuple[Oid, Path]] | None = None, may_wait: bool = True
+    ) -> OpenBlob:
         """Opens the first file that holds a blob. Files that turn out to have changed are withdrawn.
 
         A small file with a new stamp is hashed at once. `recheck_all` records such stamps later, many together.
 
         Args:
             changed: gets the changed files instead. A caller that opens many blobs passes them to `withdraw_all`.
+            may_wait: if False, the files on a mount that hangs are skipped.
 
         Raises:
             NotFoundError: the blob is not known here.
@@ -241,11 +250,9 @@ class Store:
         """
         own: list[tuple[Oid, Path]] = []
         for tried, place in enumerate(self._candidates(oid)):
-            opened = (
-                None
-                if place.is_suspect
-                else self._open_place(oid, place, own if changed is None else changed)
-            )
+            if place.is_suspect or (not may_wait and hangs(place.path)):
+                continue
+            opened = self._open_place(oid, place, own if changed is None else changed)
             if opened is not None:
                 self._prefer(oid, place.path, tried)
                 with ExitStack() as closing:
@@ -501,7 +508,7 @@ class Store:
         """
         if (blob := self.index.blob(oid)) is not None:
             self.recheck_all([blob], progress=progress)
-        return self.holds(oid)
+        return self.holds(oid, may_wait=False)
 
     def recheck_all(self, blobs: Iterable[Blob], *, progress: Callable[[int], None] | None = None) -> None:
         """As `recheck`, for many blobs in few transactions."""
@@ -675,6 +682,8 @@ class Store:
         from megalfs.core.one_chunk import ONE_CHUNK_BYTES_MAX, one_chunk_manifest
 
         for place in self.index.each_place(oid):
+            if hangs(place.path):
+                continue
             with suppress(OSError, ChangedError), os.fdopen(open_regular(place.path), "rb") as file:
                 yield one_chunk_manifest(file.read(ONE_CHUNK_BYTES_MAX)).encode()
 
@@ -750,14 +759,21 @@ class Store:
         records = self.index.names() if name is None else self.index.records_of(name)
         return [_read_name(record) for record in records]
 
-    def read_bytes(self, oid: Oid, *, bytes_max: int, changed: list[tuple[Oid, Path]] | None = None) -> bytes:
-        """A small blob as a whole. `changed` is as for `open`.
+    def read_bytes(
+        self,
+        oid: Oid,
+        *,
+        bytes_max: int,
+        changed: list[tuple[Oid, Path]] | None = None,
+        may_wait: bool = True,
+    ) -> bytes:
+        """A small blob as a whole. `changed` and `may_wait` are as for `open`.
 
         Raises:
             NotFoundError, ChangedError: as `open`.
             PolicyError: it is larger than `bytes_max`.
         """
-        with self.open(oid, changed=changed) as opened:
+        with self.open(oid, changed=changed, may_wait=may_wait) as opened:
             if opened.size > bytes_max:
                 raise PolicyError(f"{oid} has {opened.size} bytes; the limit is {bytes_max}")
             buffer = bytearray(opened.size)
@@ -806,8 +822,14 @@ class Store:
 
 def _with_suspects(blob: Blob) -> Blob:
     """The blob with only those of its files that need hashing."""
-    suspects = (place for place in blob.places if place_state(place, blob.size) is FileState.SUSPECT)
-    return replace(blob, places=tuple(suspects))
+
+    def is_due(place: Place) -> bool:
+        if hangs(place.path):
+            return False
+        state = place_state(place, blob.size)
+        return state is FileState.SUSPECT or (state is FileState.UNREADABLE and place.is_suspect)
+
+    return replace(blob, places=tuple(filter(is_due, blob.places)))
 
 
 def _hashed(

@@ -146,7 +146,7 @@ class ChunkFinder:
         if known is not None and known.is_computed:
             return True
         buffer = bytearray(extent[1])
-        with suppress(ChangedError, NotFoundError), self._store.open(blob.oid) as opened:
+        with suppress(ChangedError, NotFoundError), self._store.open(blob.oid, may_wait=False) as opened:
             is_whole = pread_into(opened.fd, buffer, extent[0]) == extent[1]
             return is_whole and hashlib.sha256(buffer).digest() == digest
         return False

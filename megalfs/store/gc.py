@@ -21,6 +21,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.claim import PART_SUFFIX, STATE_SUFFIX, is_abandoned, silence_s
 from megalfs.store.files import exists, read_json
 from megalfs.store.journal import remove_left_behind
+from megalfs.store.mounts import hangs, is_gone
 from megalfs.store.owner import Owner, machine_id
 from megalfs.store.partial_state import read_state
 from megalfs.store.state import FileState, place_state
@@ -111,12 +112,12 @@ def _deciding(store: Store, report: GcReport) -> AbstractContextManager[None]:
 
 
 def _gone_files(blob: Blob) -> list[Path]:
-    return [each.path for each in blob.places if place_state(each, blob.size) in _GONE]
+    return [each.path for each in blob.places if place_state(each, blob.size, may_wait=False) in _GONE]
 
 
 def _has_losses(blob: Blob) -> bool:
     """Whether a blob has lost a file or a directory. A replaced blob has no files."""
-    return not blob.places or bool(_gone_files(blob)) or not all(map(os.path.lexists, blob.directories))
+    return not blob.places or bool(_gone_files(blob)) or any(map(is_gone, blob.directories))
 
 
 def _forget_gone_files(store: Store, blob: Blob, report: GcReport) -> None:
@@ -125,12 +126,12 @@ def _forget_gone_files(store: Store, blob: Blob, report: GcReport) -> None:
     if not report.is_dry:
         for path in gone:
             store.drop_place(blob.oid, path)
-    lost = [directory for directory in blob.directories if not os.path.lexists(directory)]
+    lost = list(filter(is_gone, blob.directories))
     if not report.is_dry:
         for directory in lost:
             store.drop_directory(blob.oid, directory)
-    is_gone = len(gone) == len(blob.places) or (bool(lost) and len(lost) == len(blob.directories))
-    if is_gone and not blob.is_pinned:
+    is_lost = len(gone) == len(blob.places) or (bool(lost) and len(lost) == len(blob.directories))
+    if is_lost and not blob.is_pinned:
         report.forgotten.append(blob.oid)
         if not report.is_dry:
             report.freed_bytes += store.forget(blob.oid)
@@ -158,7 +159,7 @@ def _begun_trees(root: Root) -> set[str]:
     """The trees in the notes of `TreeDirectory`. The next pull reads them to remove the files that it drops."""
     found: set[str] = set()
     for note in map(read_json, (root.host / "trees").glob("*.json")):
-        if note and isinstance(oids := note.get("trees"), list) and os.path.lexists(str(note.get("path"))):
+        if note and isinstance(oids := note.get("trees"), list) and not is_gone(str(note.get("path"))):
             found.update(map(str, oids))
     return found
 
@@ -246,6 +247,8 @@ def _partial_directories(root: Root) -> list[Path]:
     for entry in root.partials.iterdir() if root.partials.exists() else ():
         with suppress(OSError):
             directory = Path(os.fsdecode(entry.read_bytes()))
+            if hangs(directory):
+                continue
             if directory.is_absolute() and exists(directory) and directory.is_dir():
                 found.append(directory)
             elif not root.is_read_only:

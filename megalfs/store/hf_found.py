@@ -20,9 +20,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import lru_cache, partial
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct
 
@@ -33,6 +33,7 @@ from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
+from megalfs.store.mounts import hangs, is_gone, thread_time, wait_for, watched
 from megalfs.store.path_marks import is_found, note_found, pulled_at
 from megalfs.store.root import REPOS_NAME
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, stamp_of
@@ -79,6 +80,14 @@ class Model(Struct, frozen=True):
     at_s: int  # the time of its newest file, in seconds since 1970
 
 
+class _Scan(NamedTuple):
+    located: dict[Oid, FoundFile]
+    files: dict[Oid, list[FoundFile]]
+    small: dict[str, list[Path]]
+    model_ids: set[Oid]
+    times: dict[Path, int | None]
+
+
 def models_in(places: Iterable[Path]) -> list[Model]:
     """The models in these directories, the oldest first."""
     models = []
@@ -98,7 +107,8 @@ def _stats(paths: Iterable[Path]) -> list[os.stat_result]:
     found = []
     for path in paths:
         with suppress(OSError):
-            found.append(path.stat())
+            if not hangs(path):
+                found.append(path.stat())
     return found
 
 
@@ -114,6 +124,7 @@ class FoundModels:
         """
         Args:
             places: caches, directories with a cache in `hub`, and directories that `hf download --local-dir` filled.
+                The first is the cache that downloads go to.
         """
         self._store = store
         self._places = tuple(dict.fromkeys(places))
@@ -137,35 +148,53 @@ class FoundModels:
 
     def models(self) -> list[Model]:
         """The models by name."""
-        return models_in(self._places)
+        return watched(partial(models_in, self._places))
 
     def scan(self) -> set[Oid]:
         """Lists the directories again. Returns the ids to announce: all large files, and `cached_id` of each model."""
         with self._lock:
-            began = time.thread_time()
-            self._located = {
-                oid: each for oid, each in self._located.items() if os.access(each.path, os.R_OK)
-            }
-            files = {oid: [each] for oid, each in self._located.items()}
-            watched = _times_of(cache.directory for cache in self._caches)
-            candidates = candidate_folders(self._places)
-            watched = _times_of(chain.from_iterable(map(_download_folders, candidates))) | watched
-            small: dict[str, list[Path]] = {}
-            for folder in candidates:
-                for oid, found in _large_files(folder, self._lists, small):
-                    files.setdefault(oid, []).append(found)
-            # Tokenizers and the code of models have repositories without large files.
-            folders = {each for each in candidates if is_folder(each / "snapshots")}
-            folders |= {found.model for each in files.values() for found in each}
-            ids = {cached_id(folder.name) for folder in folders}
+            began = thread_time()
+            self._located, files, small, ids, times = watched(partial(self._list_all, dict(self._located)))
             self._shared |= self._read_shared()
             # A removed file keeps its key, and so stays private until the announcer has dropped it.
-            self._files, self._is_scanned = {oid: [] for oid in self._files} | files, True
+            unseen = self._files.keys() - files.keys()
+            hanging = {oid: [each for each in self._files[oid] if hangs(each.path)] for oid in unseen}
+            self._files, self._is_scanned = hanging | files, True
             self._model_ids |= ids
             self._unlinked, self._local_small = {}, small
-            self._rescan_at = time.monotonic() + RESCAN_REST * (time.thread_time() - began)
-            self._watched, self._scanned_ids = watched, ids | files.keys()
+            self._rescan_at = time.monotonic() + RESCAN_REST * (thread_time() - began)
+            self._watched, self._scanned_ids = times, ids | files.keys()
             return self._scanned_ids
+
+    def _list_all(self, located: dict[Oid, FoundFile]) -> _Scan:
+        located = {
+            oid: each for oid, each in located.items() if hangs(each.path) or os.access(each.path, os.R_OK)
+        }
+        files = {oid: [each] for oid, each in located.items()}
+        times = _times_of(cache.directory for cache in self._caches)
+        candidates = candidate_folders(self._places)
+        times = _times_of(chain.from_iterable(map(_download_folders, candidates))) | times
+        small: dict[str, list[Path]] = {}
+        for folder in candidates:
+            for oid, found in _large_files(folder, self._lists, small):
+                files.setdefault(oid, []).append(found)
+        # Tokenizers and the code of models have repositories without large files.
+        folders = {each for each in candidates if is_folder(each / "snapshots")}
+        folders |= {found.model for each in files.values() for found in each}
+        return _Scan(located, files, small, {cached_id(folder.name) for folder in folders}, times)
+
+    def _caches_of(self, repo: HfRepo, blob: str = "") -> Iterator[HfCache]:
+        """The caches in which a repository does not hang. Waits for the first, since a download needs it anyway."""
+        for cache in self._caches:
+            path = f"{cache.directory}/{repo.folder}/blobs/{blob}"
+            if cache is self._caches[0]:
+                wait_for(path)
+            if not hangs(path):
+                yield cache
+
+    def would_wait(self, repo: HfRepo) -> bool:
+        """Whether the methods that take this repository would wait for a mount."""
+        return hangs(self._caches[0].directory / repo.folder / "blobs")
 
     def _scan_once(self) -> None:
         if not self._is_scanned:
@@ -176,13 +205,15 @@ class FoundModels:
         self._scan_once()
         if file.oid is None or self.has(file.oid):
             return
-        for cache in self._caches:
+        for cache in self._caches_of(repo, file.etag):
             if (path := cache.find(repo, commit, file)) is not None:
                 with self._lock:
                     self._located[file.oid] = found = FoundFile(path, cache.directory / repo.folder)
                     self._files.setdefault(file.oid, []).append(found)
         # Only a scan finds it in another model, or in a `--local-dir` download.
-        if file.size >= RESCAN_BYTES_MIN and not (self.has(file.oid) or self._store.holds(file.oid)):
+        if file.size >= RESCAN_BYTES_MIN and not (
+            self.has(file.oid) or self._store.holds(file.oid, may_wait=False)
+        ):
             with self._rescanning:
                 if time.monotonic() >= self._rescan_at:
                     self.scan()
@@ -191,11 +222,11 @@ class FoundModels:
         """As `scan`, but reuses the last result unless a download has changed a directory. It misses some changes."""
         with self._rescanning:
             if time.monotonic() >= max(self._rescan_at, self._refresh_at):
-                began, watched = time.thread_time(), self._watched
-                if _times_of(watched) != watched:
+                began, times = thread_time(), self._watched
+                if watched(partial(_times_of, times)) != times:
                     self.scan()
                 else:
-                    self._refresh_at = time.monotonic() + RESCAN_REST * (time.thread_time() - began)
+                    self._refresh_at = time.monotonic() + RESCAN_REST * (thread_time() - began)
         return self._scanned_ids
 
     def note_list(self, repo: HfRepo, commit: str, files: Iterable[HfFile]) -> None:
@@ -213,17 +244,21 @@ class FoundModels:
         with suppress(OSError):
             for path in self._lists.directory.glob("*/trees/*.json"):
                 snapshot = Path(path.parents[1].name, "snapshots", path.stem)
-                if not any(is_folder(cache.directory / snapshot) for cache in self._caches):
+                if all(is_gone(cache.directory / snapshot) for cache in self._caches):
                     path.unlink()
 
     def listing(self, repo: HfRepo, revision: str, *, besides: HfCache | None = None) -> CachedCommit | None:
         """A revision's commit in the first cache that has it, with the files of all caches but `besides`."""
-        caches = (cache for cache in self._caches if besides is None or cache.directory != besides.directory)
+        caches = (
+            cache
+            for cache in self._caches_of(repo)
+            if besides is None or cache.directory != besides.directory
+        )
         return merged(cache.listing(repo, revision) for cache in caches)
 
     def read_small(self, repo: HfRepo, commit: str, file: HfFile) -> bytes | None:
         """The verified content of a small file, if a cache has it."""
-        for cache in self._caches:
+        for cache in self._caches_of(repo, file.etag):
             with suppress(OSError):
                 path = cache.find(repo, commit, file)
                 if path is not None and file.has_content(content := path.read_bytes()):
@@ -232,12 +267,12 @@ class FoundModels:
 
     def read_blob(self, repo: HfRepo, git_id: str, *, bytes_max: int) -> bytes | None:
         """As `read_small`, for a file that is known only by its git id."""
-        for cache in self._caches:
+        for cache in self._caches_of(repo, git_id):
             with suppress(OSError):
                 size = (cache.directory / repo.folder / "blobs" / git_id).stat().st_size
                 if size <= bytes_max:
                     return self.read_small(repo, "", HfFile("", size, git_id))
-        unlinked = (self._small_unlinked(cache.directory / repo.folder) for cache in self._caches)
+        unlinked = (self._small_unlinked(cache.directory / repo.folder) for cache in self._caches_of(repo))
         return _read_first((path for each in unlinked for path in each.get(git_id, ())), git_id, bytes_max)
 
     def read_local(self, git_id: str, *, bytes_max: int) -> bytes | None:
@@ -265,22 +300,31 @@ class FoundModels:
                         os.link(path, blob)
                     path.unlink()
 
-    def _candidates(self, oid: Oid) -> Iterator[tuple[Path, Stamp]]:
-        """The regular files that may hold a blob."""
+    def _candidates(self, oid: Oid, *, besides: Path | None = None) -> Iterator[tuple[Path, Stamp]]:
+        """The regular files that may hold a blob, and do not hang. `besides` is as for `hangs`."""
         for found in self._files.get(oid, ()):
-            path = real_path(found.path)
-            with suppress(OSError):
-                stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get(path, (None, 0.0))
-                if path.is_file() and (stamp != rejected or time.monotonic() >= until):
-                    yield path, stamp
+            if not hangs(found.path, besides=besides) and (usable := self._usable(found)) is not None:
+                yield usable
+
+    def _usable(self, found: FoundFile) -> tuple[Path, Stamp] | None:
+        path = real_path(found.path)
+        with suppress(OSError):
+            stamp, (rejected, until) = Stamp.of(path.stat()), self._rejected.get(path, (None, 0.0))
+            if path.is_file() and (stamp != rejected or time.monotonic() >= until):
+                return path, stamp
+        return None
 
     def has_model(self, repo: HfRepo) -> bool:
         """Whether a cache has a directory for the repository."""
-        return any(is_folder(cache.directory / repo.folder) for cache in self._caches)
+        return any(is_folder(cache.directory / repo.folder) for cache in self._caches_of(repo))
 
     def has(self, oid: Oid) -> bool:
         """Whether a file from the last scan may hold the blob."""
         return any(self._candidates(oid))
+
+    def may_have(self, oid: Oid) -> bool:
+        """As `has`, for access rules: a file that hangs counts, since it can return at any moment."""
+        return any(hangs(found.path) or self._usable(found) for found in self._files.get(oid, ()))
 
     def among(self, oids: Iterable[Oid]) -> set[Oid]:
         """Those of the blobs that `take_up` would look at. Blocks."""
@@ -309,12 +353,18 @@ class FoundModels:
         self._scan_once()
         if oid not in self._files:
             return False
+        candidates = partial(self._candidates, oid, besides=self._caches[0].directory)
+        if not any(candidates()):  # the thread that has the turn may hang
+            return self._is_served(oid)
         with self._lock:
             turn = self._hashing.setdefault(oid, threading.Lock())
         with turn if may_wait else nullcontext():
-            if self._store.holds(oid) and (blob := self._store.find(oid)) is not None and blob.manifests:
+            if self._is_served(oid):
                 return True
-            return any(self._hash(oid, path, stamp, progress) for path, stamp in self._candidates(oid))
+            return any(self._hash(oid, path, stamp, progress) for path, stamp in candidates())
+
+    def _is_served(self, oid: Oid) -> bool:
+        return self._store.holds(oid, may_wait=False) and bool(self._store.manifests(oid))
 
     def _hash(self, oid: Oid, path: Path, stamp: Stamp, progress: Callable[[int], None] | None) -> bool:
         """As `take_up`, for one file. It gets another try later if it cannot be read to its end."""
@@ -370,9 +420,10 @@ class FoundModels:
         return oid in self._public
 
     def is_unshared(self, oid: Oid) -> bool:
-        """Whether a file was here before megalfs, and `share` has not made it public."""
+        """Whether a file was here before megalfs, and `share` has not made it public. True if its mount hangs."""
         notes = (is_found(self._store.root, path) for path, _ in self._candidates(oid))
-        return oid not in self._shared and (self.is_private(oid) or any(notes))
+        unknown = (hangs(place.path) for place in self._store.index.each_place(oid))
+        return oid not in self._shared and (self.is_private(oid) or any(unknown) or any(notes))
 
     def share(self, oids: Iterable[Oid]) -> list[Oid]:
         """Makes found files public. Returns those that were not public before."""
@@ -404,7 +455,7 @@ class FoundModels:
 
 def _read_first(paths: Iterable[Path], git_id: str, bytes_max: int) -> bytes | None:
     """The content of the first file that has this git id."""
-    for path in paths:
+    for path in filterfalse(hangs, paths):
         with suppress(OSError):
             size = path.stat().st_size
             if size <= bytes_max and HfFile("", size, git_id).has_content(content := path.read_bytes()):
@@ -473,7 +524,7 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
 def candidate_folders(places: Iterable[Path]) -> dict[Path, str]:
     """The directories that may hold one model each, with their names."""
     found: dict[Path, str] = {}
-    for place in places:
+    for place in filterfalse(hangs, places):
         near = _directories(place)
         for folder in (place, *near, *_directories(place / "hub")):
             found.setdefault(folder, folder.name)
@@ -581,6 +632,8 @@ def _etag_in(note: Path) -> str | None:
 
 
 def _directories(place: Path) -> list[Path]:
+    if hangs(place):
+        return []
     try:
         with os.scandir(place) as entries:
             return _directories_among(entries)
@@ -589,12 +642,14 @@ def _directories(place: Path) -> list[Path]:
 
 
 def _directories_among(entries: Iterable[os.DirEntry[str]]) -> list[Path]:
-    """Only symlinks cost a `stat`."""
+    """Skips those that hang. Only symlinks cost a `stat`."""
     found = []
     for entry in entries:
         with suppress(OSError):
-            if entry.is_dir():
-                found.append(Path(entry))
+            if entry.is_symlink() or entry.is_dir():
+                deepest = f"{entry.path}/blobs" if _FOLDER.match(entry.name) else entry.path
+                if not hangs(deepest) and entry.is_dir():
+                    found.append(Path(entry))
     return sorted(found)
 
 

@@ -18,6 +18,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.files import real_path
 from megalfs.store.hf_contents import is_updated
 from megalfs.store.hf_links import is_cached
+from megalfs.store.mounts import is_gone, real_unless_hanging
 from megalfs.store.path_marks import was_found
 from megalfs.store.state import FileState, place_state
 
@@ -88,7 +89,7 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
 
     def is_outdated(oid: bytes, path: bytes | None) -> bool:
         if path is not None:
-            return path.startswith(directories) and not os.path.lexists(path)
+            return path.startswith(directories) and is_gone(path)
         # `seed --watch` forgets old trees. A small file of a directory has no place record.
         return hexlify(oid) in in_trees or not store.sidecars.has_blob(Oid(oid))
 
@@ -98,7 +99,7 @@ def _listed(store: Store) -> tuple[list[tuple[Blob, list[tuple[bytes, bytes, byt
 
 def _directories_of(tree: Blob) -> set[Path]:
     """A directory may be recorded as a symlink, and its files by their real paths."""
-    return {*tree.directories, *map(real_path, tree.directories)}
+    return {*tree.directories, *map(real_unless_hanging, tree.directories)}
 
 
 def _holding(
@@ -130,7 +131,7 @@ def without_evicted(store: Store, blob: Blob) -> Blob:
     """Leaves out the files of Hub models that their owner has removed or updated. Clients do not tell the index."""
 
     def is_evicted(place: Place) -> bool:
-        if place_state(place, blob.size) is FileState.WHOLE:
+        if place_state(place, blob.size, may_wait=False) in {FileState.WHOLE, FileState.UNREADABLE}:
             return False
         if os.path.lexists(place.path):
             return is_updated(place.path, blob.oid)

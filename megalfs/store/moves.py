@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.files import one_spelling, real_path
+from megalfs.store.mounts import hangs, real_unless_hanging
 from megalfs.store.path_marks import move_marks, versions_note
 
 if TYPE_CHECKING:
@@ -28,7 +29,13 @@ def files_behind_symlinks(store: Store, path: Path) -> dict[Path, Oid]:
     """The files at or below a path that are recorded with a symlinked directory. Reads the whole index."""
     real = real_path(path)
     top = os.fsencode(real).rstrip(b"/") + b"/"
-    resolved = cache(lambda folder: os.fsencode(real_path(os.fsdecode(folder + b"/"))).rstrip(b"/"))
+
+    @cache
+    def resolved(folder: bytes) -> bytes:
+        if hangs(folder + b"/", besides=path):
+            return folder
+        return os.fsencode(real_path(os.fsdecode(folder + b"/"))).rstrip(b"/")
+
     found = {}
     for recorded, oid in store.index.ending_with("" if _is_directory(real) else f"/{real.name}"):
         folder, _, name = recorded.rpartition(b"/")
@@ -56,7 +63,7 @@ def trees_at(store: Store, path: Path) -> dict[Path, Oid]:
     if not _is_directory(real := real_path(path)):
         return {}
     inode = _inode(real)  # cheaper to compare than real paths
-    found = store.index.directories(lambda each: _inode(each) == inode)
+    found = store.index.directories(lambda each: not hangs(each, besides=path) and _inode(each) == inode)
     return {each: oid for each, oid in found.items() if real_path(each) == real}
 
 
@@ -70,7 +77,7 @@ def _inode(path: Path | bytes) -> int | None:
 def trees_around(store: Store, path: Path) -> dict[Path, Oid]:
     """The real directories of trees that are or contain a path, the innermost first."""
     real = real_path(path)
-    found = {real_path(each): oid for each, oid in store.index.directories().items()}
+    found = {real_unless_hanging(each, besides=path): oid for each, oid in store.index.directories().items()}
     return {
         each: store.index.directory_at(each) or found[each] for each in (real, *real.parents) if each in found
     }

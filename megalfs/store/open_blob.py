@@ -12,6 +12,8 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Self
 
+from megalfs.errors import shortage
+from megalfs.store.mounts import mount_of, start_daemon
 from megalfs.store.nfs import has_name
 from megalfs.store.stamp import ChangedError, Stamp
 
@@ -103,6 +105,28 @@ class OpenBlob:
                 raise ChangedError(f"{str(self.path)!r} changed since it was hashed", hint="publish it again")
             self.stamp = found
 
+    def read(self, size: int, offset: int) -> bytes:
+        """As `os.pread`, followed by `check`. A file that cannot be read is withdrawn."""
+        with self.reading() as fd:
+            try:
+                content = os.pread(fd, size, offset)
+            except OSError as error:
+                if shortage(error):
+                    raise
+                content = b""
+                self.spoil()
+            self.check()
+        return content
+
+    @property
+    def may_hang(self) -> bool:
+        """Whether the file is on a network or FUSE mount."""
+        return mount_of(self.path) is not None
+
+    def hangs(self) -> bool:
+        """Whether the file's mount does not answer."""
+        return (mount := mount_of(self.path)) is not None and mount.hangs()
+
     def spoil(self) -> None:
         """Reports that a read failed or returned wrong bytes. The next `check` withdraws the file."""
         self._is_spoiled = True
@@ -135,10 +159,16 @@ class OpenBlob:
             self._is_closed = True
             self._end()
 
+    def close_soon(self) -> None:
+        """As `close`, for an event loop. Even closing a file blocks if its mount hangs."""
+        if not (self.may_hang and start_daemon(self.close)):
+            self.close()
+
     def _end(self) -> None:
         if self._is_closed and not self._reader_count and self.fd >= 0:
-            os.close(self.fd)
-            self.fd = -1
+            fd, self.fd = self.fd, -1
+            if not (self.hangs() and start_daemon(os.close, fd)):
+                os.close(fd)
 
     def __enter__(self) -> Self:
         return self

@@ -17,6 +17,7 @@ from megalfs.errors import MegalfsError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.store.files import map_os_errors, one_spelling, read_json, real_path, write_atomic, write_json
 from megalfs.store.key_log import key_log
+from megalfs.store.mounts import is_gone
 from megalfs.store.record_log import LOGGED_BYTES_MAX
 from megalfs.store.stamp import stamp_of
 
@@ -91,7 +92,7 @@ def pulled_at(root: Root, path: Path) -> Oid | None:
 def sweep_pulled(root: Root) -> None:
     """Removes the marks of pulled paths that no longer exist."""
     for mark in (root.host / _PULLED).glob("[!.]*"):
-        if not os.path.lexists(str((read_json(mark) or {}).get("path", ""))):
+        if is_gone(str((read_json(mark) or {}).get("path", ""))):
             mark.unlink(missing_ok=True)
 
 

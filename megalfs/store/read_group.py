@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 from msgspec import Struct
 
 import megalfs_ext
+from megalfs.store.mounts import hangs
 from megalfs.store.stamp import READ_FLAGS, Stamp, settle
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def read_group(
     files, chosen, recorded = index.first_files(oids), {}, {}
     for oid in oids:
         path, stamp = files.get(oid.raw, (b"", None))
-        if until_bytes > 0 and stamp is not None and stamp.size <= bytes_max:
+        if until_bytes > 0 and stamp is not None and stamp.size <= bytes_max and not hangs(path):
             chosen[oid], recorded[oid] = (os.fsdecode(path), stamp.size), stamp
             until_bytes -= stamp.size
     read = read_files(chosen)

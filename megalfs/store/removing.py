@@ -19,6 +19,7 @@ from megalfs.store.hf_directory import HfDirectory, noted_directories
 from megalfs.store.hf_found import check_ours, how_to_remove, is_folder, repo_of
 from megalfs.store.hf_links import is_cached, links_to, repo_folder
 from megalfs.store.holdings import is_published_here
+from megalfs.store.mounts import real_unless_hanging
 from megalfs.store.moves import moved_files, trees_around, trees_at
 
 if TYPE_CHECKING:
@@ -262,7 +263,7 @@ def _remove_directories(store: Store, target: Path, paths: Iterable[Path], repor
     above = {each for parent in (*parents, *map(real_path, parents)) for each in (parent, *parent.parents)}
     directories = {each for each in map(real_path, above) if each.is_relative_to(top)}
     for directory, tree in store.index.directories().items() if directories else ():
-        if real_path(directory) in directories:
+        if real_unless_hanging(directory, besides=target) in directories:
             store.drop_directory(tree, directory)
             _forget_if_gone(store, tree, report)
     for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):

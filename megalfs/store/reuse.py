@@ -155,7 +155,7 @@ def _chunks_of(store: Store, manifest_id: ManifestId) -> FileChunks:
     if known is None:
         raise NotFoundError(f"no manifest {manifest_id} here")
     manifest = store.load_manifest(manifest_id, known.oid)
-    with store.open(known.oid) as opened:
+    with store.open(known.oid, may_wait=False) as opened:
         return FileChunks(opened.path, manifest.offsets[:-1], manifest.lengths, manifest.blake3)
 
 

@@ -65,6 +65,10 @@ class Stamp(Struct, frozen=True):
         """
         return (self.ino, self.size, self.mtime_ns) == (found.ino, found.size, found.mtime_ns)
 
+    def unread(self) -> Stamp:
+        """The stamp to record after a read error. It matches no file, so the file never counts as changed."""
+        return replace(self, ctime_ns=0)
+
     def fields(self) -> tuple[int, int, int, int, int]:
         """The fields as records store them, in the order of `Stamp`'s arguments."""
         return self.dev, self.ino, self.size, self.mtime_ns, self.ctime_ns

@@ -203,7 +203,9 @@ class TreeDirectory:
             for folder, _, files in os.walk(self.path)
             for name in files
         )
-        holds = cache(lambda oid: self._store.holds(oid) or (models is not None and models.has(oid)))
+        holds = cache(
+            lambda oid: self._store.holds(oid, may_wait=False) or (models is not None and models.has(oid))
+        )
         needed = sum(entry.size for entry in self.tree.entries if not holds(entry.oid)) - begun
         if needed > free:
             raise SpaceError(

@@ -14,6 +14,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.files import one_spelling, real_path
 from megalfs.store.holdings import is_published_here, tree_of
+from megalfs.store.mounts import hangs, is_gone, real_unless_hanging, waiting
 from megalfs.store.moves import files_behind_symlinks
 from megalfs.store.path_marks import mark_unpublished, pulled_at, spellings, unpublished_paths
 
@@ -39,6 +40,7 @@ class Unpublished(Struct, frozen=True):
     parents: tuple[Path, ...]
 
 
+@waiting()  # a skipped file would stay published
 def unpublish(store: Store, path: Path, *, is_dry: bool = False) -> Unpublished:
     """Forgets every file at an absolute path or below it, and keeps the path out of later versions of its parents.
 
@@ -156,9 +158,9 @@ def _earlier_versions(store: Store, directories: list[Path], files: Mapping[Path
 def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
     """The directories and single files that a node of this root serves outside of `paths`."""
     own = tuple(f"{name}/" for path in paths for name in spellings(path))
-    directories = {f"{each}/": oid for each, oid in store.index.directories().items() if each.is_dir()}
+    directories = {f"{each}/": oid for each, oid in store.index.directories().items() if not is_gone(each)}
     whole = (*directories, f"{store.root.blobs}/", f"{store.root.host / 'repos'}/")
-    covered = (*own, *whole, *(f"{real_path(each)}/" for each in whole))
+    covered = (*own, *whole, *(f"{real_unless_hanging(Path(each))}/" for each in whole))
     files = {
         Path(each)
         for _, _, held in store.index.paths()
@@ -166,9 +168,10 @@ def served_besides(store: Store, paths: Sequence[Path]) -> list[str]:
         if not f"{each}/".startswith(covered)
     }
     for directory, oid in directories.items() if files else ():
-        files -= {each.resolve() for each in _files_of(store, oid, Path(directory)) if each.is_symlink()}
+        listed = _files_of(store, oid, Path(directory))
+        files -= {real_path(each) for each in listed if not hangs(each) and os.path.islink(each)}  # noqa: PTH114 - never raises
     others = [each for each in directories if not each.startswith(own)]
-    return sorted(others) + sorted(str(each) for each in files if os.path.lexists(each))
+    return sorted(others) + sorted(str(each) for each in files if not is_gone(each))
 
 
 def first_original(store: Store, paths: Iterable[Path]) -> Path | None:

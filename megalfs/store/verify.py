@@ -20,7 +20,7 @@ import megalfs_ext
 from megalfs.buffers import read_buffer
 from megalfs.core.bitfield import Run
 from megalfs.core.growing import Growing
-from megalfs.errors import CancelledByUserError
+from megalfs.errors import CancelledByUserError, shortage
 from megalfs.store.files import pread_into
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 
@@ -51,6 +51,7 @@ class ChunkReader:
     """Reads chunks of one file through one buffer and checks them against the manifest."""
 
     def __init__(self, fd: int, manifest: Manifest) -> None:
+        self.has_failed = False  # whether a read has failed
         self._fd, self._manifest = fd, manifest
         largest = int(manifest.lengths.max(initial=1))
         self._buffer = read_buffer(min(max(WINDOW_BYTES, largest), max(manifest.size, 1)))
@@ -68,9 +69,9 @@ class ChunkReader:
         try:
             filled = pread_into(self._fd, view, start if offset is None else offset)
         except OSError as error:
-            if error.errno != errno.EIO:
+            if error.errno == errno.EBADF or shortage(error):
                 raise
-            filled = 0
+            filled, self.has_failed = 0, True
         if filled < length:
             view[filled:] = bytes(length - filled)
         chosen = slice(run.first, run.end)
@@ -166,7 +167,8 @@ def holds_blob(
         manifest: used to check each chunk. With None, the whole file's SHA-256 is checked.
 
     Returns:
-        None if the result is unknown: the file cannot be opened, or was written to meanwhile.
+        None if the result is unknown: the file cannot be opened, or was written to meanwhile. After a read error,
+        the stamp is that of `Stamp.unread`.
     """
     try:
         fd = open_regular(path)
@@ -176,6 +178,8 @@ def holds_blob(
         settle(os.fstat(fd))
         before = Stamp.of_fd(fd)
         is_right = before.size == blob.size and _reads_right(fd, blob, manifest, progress)
+        if is_right is None:
+            return before.unread(), False
         return (before, is_right) if before.is_untouched(before.again(fd)) else None
     finally:
         os.close(fd)
@@ -183,20 +187,21 @@ def holds_blob(
 
 def _reads_right(
     fd: int, blob: Blob, manifest: Manifest | None, progress: Callable[[int], None] | None
-) -> bool:
+) -> bool | None:
+    """None after a read error."""
     try:
         if manifest is not None:
             return _fits(fd, manifest, progress)
         return sha256_of_fd(fd, progress=progress)[0] == blob.oid.raw
-    except OSError:  # an unreadable file counts as lost
-        return False
+    except OSError:
+        return None
 
 
-def _fits(fd: int, manifest: Manifest, progress: Callable[[int], None] | None) -> bool:
+def _fits(fd: int, manifest: Manifest, progress: Callable[[int], None] | None) -> bool | None:
     reader = ChunkReader(fd, manifest)
     for run, is_good in reader.check(Run(0, manifest.chunk_count)):
         if not is_good:
-            return False
+            return None if reader.has_failed else False
         if progress is not None:
             progress(manifest.run_extent(*run)[1])
     return True

@@ -13,7 +13,8 @@ from random import Random
 import pytest
 from helpers_lfs import GIT_CONFIG
 from hf_clients import hf_client
-from processes import Megalfs, wait_until
+from hub_nodes import fill_cache
+from processes import Megalfs, ask, wait_until
 from real.parts import GIT_LFS, HUB_CLIENTS, fetch, need
 from stand_in_hub import StandInHub
 
@@ -374,6 +375,36 @@ store = Store(Root.open(Path(".megalfs"), create=False))
 print(*(path for path in Path().glob("model*/**/*.*") if not store.oid_at(path)))
 """
     assert not two.sh(f"{sys.executable} -c '{code}'").split()
+
+
+@pytest.mark.parametrize("options", ["hard", "soft,timeo=40,retrans=1"])
+def test_a_node_outlasts_the_server_of_a_shared_cache(tmp_path, home, hub, megalfs, options):
+    """The mount has its own address, so that other tests keep their server."""
+    address, mount = f"127.0.0.{2 + len(options)}", tmp_path / "mount"
+    fill_cache(home, MODEL, hub.add(MODEL, FILES))
+    hub.add("acme/new", NEWER)
+    megalfs.environ |= {"MEGALFS_HUB_UPSTREAM": hub.url, "MEGALFS_HUB_CACHES": str(mount)}
+    route = f"blackhole {address} table local"
+
+    def sh(line):
+        subprocess.run(line.split(), check=True)
+
+    def weights_of(name):
+        return ask(node.address, f"/{name}/resolve/main/model.safetensors").body
+
+    sh(f"mount --mkdir -t nfs -o vers=3,nolock,noac,mountproto=tcp,{options} {address}:{home} {mount}")
+    with ExitStack() as stack:
+        stack.callback(sh, f"umount --lazy {mount}")
+        node = megalfs.serve("node", "start", "--addr", "127.0.0.1:0")
+        assert (weights_of(MODEL), hub.file_requests()) == (WEIGHTS, [])
+        with ExitStack() as outage:
+            sh(f"ip route add {route}")
+            outage.callback(sh, f"ip route del {route}")
+            assert weights_of("acme/new") == NEWER["model.safetensors"]
+            assert weights_of(MODEL) == WEIGHTS
+            assert "does not answer" in node.err
+            assert "acme/new" in megalfs.ok("ls").out
+        wait_until(lambda: "answers again" in node.err, "the mount returns", timeout_s=180)
 
 
 if __name__ == "__main__":  # the guest has no network

@@ -195,7 +195,7 @@ class HubFiles:
         Nothing is copied. If the file cannot be linked safely, clients download it from the node.
         """
         repo, file, store = wanted.repo, wanted.file, self._node.store
-        if file.oid is None:
+        if file.oid is None or self._found.would_wait(repo):
             return
         self._note_found(wanted)
         if (blob := store.find(file.oid)) is None:
@@ -205,7 +205,7 @@ class HubFiles:
                 target = self._cache.make_blob(repo, file)
                 if not target.exists():
                     note_writing(store.root, target)
-                with store.open(file.oid) as opened:
+                with store.open(file.oid, may_wait=False) as opened:
                     source = opened.path
                 try:
                     link_file(
@@ -236,9 +236,7 @@ class HubFiles:
         if (held := await self.held(wanted)) is not None:
             with held:
                 for at in range(start, stop, BLOCK_BYTES):
-                    content = await for_asker(os.pread, held.fileno(), min(BLOCK_BYTES, stop - at), at)
-                    held.check()
-                    yield content
+                    yield await for_asker(held.read, min(BLOCK_BYTES, stop - at), at)
             return
         offset = start
         try:

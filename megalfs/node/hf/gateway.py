@@ -535,7 +535,7 @@ class HubGateway:
         file, (start, stop) = wanted.file, span
         response = web.StreamResponse(status=status_code, headers=headers)
         response.content_length = stop - start
-        if not wanted.is_listed:
+        if not wanted.is_listed or (not wanted.is_hub_away and self._found.would_wait(wanted.repo)):
             return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
         async with signs_of_life(request):
             content = await self._in_memory(wanted, is_whole=span == (0, file.size))
@@ -548,10 +548,12 @@ class HubGateway:
         if held is not None:
             await for_asker(self._files.link_into_cache, wanted)
             async with self._files.one_copy(wanted, held.fileno(), is_last=stop == file.size):
-                with held:
+                try:
                     return await send_range(
                         self._node, request, held, start, stop, status_code=status_code, headers=headers
                     )
+                finally:
+                    held.close_soon()
         source = self._ranges if reads_parts(request, span, file.size) else self._files
         return await self._stream(request, wanted, source.blocks(wanted, start, stop), response)
 

@@ -51,9 +51,9 @@ class KeptCopy:
 
     def hold(self, fd: int) -> bool:
         """Makes the second link, if the blob is the open file. Then `settle` must follow. Blocks."""
-        if self._blob.is_symlink():
-            return False  # clients do not overwrite shared blobs
         try:
+            if self._blob.is_symlink():
+                return False  # clients do not overwrite shared blobs
             if not os.path.samestat(found := self._blob.lstat(), os.fstat(fd)):
                 return False  # the cached file may be damaged, so the client's copy must stay
             os.link(self._blob, self._kept, follow_symlinks=False)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -18,6 +17,7 @@ from megalfs.errors import MegalfsError, TemporaryError
 from megalfs.net.hf import Hub, HubLimitError
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import in_daemon_thread
+from megalfs.store.mounts import hangs, thread_time
 
 if TYPE_CHECKING:
     from megalfs.core.hf import Commit, HfRepo
@@ -62,7 +62,9 @@ class LoadedModels:
     async def _watch(self) -> None:
         await in_daemon_thread(self._found.sweep)
         for place in self._node.settings.hub_caches:
-            if not await in_daemon_thread(os.access, place, os.R_OK | os.X_OK):
+            if not await in_daemon_thread(
+                lambda each: hangs(each) or os.access(each, os.R_OK | os.X_OK), place
+            ):
                 log.warning("hub_caches names %s, which is missing or unreadable", place)
         self._tasks.keep_running(self._scan_for_ever)
         self._tasks.keep_running(self._follow_downloads)
@@ -75,9 +77,9 @@ class LoadedModels:
 
     def _scan(self) -> float:
         """Returns the CPU seconds that it took. Blocks."""
-        began = time.thread_time()
+        began = thread_time()
         self._announce(self._found.scan())
-        return time.thread_time() - began
+        return thread_time() - began
 
     async def _follow_downloads(self) -> None:
         """Announces new downloads between the scans, which are minutes apart for a large cache."""
@@ -88,9 +90,9 @@ class LoadedModels:
 
     def _refresh(self) -> float:
         """Returns the CPU seconds that it spent without finding a change. Blocks."""
-        began = time.thread_time()
+        began = thread_time()
         if (ids := self._found.refresh()) is self._announced:
-            return time.thread_time() - began
+            return thread_time() - began
         self._announce(ids)
         return 0.0
 

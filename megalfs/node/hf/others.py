@@ -397,7 +397,7 @@ class Others:
         if may_read and not is_ours and is_commit(wanted.name):
             may_read = self._is_listed(wanted)
         whole, last, content = (replace(wanted, offset=0), is_ours), self._last, None
-        if repo is not None and may_read:
+        if repo is not None and may_read and not self._found.would_wait(repo):
             content = last[1] if wanted.offset and last and last[0] == whole else self._content(repo, wanted)
         if content is None and is_ours and is_commit(wanted.name):
             content = self._found.read_local(wanted.name, bytes_max=FILE_BYTES_MAX)
@@ -421,7 +421,7 @@ class Others:
             return (self.directory / folder / name).read_bytes()
         with suppress(KeyError, MegalfsError):
             oid = Oid.parse(key_log(self.directory / folder, _OIDS_LOG).read()[name])
-            return self._node.store.read_bytes(oid, bytes_max=FILE_BYTES_MAX)
+            return self._node.store.read_bytes(oid, bytes_max=FILE_BYTES_MAX, may_wait=False)
         return None
 
     def _content(self, repo: HfRepo, wanted: _HubQuery) -> bytes | None:

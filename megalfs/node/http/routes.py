@@ -36,6 +36,7 @@ from megalfs.node.http.signs_of_life import end_signs_of_life
 from megalfs.node.questions import READERS_MAX
 from megalfs.node.threads import for_asker
 from megalfs.store.find_chunk import ChunkFinder
+from megalfs.store.mounts import MountHangError, outages
 from megalfs.store.read_group import FILES_MAX, read_group
 from megalfs.store.state import FileState
 
@@ -62,6 +63,7 @@ def read_blobs(
     """
     block, size, answered = bytearray(), 0, 0
     changed: list[tuple[Oid, Path]] = []
+    outages_before = outages()
     while answered < len(oids) and size + len(block) < ANSWER_BYTES_MAX:
         if len(block) >= SEND_BYTES:
             yield bytes(block)
@@ -80,7 +82,12 @@ def read_blobs(
             if content is None and oid in allowed:
                 with suppress(MegalfsError):  # the blob is missing, changed, or too large for this route
                     if (content := read_found(oid)) is None:
-                        content = store.read_bytes(oid, bytes_max=BULK_BYTES_MAX, changed=changed)
+                        content = store.read_bytes(
+                            oid, bytes_max=BULK_BYTES_MAX, changed=changed, may_wait=False
+                        )
+            if content is None and outages() != outages_before:
+                oids = oids[:answered]  # the client asks for the rest again
+                break
             block += encode_size(None if content is None else len(content))
             block += content or b""
             answered += 1
@@ -257,6 +264,9 @@ class Routes:
         node, models, key = self._node, self._node.found, _asker(self._node, request)
         recorded, found = node.known(oids)
         allowed = set(node.readable(key, recorded | found))
+        # A client would take the blobs for missing, and ask for them one by one.
+        if outages() and allowed and all(map(node.store.hangs, allowed)):
+            raise MountHangError("these files are on a disk that does not answer")
 
         def readable(some: Sequence[Oid]) -> list[Oid]:
             return node.readable(key, [oid for oid in some if oid in allowed])

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import re
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -18,7 +17,9 @@ from megalfs.core.bitfield import Bitfield
 from megalfs.core.manifest import Manifest
 from megalfs.errors import NotFoundError, StoreError
 from megalfs.formats.ids import Oid
+from megalfs.net.lanes import DISK_ERRORS
 from megalfs.node.threads import for_asker
+from megalfs.store.mounts import POLL_S
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.stamp import ChangedError
 from megalfs.version import __version__
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
 
 SEND_BLOCK_BYTES = 4 << 20
-TLS_BLOCK_BYTES = 1 << 20
+COPY_BLOCK_BYTES = 1 << 20
 READ_AHEAD_BYTES = 128 << 10  # the read-ahead size of Linux
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})\Z")  # 2**63 has 19 digits
 
@@ -61,11 +62,11 @@ async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
         try:
             yield ServedFile(opened, opened.size)
         finally:
-            opened.close()
+            opened.close_soon()
         return
     for driver in node.swarms.drivers_of(oid):
         source = node.swarms.source(driver.manifest.id)
-        if source is not None:
+        if source is not None and not source.hangs():
             with source.reading():  # the swarm may be closed meanwhile
                 yield ServedFile(source, driver.manifest.size, driver.manifest, driver.have_chunks())
             return
@@ -75,7 +76,7 @@ async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
 def open_whole(store: Store, oid: Oid) -> OpenBlob | None:
     """Opens a complete local blob, or returns None. Blocks."""
     with suppress(NotFoundError, ChangedError):
-        return store.open(oid)
+        return store.open(oid, may_wait=False)
     return None
 
 
@@ -90,7 +91,10 @@ async def send_range(
     headers: dict[str, str],
 ) -> web.StreamResponse:
     """Sends a range of an open file. If the file has changed, aborts the connection before the body is complete."""
-    source.check()
+    if source.may_hang:
+        await for_asker(source.check)
+    else:
+        source.check()
     response = web.StreamResponse(status=status_code, headers={**headers, "Server": f"megalfs/{__version__}"})
     response.content_length = stop - start
     await response.prepare(request)
@@ -104,7 +108,7 @@ async def send_range(
         transport.abort()
         raise
     except OSError as error:
-        if error.errno != errno.EIO:
+        if error.errno not in DISK_ERRORS:
             raise
         transport.abort()
         source.spoil()
@@ -122,26 +126,30 @@ async def _send_file(
     stop: int,
 ) -> None:
     loop = asyncio.get_running_loop()
-    is_tls = transport.get_extra_info("sslcontext") is not None
+    # Under TLS, asyncio's fallback for sendfile reads 16 KiB at a time and reaches only 0.1 GB/s.
+    # On a mount that hangs, sendfile would stop the event loop.
+    is_copied = transport.get_extra_info("sslcontext") is not None or source.may_hang
     offset, unpublish_count = start, node.unpublish_count
-    with os.fdopen(os.dup(source.fileno()), "rb") as file:
+    with source.reading() as fd, nullcontext() if is_copied else os.fdopen(fd, "rb", closefd=False) as file:
         while offset < stop:
-            size = min(TLS_BLOCK_BYTES if is_tls else SEND_BLOCK_BYTES, stop - offset)
+            size = min(COPY_BLOCK_BYTES if is_copied else SEND_BLOCK_BYTES, stop - offset)
             await asyncio.sleep(node.limits.all_up.debt_s(size))
             if unpublish_count != node.unpublish_count:
                 unpublish_count = node.unpublish_count
                 # A running pull has no stamp, and the index does not know its blob yet.
                 if source.stamp is not None and await for_asker(node.store.find, source.oid) is None:
                     raise StoreError(f"{source.oid} was unpublished")
-            if is_tls:
-                # Under TLS, asyncio's fallback for sendfile reads 16 KiB at a time and reaches only 0.1 GB/s.
-                block = await for_asker(os.pread, file.fileno(), size, offset)
-                source.check()
+            if file is None:
+                while source.hangs():
+                    if transport.is_closing():
+                        raise ConnectionResetError
+                    await asyncio.sleep(POLL_S)
+                block = await for_asker(source.read, size, offset)
                 await response.write(block)
                 sent = len(block)
             else:
-                if not is_in_memory(file.fileno(), offset, size):
-                    await for_asker(os.pread, file.fileno(), size, offset)
+                if not is_in_memory(fd, offset, size):
+                    await for_asker(source.read, size, offset)
                 if offset + size == stop:
                     source.check()  # while the last block can still be withheld
                 sent = await loop.sendfile(transport, file, offset, size)
@@ -149,7 +157,8 @@ async def _send_file(
                 raise StoreError("the file ended before its pieces did")
             offset += sent
             node.swarms.totals.bytes_served_http += sent
-    source.check()
+    if not is_copied:
+        source.check()
 
 
 def is_in_memory(fd: int, offset: int, size: int) -> bool:

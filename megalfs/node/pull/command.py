@@ -392,7 +392,7 @@ class PullSet:
         """Applies the tree's access list to its files, except for those that are already here. Blocks."""
         if self._node.readers_of(oid) is not None:
             oids = {each.oid for each in tree.entries}
-            coming = [each for each in oids if not self._node.store.holds(each)]
+            coming = [each for each in oids if not self._node.store.holds(each, may_wait=False)]
             self._node.repos.access.restrict(oid, coming)
 
     async def _run_small(self, jobs: Sequence[Job]) -> None:

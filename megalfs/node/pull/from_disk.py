@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megalfs.errors import MegalfsError, NotFoundError, PolicyError
+from megalfs.errors import MegalfsError, NotFoundError, PolicyError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.job import Job, is_small
 from megalfs.node.pull.request import PullOptions
@@ -22,6 +22,7 @@ from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import has_modes, is_own_link, link_file
+from megalfs.store.mounts import wait_for
 from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import is_found, note_creating, note_found, note_writing
 from megalfs.store.stamp import ChangedError, Stamp, stamp_of
@@ -175,6 +176,7 @@ class FromDisk:
             # The source may be replaced at any time, also by this pull if a new version renames files.
             with suppress(NotFoundError, ChangedError):
                 return self._link_once(job, group, stands=stands)
+            wait_for(job.target)  # the source may have been skipped, and be on the same mount
         return False
 
     def _link_once(self, job: Job, group: LocalGroup | None, *, stands: bool) -> bool:
@@ -184,13 +186,15 @@ class FromDisk:
         is_known = (group is None or oid not in group.unknown) and store.manifests(oid)
         if is_known and group is not None and not stands and self._joins(job, group):
             return True
-        if not is_known or not (store.holds(oid) or store.recheck(oid, progress=self.stop.go_on)):
+        if not is_known or not (
+            store.holds(oid, may_wait=False) or store.recheck(oid, progress=self.stop.go_on)
+        ):
             models = self._node.found
             if models is None or not models.take_up(oid, self.stop.go_on, may_wait=group is None):
                 if group is not None:
                     group.absent.add(oid)
                 return False
-        with store.open(oid) as opened:
+        with store.open(oid, may_wait=False) as opened:
             source, size = opened.path, opened.size
         if store.oid_at(target) == oid:  # another pull has just finished it
             return self._found_here(job, size)
@@ -213,7 +217,7 @@ class FromDisk:
             if is_copy and not stands and group.copy(job):
                 return True
             group.linked_into.add(target.parent)
-        with held_target(target, job.below) as place:
+        with held_target(target, job.below) as place, self._doubting(oid, source):
             stamp = link_file(
                 source,
                 place,
@@ -229,6 +233,20 @@ class FromDisk:
         if mode != "sym":
             store.add_place(Place(target.absolute(), stamp), oid)
         return self._found_here(job, size)
+
+    @contextmanager
+    def _doubting(self, oid: Oid, source: Path) -> Iterator[None]:
+        """Raises ChangedError if a copy has failed because of its source. The pull then takes another source."""
+        try:
+            yield
+        except ChangedError:
+            raise
+        except StoreError as error:
+            store = self._node.store
+            blobs = filter(None, [store.index.blob(oid, only=source)])
+            if all(is_good for _, _, is_good in store.verify_all(blobs, progress=self.stop.go_on)):
+                raise
+            raise ChangedError(str(error)) from error
 
     def _joins(self, job: Job, group: LocalGroup) -> bool:
         """Hands the group a link between two kept versions, or a target that gets a copy wherever its source is."""
@@ -267,13 +285,24 @@ class FromDisk:
     def _is_cached(self, job: Job, found: Path) -> bool:
         """Whether a file in a Hub client's cache is the wanted blob. The client still owns it."""
         store, oid = self._node.store, job.wanted.oid
+        read = 0
+
+        def count(size: int) -> None:
+            nonlocal read
+            read += size
+            self.stop.go_on()
+
         for _ in range(TRIES_MAX):
             if not found.exists():
                 restore_name(found)
             before = stamp_of(found)
-            if take_up_found(store, found, oid, progress=self.stop.go_on, is_shared=True):
+            if take_up_found(store, found, oid, progress=count, is_shared=True):
                 return True
             if stamp_of(found) == before:
+                if job.refusal and before and read < before.size and os.access(found, os.R_OK):
+                    job.refusal = StoreError(
+                        f"cannot read {str(found)!r}", hint="check its disk, and run the same command again"
+                    )
                 break
         return False
 

@@ -32,7 +32,7 @@ from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import each_in_daemon_thread
 from megalfs.store.claim import remove_overtaken
-from megalfs.store.files import exists, real_path
+from megalfs.store.files import exists, map_os_errors, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory
 from megalfs.store.hf_found import is_folder, is_foreign, is_in_cache, is_local_download
@@ -340,8 +340,9 @@ class HfPull:
             return None
         if file.oid is not None:  # a file that the index does not know is hashed by its job
             return None if store.oid_at(place) in {None, file.oid} else place
-        with suppress(OSError):
-            if place.stat().st_size == file.size and file.has_content(place.read_bytes()):
+        # Other errors are those of the disk, and `--force` is no remedy for them.
+        with map_os_errors(f"cannot read {str(place)!r}"), suppress(FileNotFoundError, PermissionError):
+            if place.is_file() and place.stat().st_size == file.size and file.has_content(place.read_bytes()):
                 return None
         return place
 

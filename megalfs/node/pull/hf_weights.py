@@ -69,7 +69,9 @@ class HfWeights(Struct, frozen=True):
             wanted = WantedFile(hub, repo, commit, file)
             origins = {wanted.url: lookup.headers}
             with suppress(MegalfsError):
-                return Ranges(node, file.oid, file.size, origins, held=node.store.open(file.oid))
+                return Ranges(
+                    node, file.oid, file.size, origins, held=node.store.open(file.oid, may_wait=False)
+                )
             if is_offline:
                 raise NotFoundError(
                     f"{file.path} of {repo.path} is not on this disk", hint="HF_HUB_OFFLINE is set"

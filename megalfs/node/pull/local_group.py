@@ -76,7 +76,7 @@ class LocalGroup:
             return self._add(job, file.content)
         if oid not in self._contents:
             try:
-                content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX)
+                content = self._store.read_bytes(oid, bytes_max=ONE_CHUNK_BYTES_MAX, may_wait=False)
             except MegalfsError:
                 return False
             if sha256(content).digest() != oid.raw:

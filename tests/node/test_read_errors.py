@@ -1,0 +1,142 @@
+"""A disk that fails for a while, as a soft NFS mount does. Its files are neither changed nor gone."""
+
+import asyncio
+import errno
+import os
+from contextlib import contextmanager
+from http.client import IncompleteRead
+from random import Random
+
+import pytest
+from hub_nodes import fill_cache, get, hub_node
+from nodes import publish, running, until
+from stand_in_hub import StandInHub
+
+from megalfs.cli.main import main
+from megalfs.store.blobs import Store
+from megalfs.store.gc import collect
+from megalfs.store.publishing import publish_link
+from megalfs.store.root import Root
+from megalfs.store.state import FileState
+
+WEIGHTS = Random(1).randbytes(2 << 20)
+READS = ("pread", "preadv", "copy_file_range")
+CODES = pytest.mark.parametrize(
+    "code", [errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EACCES], ids=errno.errorcode.get
+)
+
+
+@contextmanager
+def failing(directory, code, functions=READS):
+    """These functions of `os` fail for the files at or below a path. Yields the failed paths."""
+    failed = []
+
+    def wrap(real):
+        def call(file, *args, **kwargs):
+            path = os.path.realpath(f"/proc/self/fd/{file}") if isinstance(file, int) else os.fsdecode(file)
+            if path.startswith(str(directory)):
+                failed.append(path)
+                raise OSError(code, os.strerror(code))
+            return real(file, *args, **kwargs)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in functions:
+            if hasattr(os, name):
+                patch.setattr(os, name, wrap(getattr(os, name)))
+        yield failed
+
+
+@pytest.fixture
+def hub():
+    with StandInHub().running() as hub:
+        yield hub
+
+
+def command(home, hub, *argv):
+    environ = {"HOME": str(home), "HF_HUB_CACHE": str(home / "hub"), "MEGALFS_HUB_UPSTREAM": hub.url}
+    return main(
+        list(map(str, argv)), environ | {"MEGALFS_DISCOVER": "false", "MEGALFS_LISTEN": "127.0.0.1:0"}
+    )
+
+
+@CODES
+@pytest.mark.parametrize("size", [100, len(WEIGHTS)])
+def test_a_file_is_served_again_after_read_errors(tmp_path, monkeypatch, caplog, code, size):
+    for name, value in {"LOOK_S": 0.02, "REREAD_S": 0.02, "REST_SHARE": 0}.items():
+        monkeypatch.setattr(f"megalfs.node.watch.{name}", value)
+
+    async def run():
+        async with running(tmp_path / "root") as node:
+            node.look_after_files()
+            oid = publish(node, tmp_path / "model", WEIGHTS[:size]).link.oid
+            with failing(tmp_path / "model", code):
+                with pytest.raises((IncompleteRead, ConnectionError)):
+                    await get(node, f"/v1/file/{oid}")
+                await until(lambda: node.watch.odd() == {str(oid): FileState.UNREADABLE})
+            await until(lambda: node.store.holds(oid))
+            assert (await get(node, f"/v1/file/{oid}")).body == WEIGHTS[:size]
+
+    asyncio.run(run())
+    assert "holds other bytes" not in caplog.text
+
+
+def test_a_bad_sector_is_not_read_by_every_scan(tmp_path, monkeypatch):
+    monkeypatch.setattr("megalfs.node.watch.REREAD_S", 3600.0)
+
+    async def run():
+        async with running(tmp_path / "root") as node:
+            node.store.withdraw(publish(node, tmp_path / "model", WEIGHTS).link.oid)
+            with failing(tmp_path / "model", errno.EIO) as failed:
+                for _ in range(5):
+                    await node.watch._look()
+            assert len(failed) == 2
+
+    asyncio.run(run())
+
+
+@CODES
+def test_gc_forgets_nothing_on_a_disk_that_fails(tmp_path, code):
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/weights").write_bytes(b"weights")
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        publish_link(store, tmp_path / "model")
+        before = store.blobs()
+        with failing(tmp_path / "model", code, ["lstat", "stat"]):
+            collect(store)
+        assert store.blobs() == before
+
+
+@CODES
+def test_a_clients_second_try_goes_to_the_hub(tmp_path, hub, code):
+    fill_cache(tmp_path / "disk", "acme/model", hub.add("acme/model", {"model.safetensors": WEIGHTS}))
+    (tmp_path / "hub").write_text("no link to the failing file can be made here")
+    url = "/acme/model/resolve/main/model.safetensors"
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "disk"),)) as node:
+            assert (await get(node, url)).body == WEIGHTS
+            with failing(tmp_path / "disk", code):
+                with pytest.raises((IncompleteRead, ConnectionError)):
+                    await get(node, url)
+                assert (await get(node, url)).body == WEIGHTS
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE])
+def test_a_pull_downloads_a_file_whose_local_copy_fails(tmp_path, hub, code):
+    hub.add("acme/model", {"model.safetensors": WEIGHTS})
+    (tmp_path / "copy").write_bytes(WEIGHTS)
+    assert command(tmp_path, hub, "publish", tmp_path / "copy") == 0
+    with failing(tmp_path / "copy", code):
+        assert command(tmp_path, hub, "pull", "hf://acme/model", "-o", tmp_path / "out") == 0
+    assert (tmp_path / "out/model.safetensors").read_bytes() == WEIGHTS
+
+
+def test_an_unreadable_cached_file_is_not_called_edited(tmp_path, hub, capsys):
+    fill_cache(tmp_path / "hub", "acme/model", hub.add("acme/model", {"model.safetensors": WEIGHTS}))
+    with failing(tmp_path / "hub", errno.EIO):
+        assert command(tmp_path, hub, "pull", "hf://acme/model") == 1
+    assert "check its disk" in capsys.readouterr().err
