@@ -30,7 +30,7 @@ from megalfs.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
@@ -266,7 +266,7 @@ def leave_to_owner(fd: int, directory: Path) -> None:
 
 
 def rename_new(
-    source: str | Path, target: str | Path, *, dir_fd: int | None = None, fds: Iterable[int] = ()
+    source: str | Path, target: str | Path, *, dir_fd: int | None = None, fds: Sequence[int] = ()
 ) -> None:
     """Renames without replacing; names are relative to `dir_fd` when there is one.
 
@@ -275,11 +275,15 @@ def rename_new(
 
     Args:
         fds: open descriptors of the file. NFS would keep a hidden link for them, whose removal changes the stamp.
+            FUSE would too, and learns late of a close. So an open file there takes the third way.
 
     Raises:
         FileExistsError: something has the target's name.
     """
     if _renameat2(source, target, dir_fd):
+        return
+    if any(map(is_on_fuse, fds)):
+        _rename_checked(source, target, dir_fd)
         return
     try:
         os.link(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd, follow_symlinks=_FOLLOWS_ALWAYS)
@@ -292,6 +296,10 @@ def rename_new(
         with contextlib.suppress(OSError):
             _reopen(fd, target, dir_fd)
     os.unlink(source, dir_fd=dir_fd)
+    # FUSE may cache each name's attributes separately. The file's stamp would then change a moment later.
+    with contextlib.suppress(OSError):
+        if os.lstat(target, dir_fd=dir_fd).st_nlink > 1:
+            refresh_attributes(target, dir_fd)
 
 
 def _reopen(fd: int, link: str | Path, dir_fd: int | None) -> None:
@@ -357,12 +365,13 @@ def exchange(one: Path, other: Path) -> bool:
     return call_libc("renameat2", _AT_FDCWD, names[0], _AT_FDCWD, names[1], _RENAME_EXCHANGE) == 0
 
 
-def refresh_attributes(path: Path | str) -> None:
+def refresh_attributes(path: Path | str, dir_fd: int | None = None) -> None:
     """Makes the kernel ask the server of a network or FUSE mount for a file's times. Ignores errors."""
     import ctypes
 
     answer = ctypes.create_string_buffer(256)  # struct statx
-    call_libc("statx", _AT_FDCWD, os.fsencode(path), _STATX_FORCE_SYNC, _STATX_BASIC_STATS, answer)
+    start = _AT_FDCWD if dir_fd is None else dir_fd
+    call_libc("statx", start, os.fsencode(path), _STATX_FORCE_SYNC, _STATX_BASIC_STATS, answer)
 
 
 def call_libc(name: str, *arguments: object) -> int:
@@ -496,6 +505,11 @@ def kind_of(mode: int) -> str:
 def is_network_file_system(path: Path) -> bool:
     """True when other machines may mount the same files (statfs f_type); False if statfs cannot tell."""
     return file_system_of(path) in NETWORK_MAGIC
+
+
+def is_on_fuse(fd: int) -> bool:
+    """Whether an open file is on a FUSE mount."""
+    return NETWORK_MAGIC.get(file_system_of(fd) or 0) == "fuse"
 
 
 def file_system_of(place: Path | str | int) -> int | None:

@@ -33,7 +33,7 @@ from megalfs.buffers import read_buffer
 from megalfs.errors import CancelledByUserError, MegalfsError
 from megalfs.formats.ids import ManifestId, Oid
 from megalfs.store.blobs import HashedFile
-from megalfs.store.files import check_regular, map_os_errors, refresh_attributes, write_atomic, write_new
+from megalfs.store.files import check_regular, map_os_errors, write_atomic, write_new
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, settle
 
 if TYPE_CHECKING:
@@ -112,7 +112,6 @@ def publish_bytes(
             # Another process may store the same blob. Replacing its file would invalidate the stamp it recorded.
             if not write_new(path, content, durable=False) and path.read_bytes() != content:
                 write_atomic(path, content)
-        refresh_attributes(path)  # FUSE would notice only during the hashing that the temporary name is gone
     return publish(store, path, is_signed=is_signed, coming=coming)
 
 

@@ -36,7 +36,7 @@ from megalfs.store.claim import (
     part_names,
     state_name_of,
 )
-from megalfs.store.files import fsync_dir, make_executable, map_os_errors, write_all, write_atomic
+from megalfs.store.files import fsync_dir, is_on_fuse, make_executable, map_os_errors, write_all, write_atomic
 from megalfs.store.nfs import is_on_nfs
 from megalfs.store.partial_state import (
     PartialState,
@@ -549,7 +549,7 @@ class Partial:
             is_nfs = is_on_nfs(self.fd, os.fstat(self.fd).st_dev)
             if durable or is_nfs:
                 self._behind.finish()
-            moved = (self.fd, *fds) if is_nfs else ()
+            moved = (self.fd, *fds) if is_nfs or is_on_fuse(self.fd) else ()
             give_name(self._part_name, self.target, replace=replace, dir_fd=self._directory_fd, fds=moved)
             if durable:
                 fsync_dir(held_path(self._directory_fd, self.target.parent))

@@ -17,7 +17,7 @@ from megalfs.store.files import kind_of, map_os_errors, rename_new
 from megalfs.store.stamp import ChangedError, stamp_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ def check_target(path: Path, *, dir_fd: int | None = None) -> bool:
 
 
 def give_name(
-    part: str | Path, target: Path, *, replace: bool, dir_fd: int | None = None, fds: Iterable[int] = ()
+    part: str | Path, target: Path, *, replace: bool, dir_fd: int | None = None, fds: Sequence[int] = ()
 ) -> None:
     """Renames a complete file to its target.
 

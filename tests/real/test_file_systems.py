@@ -15,6 +15,9 @@ from processes import Megalfs, wait_until
 from real.parts import BINDFS, EXFAT, FUSE, MKFS_EXFAT, RCLONE, need
 from stand_in_hub import StandInHub
 
+from megalfs.store.blobs import Store
+from megalfs.store.root import Root
+
 WEIGHTS = Random(7).randbytes(2 << 20)
 FILES = {"config.json": b"{}", "vae/config.json": b"{}", "run.sh": b"true", "model.safetensors": WEIGHTS}
 NEWER = FILES | {"config.json": b"{ }", "vae/model.safetensors": WEIGHTS[1:]}
@@ -196,3 +199,14 @@ def test_a_root_on_fuse_publishes_a_directory_and_keeps_a_model(hub, bob, tmp_pa
         bob.ok("publish", "model")
         bob.serve("node", "start", "--addr", "127.0.0.1:0")
         assert files_in(shared / bob.ok("keep", "hf://acme/minilm").out.strip()) == FILES
+
+
+@ONLY_BINDFS
+def test_pulled_files_keep_their_stamps_and_leave_no_hidden_link(megalfs, bob, disk):
+    (model := megalfs.directory / "model").mkdir()
+    for name in ("config.json", "model.safetensors"):
+        (model / name).write_bytes(FILES[name])
+    bob.ok("pull", megalfs.seed("model").link, "-o", disk / "model")
+    assert files_in(disk / "model") == files_in(model)  # reading also renews the cached times
+    with Store(Root.open(bob.root, create=False)) as store:
+        assert all(map(store.oid_at, (disk / "model").iterdir()))

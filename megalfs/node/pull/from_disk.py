@@ -16,7 +16,7 @@ from megalfs.node.pull.job import Job, is_small
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.threads import StopSignal
 from megalfs.store.batches import BLOBS_MAX
-from megalfs.store.files import map_os_errors, mode_with_x, real_path
+from megalfs.store.files import map_os_errors, mode_with_x, real_path, refresh_attributes
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
 from megalfs.store.index import Place
@@ -318,6 +318,7 @@ class FromDisk:
             held_target(target, job.below) as place,
             map_os_errors(f"cannot set the mode of {str(target)!r}"),
         ):
+            refresh_attributes(place)  # a mount may have cached the number of links
             found = place.lstat()
             is_wrong = job.is_executable != bool(found.st_mode & stat.S_IXUSR)
             if not is_wrong or not stat.S_ISREG(found.st_mode) or is_found(self._node.store.root, target):
