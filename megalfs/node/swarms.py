@@ -32,6 +32,7 @@ from megalfs.node.driver import SwarmDriver
 from megalfs.node.hub import PeerHub
 from megalfs.node.questions import HeldManifest
 from megalfs.store.blobs import Store
+from megalfs.store.files import is_on_fuse
 from megalfs.store.nfs import is_on_nfs
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.stamp import ChangedError
@@ -74,7 +75,7 @@ class _Active(Struct, eq=False):
     driver: SwarmDriver
     source: OpenBlob
     is_pull: bool = True
-    is_on_nfs: bool = False  # the open file would make `rm -r` and `hf cache rm` fail
+    is_in_the_way: bool = False  # the open file would make `rm -r` and `hf cache rm` fail
     seeds_since: float = 0.0
     idle_since: float | None = None
 
@@ -87,7 +88,8 @@ class _Active(Struct, eq=False):
     def begin_seeding(self, now: float) -> None:
         """Looks at the file system now, while it is known to answer."""
         self.is_pull, self.seeds_since = False, now
-        self.is_on_nfs = self.source.stamp is not None and is_on_nfs(self.source.fd, self.source.stamp.dev)
+        fd, stamp = self.source.fd, self.source.stamp
+        self.is_in_the_way = stamp is not None and (is_on_nfs(fd, stamp.dev) or is_on_fuse(fd))
 
     def is_lost(self) -> bool:
         """Whether the file cannot be served now. A pull waits for its own disk."""
@@ -100,8 +102,8 @@ class _Active(Struct, eq=False):
         return False
 
     def is_idle(self, now: float) -> bool:
-        """Whether the swarm has no peers. On NFS, only peers that need it count."""
-        return self.is_unused(now) if self.is_on_nfs else not (self.is_pull or self.driver.session_count)
+        """Whether the swarm has no peers. On NFS and FUSE, only peers that need it count."""
+        return self.is_unused(now) if self.is_in_the_way else not (self.is_pull or self.driver.session_count)
 
     def is_unused(self, now: float) -> bool:
         """Whether no peer needs this swarm now. A peer that needs it later joins again."""
@@ -272,7 +274,7 @@ class Swarms:
                 elif active.idle_since is None:
                     active.idle_since = now
                 elif now - active.idle_since > IDLE_SWARM_S or (
-                    active.is_on_nfs and not active.driver.has_leechers
+                    active.is_in_the_way and not active.driver.has_leechers
                 ):
                     self.remove(manifest_id)
 

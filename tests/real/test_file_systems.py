@@ -10,11 +10,13 @@ from contextlib import ExitStack, closing
 from random import Random
 
 import pytest
+import warm
 from hf_clients import hf_client
 from processes import Megalfs, wait_until
 from real.parts import BINDFS, EXFAT, FUSE, MKFS_EXFAT, RCLONE, need
 from stand_in_hub import StandInHub
 
+from megalfs.node.swarms import IDLE_SWARM_S
 from megalfs.store.blobs import Store
 from megalfs.store.root import Root
 
@@ -210,3 +212,13 @@ def test_pulled_files_keep_their_stamps_and_leave_no_hidden_link(megalfs, bob, d
     assert files_in(disk / "model") == files_in(model)  # reading also renews the cached times
     with Store(Root.open(bob.root, create=False)) as store:
         assert all(map(store.oid_at, (disk / "model").iterdir()))
+
+
+@ONLY_BINDFS
+def test_a_node_closes_the_files_that_it_has_sent(megalfs, bob, disk):
+    (disk / "weights").write_bytes(WEIGHTS)
+    megalfs.ok("pull", (node := bob.seed(disk / "weights")).link)
+    listing = f"ls -l /proc/{warm.pid_of(node.process)}/fd || true"
+    wait_until(
+        lambda: "disk/weights" not in run("sh", "-c", listing), "it is closed", timeout_s=IDLE_SWARM_S / 2
+    )

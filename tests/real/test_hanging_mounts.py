@@ -85,7 +85,7 @@ def test_a_node_serves_everything_else(tmp_path, outage, bob, new_node, how):
     client = hf_client(tmp_path / "client", f"http://{(node := bob.serve(*NODE)).address}")
     far = published(bob, tmp_path / "disk/far/file", Random(1).randbytes(2 << 20))
     near = published(bob, tmp_path / "near/file", Random(2).randbytes(2 << 20))
-    new_node("ann").ok("pull", far)  # the node keeps this file open
+    new_node("ann").ok("pull", far)
     assert serves(node, "far")
     with outage():
         wait_until(lambda: "does not answer" in node.err, "the node notices")
