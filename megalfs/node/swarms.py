@@ -33,6 +33,7 @@ from megalfs.node.hub import PeerHub
 from megalfs.node.questions import HeldManifest
 from megalfs.store.blobs import Store
 from megalfs.store.files import is_on_fuse
+from megalfs.store.mounts import forget_answers
 from megalfs.store.nfs import is_on_nfs
 from megalfs.store.open_blob import OpenBlob
 from megalfs.store.stamp import ChangedError
@@ -264,6 +265,7 @@ class Swarms:
         checked_at = self._loop.time()
         while True:
             await asyncio.sleep(IDLE_CHECK_S)
+            forget_answers()
             now = self._loop.time()
             if now - checked_at >= LOST_CHECK_S:
                 checked_at = now

@@ -33,7 +33,7 @@ from megalfs.store.files import exists, real_path
 from megalfs.store.hf_cache import SMALL_BYTES_MAX, HfCache, small_unlinked_in, unlinked_in
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import can_link
-from megalfs.store.mounts import hangs, is_gone, thread_time, wait_for, watched
+from megalfs.store.mounts import hangs, is_gone, thread_time, wait_for, waiting, watched
 from megalfs.store.path_marks import is_found, note_found, pulled_at
 from megalfs.store.root import REPOS_NAME
 from megalfs.store.stamp import ChangedError, Stamp, open_regular, stamp_of
@@ -189,8 +189,9 @@ class FoundModels:
             path = f"{cache.directory}/{repo.folder}/blobs/{blob}"
             if cache is self._caches[0]:
                 wait_for(path)
-            if not hangs(path):
-                yield cache
+            elif hangs(path):
+                continue
+            yield cache
 
     def would_wait(self, repo: HfRepo) -> bool:
         """Whether the methods that take this repository would wait for a mount."""
@@ -421,9 +422,12 @@ class FoundModels:
 
     def is_unshared(self, oid: Oid) -> bool:
         """Whether a file was here before megalfs, and `share` has not made it public. True if its mount hangs."""
-        notes = (is_found(self._store.root, path) for path, _ in self._candidates(oid))
-        unknown = (hangs(place.path) for place in self._store.index.each_place(oid))
-        return oid not in self._shared and (self.is_private(oid) or any(unknown) or any(notes))
+        if oid in self._shared:
+            return False
+        if self.is_private(oid) or any(hangs(place.path) for place in self._store.index.each_place(oid)):
+            return True
+        with waiting():
+            return any(is_found(self._store.root, path) for path, _ in self._candidates(oid))
 
     def share(self, oids: Iterable[Oid]) -> list[Oid]:
         """Makes found files public. Returns those that were not public before."""

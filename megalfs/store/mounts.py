@@ -1,7 +1,7 @@
 """Detects network and FUSE mounts that hang, so that work which can do without them goes on.
 
 A system call on such a mount blocks until its server returns, and cannot be cancelled. So a daemon thread asks the
-mount first. Work that needs a particular path does not use this module: it waits, as other programs do.
+mount first. Work that needs a particular path waits for it, as other programs do.
 """
 
 from __future__ import annotations
@@ -44,13 +44,16 @@ class MountHangError(TemporaryError):
 class Mount:
     """One mount that may hang. Thread-safe."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, kind: str) -> None:
         self._path = path
+        self._questions = (
+            _QUESTIONS[:1] * 2 if kind == "fuse.sshfs" else _QUESTIONS
+        )  # sshfs caches attributes
         self._answered = threading.Condition()
         self._asking: set[Callable[[str], object]] = set()
         self._asked_at: float | None = None  # until an answer comes in time
         self._valid_until = 0.0
-        self._is_reported = False
+        self.is_known_to_hang = False
 
     def hangs(self) -> bool:
         """Whether it does not answer. Blocks for `ANSWER_S`, once in each outage."""
@@ -58,7 +61,7 @@ class Mount:
             return False
         with self._answered:
             began = self._asked_at = self._asked_at or time.monotonic()
-            for question, due_at in zip(_QUESTIONS, (began + LATE_S, began + ANSWER_S), strict=True):
+            for question, due_at in zip(self._questions, (began + LATE_S, began + ANSWER_S), strict=True):
                 if question not in self._asking:
                     if not start_daemon(self._ask, question):
                         self._asked_at = None
@@ -66,11 +69,15 @@ class Mount:
                     self._asking.add(question)
                 if self._answered.wait_for(lambda: self._asked_at != began, due_at - time.monotonic()):
                     return False
-            if not self._is_reported:
-                self._is_reported = True
+            if not self.is_known_to_hang:
+                self.is_known_to_hang = True
                 _table.outages += 1
                 log.warning("the mount %s does not answer, so its files are skipped", self._path)
             return True
+
+    def forget(self) -> None:
+        """Drops the last answer."""
+        self._valid_until = 0.0
 
     def wait(self) -> None:
         """Blocks while it hangs."""
@@ -86,12 +93,12 @@ class Mount:
                 question(self._path)
         with self._answered:
             now = time.monotonic()
-            if self._is_reported:
+            if self.is_known_to_hang:
                 log.warning("the mount %s answers again", self._path)
             else:
                 began = self._asked_at or began
             self._valid_until = now + max(VALID_S_MIN, min(VALID_SHARE * (now - began), VALID_S_MAX))
-            self._asked_at, self._is_reported = None, False
+            self._asked_at, self.is_known_to_hang = None, False
             self._asking.remove(question)
             self._answered.notify_all()
 
@@ -125,15 +132,18 @@ class _Table:
         if time.monotonic() >= self._valid_until:
             with self._lock:
                 with suppress(OSError):
-                    self._mounts = {path: self._mounts.get(path) or Mount(path) for path in _listed()}
+                    self._mounts = {
+                        path: self._mounts.get(path) or Mount(path, kind) for path, kind in _listed()
+                    }
                 self._valid_until = time.monotonic() + TABLE_S
                 _directory_goal.cache_clear()
         return self._mounts
 
 
-def _listed() -> Iterator[str]:
-    for path in re.findall(rf"(?m)^[^ ]* ([^ ]+) (?:{_KINDS})[ .]", os.fsdecode(MOUNTS.read_bytes())):
-        yield re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path)
+def _listed() -> Iterator[tuple[str, str]]:
+    line = rf"(?m)^[^ ]* ([^ ]+) ((?:{_KINDS})(?:\.[^ ]+)?) "
+    for path, kind in re.findall(line, os.fsdecode(MOUNTS.read_bytes())):
+        yield re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path), kind
 
 
 class _Thread(threading.local):
@@ -176,6 +186,12 @@ def _mounts_of(path: Path | str | bytes) -> Iterator[Mount]:
 def outages() -> int:
     """How often a mount has begun to hang. The calls that were on it at that time are stuck."""
     return _table.outages
+
+
+def forget_answers() -> None:
+    """The next checks ask their mounts anew. A hang since the last answer must not catch an event loop."""
+    for mount in _table.read().values():
+        mount.forget()
 
 
 def mount_of(path: Path) -> Mount | None:

@@ -123,6 +123,11 @@ class OpenBlob:
         """Whether the file is on a network or FUSE mount."""
         return mount_of(self.path) is not None
 
+    @property
+    def is_known_to_hang(self) -> bool:
+        """As `hangs`, without asking the mount."""
+        return (mount := mount_of(self.path)) is not None and mount.is_known_to_hang
+
     def hangs(self) -> bool:
         """Whether the file's mount does not answer."""
         return (mount := mount_of(self.path)) is not None and mount.hangs()

@@ -96,7 +96,7 @@ def test_a_node_serves_everything_else(tmp_path, outage, bob, new_node, how):
         bob.ok("keep", "hf://acme/kept")
         assert "acme/near" in bob.ok("status").out
         (eve := new_node("eve")).ok("pull", near)
-        refused = eve.run("pull", far, "--wait-peers", 3)
+        refused = eve.run("pull", far, "--wait-peers", 5)
         assert (refused.code, "its disk does not answer" in refused.err) == (5, True), refused.err
         waiting = eve.start("pull", far)
     assert waiting.wait().code == 0
@@ -122,7 +122,7 @@ def test_commands_skip_the_mount_and_forget_nothing(tmp_path, outage, bob):
 def test_a_pull_outlasts_the_seeders_outage(tmp_path, outage, bob, megalfs):
     node = bob.serve(*NODE)
     link = published(bob, tmp_path / "disk/model/file", content := Random(3).randbytes(40 << 20))
-    pull = megalfs.start("pull", link, "--limit-down", "8M")
+    pull = megalfs.start("pull", link, "--limit-down", "8M", "--wait-peers", 120)
     wait_until(lambda: ask(node.address, "/v1/status").json()["bytes_out"] > 1 << 20, "the pull runs")
     with outage():
         wait_until(lambda: "does not answer" in node.err, "the node notices")

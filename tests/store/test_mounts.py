@@ -88,6 +88,12 @@ def test_a_mount_is_used_if_only_statvfs_hangs(up, tmp_path, monkeypatch, second
     assert not mounts.hangs(tmp_path / "n fs")
 
 
+def test_the_cached_attributes_of_sshfs_are_no_answer(up, tmp_path, monkeypatch):
+    mounts.MOUNTS.write_text(f"s: {tmp_path}/local fuse.sshfs rw 0 0\n")
+    monkeypatch.setattr(mounts, "_QUESTIONS", (lambda _: up.wait(), Mock()))
+    assert mounts.hangs(tmp_path / "local")
+
+
 def test_the_late_errors_of_a_soft_mount_do_not_end_an_outage(up, tmp_path, monkeypatch, caplog):
     late = Mock(side_effect=lambda _: up.wait(0.1))
     monkeypatch.setattr(mounts, "_QUESTIONS", (late, lambda _: up.wait()))
@@ -102,10 +108,10 @@ def test_work_starts_anew_if_its_mount_begins_to_hang(up, tmp_path):
             up.clear()
             up.wait(60)
             return "waited"
-        return "skipped" if mounts.hangs(tmp_path / "n fs") else "entered"
+        return "second try"
 
     up.set()
-    assert mounts.watched(work) == "skipped"
+    assert mounts.watched(work) == "second try"
 
 
 def test_work_runs_without_a_thread_if_the_system_refuses_one(up, tmp_path, monkeypatch):

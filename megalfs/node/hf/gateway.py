@@ -65,6 +65,7 @@ from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
 from megalfs.node.threads import for_asker, in_daemon_thread
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_cache import HfCache
+from megalfs.store.mounts import outages
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -535,7 +536,8 @@ class HubGateway:
         file, (start, stop) = wanted.file, span
         response = web.StreamResponse(status=status_code, headers=headers)
         response.content_length = stop - start
-        if not wanted.is_listed or (not wanted.is_hub_away and self._found.would_wait(wanted.repo)):
+        cache_hangs = outages() and await for_asker(self._found.would_wait, wanted.repo)
+        if not wanted.is_listed or (cache_hangs and not wanted.is_hub_away):
             return await self._stream(request, wanted, self._files.passed(wanted, start, stop), response)
         async with signs_of_life(request):
             content = await self._in_memory(wanted, is_whole=span == (0, file.size))

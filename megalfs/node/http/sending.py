@@ -66,7 +66,7 @@ async def holding_of(node: PeerNode, oid: Oid) -> AsyncIterator[ServedFile]:
         return
     for driver in node.swarms.drivers_of(oid):
         source = node.swarms.source(driver.manifest.id)
-        if source is not None and not source.hangs():
+        if source is not None and not source.is_known_to_hang:
             with source.reading():  # the swarm may be closed meanwhile
                 yield ServedFile(source, driver.manifest.size, driver.manifest, driver.have_chunks())
             return
@@ -140,7 +140,7 @@ async def _send_file(
                 if source.stamp is not None and await for_asker(node.store.find, source.oid) is None:
                     raise StoreError(f"{source.oid} was unpublished")
             if file is None:
-                while source.hangs():
+                while source.is_known_to_hang:
                     if transport.is_closing():
                         raise ConnectionResetError
                     await asyncio.sleep(POLL_S)
