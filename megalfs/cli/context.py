@@ -47,7 +47,14 @@ class Context(Struct, frozen=True):
         """Opens the store of the root."""
         from megalfs.store.blobs import Store
 
+        self.show_warnings()
         return Store(self.root(create=create))
+
+    def show_warnings(self) -> None:
+        """Prints the warnings of lower layers as messages, such as that of a skipped disk."""
+        from megalfs.cli.messages import send_logs_to
+
+        send_logs_to(self.ui)
 
     def ask_node(self, path: str) -> dict[str, object]:
         """Queries the node of this root. Falls back to the machine-wide node that another user runs.
@@ -74,10 +81,9 @@ class Context(Struct, frozen=True):
 
     def hub_caches(self) -> list[Path]:
         """This user's directories of Hub models: the cache of the Hub's clients, and the setting `hub_caches`."""
-        from megalfs.cli.messages import send_logs_to
         from megalfs.store.hf_cache import HfCache
 
-        send_logs_to(self.ui)  # a search warns of the places that it skips
+        self.show_warnings()
         return [HfCache.of(self.environ).directory, *map(Path, self.settings().hub_caches)]
 
     def settings(self) -> Settings:

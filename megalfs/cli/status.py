@@ -84,6 +84,7 @@ def _state(context: Context) -> Fields:
         if not context.ui.is_json and (models := _models(context)):  # a user without a root can have them
             return {"running": False, "models": models}
         raise error from None
+    context.show_warnings()
     pulls = _pulls(root)
     try:
         running = running_server(root)

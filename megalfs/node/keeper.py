@@ -57,6 +57,7 @@ from megalfs.node.pull.name_lookup import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.troubles import Troubles
 from megalfs.store.files import map_os_errors, real_path
+from megalfs.store.mounts import MountHangError, watched
 from megalfs.store.versions import (
     Hook,
     KeepRecords,
@@ -428,10 +429,21 @@ class Keeper:
         for path in self._fetches.keys() - wanted:
             self._fetches[path].stop()
         self._failures = {path: failure for path, failure in self._failures.items() if path in wanted}
-        self._to_fetch = deque(each for each in plan.fetch if each.path not in self._fetches)
+        self._to_fetch = deque(
+            each for each in plan.fetch if each.path not in self._fetches and not self._hangs(each)
+        )
         self._fetch_more()
+        failure: MegalfsError | None = None
         for version in plan.drop:
-            await self._let_go(version)
+            try:
+                await self._let_go(version)
+            except MegalfsError as error:
+                failure = failure or error  # the other versions must still free their space
+        if failure is not None:
+            raise failure
+
+    def _hangs(self, version: Version) -> bool:
+        return isinstance(self._blocked.get(version.location), MountHangError)
 
     def _plan(self, now: float) -> Plan:
         settings = self._settings
@@ -496,7 +508,7 @@ class Keeper:
 
     async def _lead(self, links: Mapping[Location, Version | None]) -> None:
         """Links each name to its version, and records the names for which that fails."""
-        changed, blocked = await asyncio.to_thread(changed_links, links)
+        changed, blocked = await asyncio.to_thread(watched, partial(changed_links, links))
         linked = {
             location: each.path
             for location, each in links.items()
@@ -688,8 +700,11 @@ class Keeper:
         async with self._planning:
             plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
             for each in (*plan.drop, *plan.spare):
-                if each.directory == directory and await self._let_go(each):
-                    return True
+                try:
+                    if each.directory == directory and await self._let_go(each):
+                        return True
+                except MegalfsError as error:
+                    self._troubles.say(error.line)
         return False
 
     async def _let_go(self, version: Version) -> bool:
@@ -697,7 +712,7 @@ class Keeper:
         if (fetch := self._fetches.get(version.path)) is not None:
             fetch.stop()
             return False
-        if self._linked is None or version.path in self._linked.values():
+        if self._linked is None or version.path in self._linked.values() or self._hangs(version):
             return False  # the next pass switches the link
         others = [each for each in self._notes.versions if each.path != version.path]
         own = await asyncio.to_thread(own_files, version, others)
@@ -720,6 +735,8 @@ class Keeper:
 
 
 def _failed(state: Kept, error: MegalfsError) -> Kept:
+    if isinstance(error, MountHangError):  # `keep` waits, since a short stall must not fail a job
+        return replace(state, state="fetching", why=error.line)
     return replace(state, state="failed", why=error.line, code=error.exit_code)
 
 

@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
 from typing import Any, Generic, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
@@ -159,6 +160,11 @@ async def in_daemon_thread(function: Callable[P, T], *args: P.args, **kwargs: P.
     call = _Call(partial(function, *args, **kwargs))
     threading.Thread(target=call.run, name="megalfs-ask", daemon=True).start()
     return await call.answer
+
+
+async def look_at(function: Callable[[Path], T], path: Path) -> T:
+    """A short read-only call on a real path. It takes a thread only on a mount that may hang."""
+    return await in_daemon_thread(function, path) if mounts.mount_of(path) else function(path)
 
 
 class DaemonPool:

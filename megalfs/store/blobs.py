@@ -162,8 +162,8 @@ class Store:
         if at is not None:
             place = self.index.place_of(oid, at)
             return place is not None and place_state(place, place.stamp.size) is FileState.WHOLE
-        for tried, place in enumerate(self._candidates(oid)):
-            if place_state(place, place.stamp.size, may_wait=may_wait) is FileState.WHOLE:
+        for tried, place in enumerate(self._hanging_last(oid, may_wait=may_wait)):
+            if place_state(place, place.stamp.size) is FileState.WHOLE:
                 self._prefer(oid, place.path, tried)
                 return True
         return False
@@ -186,6 +186,16 @@ class Store:
         if good is not None and (place := self.index.place_of(oid, good)) is not None:
             yield place
         yield from (place for place in self.index.each_place(oid) if place.path != good)
+
+    def _hanging_last(self, oid: Oid, *, may_wait: bool) -> Iterator[Place]:
+        """As `_candidates`. Files on a mount that hangs come last, and only with `may_wait`."""
+        hanging = []
+        for place in self._candidates(oid):
+            if not hangs(place.path):
+                yield place
+            elif may_wait:
+                hanging.append(place)
+        yield from hanging
 
     def _prefer(self, oid: Oid, path: Path, tried: int) -> None:
         """Notes a good file that came after many others, such as the equal files of a deleted directory."""
@@ -249,8 +259,8 @@ class Store:
             ChangedError: the blob is known, but no file holds it now.
         """
         own: list[tuple[Oid, Path]] = []
-        for tried, place in enumerate(self._candidates(oid)):
-            if place.is_suspect or (not may_wait and hangs(place.path)):
+        for tried, place in enumerate(self._hanging_last(oid, may_wait=may_wait)):
+            if place.is_suspect:
                 continue
             opened = self._open_place(oid, place, own if changed is None else changed)
             if opened is not None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from megalfs.errors import TemporaryError
-from megalfs.store.files import ABSENT, NETWORK_MAGIC, real_path, refresh_attributes
+from megalfs.store.files import ABSENT, NETWORK_MAGIC, map_os_errors, real_path, refresh_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -216,6 +216,22 @@ def hangs(path: Path | str | bytes, *, besides: Path | None = None) -> bool:
         if _thread.used is not None:
             _thread.used.add(mount)
     return False
+
+
+def hang_error(path: Path | str) -> MountHangError:
+    """The error for a path that hangs."""
+    return MountHangError(f"cannot use {str(path)!r}: its disk does not answer")
+
+
+def using(path: Path | str, *, name: str = "") -> map_os_errors:
+    """Wraps work on one of several paths, which must not hold up the others. Raises MountHangError if it hangs.
+
+    Args:
+        name: replaces the path in errors, for peers.
+    """
+    if hangs(path):
+        raise hang_error(name or path)
+    return map_os_errors(f"cannot use {name or str(path)!r}")
 
 
 @contextmanager

@@ -27,7 +27,16 @@ from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, 
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file
-from megalfs.store.files import UNSUPPORTED, map_os_errors, nonce, one_spelling, real_path, write_atomic
+from megalfs.store.files import (
+    UNSUPPORTED,
+    exists,
+    map_os_errors,
+    nonce,
+    one_spelling,
+    real_path,
+    write_atomic,
+)
+from megalfs.store.mounts import hang_error, hangs, using
 from megalfs.store.moves import follow_move
 from megalfs.store.open_files import is_any_open
 from megalfs.store.removing import remove
@@ -103,7 +112,8 @@ def recorded_versions(root: Root) -> list[Version]:
 
 def version_with(root: Root, paths: Iterable[Path]) -> Version | None:
     """A kept version that is or contains one of the paths, and that its name still links to."""
-    versions = {indexed_path(each): each for each in recorded_versions(root) if each.left_at is None}
+    linked = (each for each in recorded_versions(root) if each.left_at is None)
+    versions = {indexed_path(each): each for each in linked if not hangs(each.directory)}
     for path in map(real_path, paths) if versions else ():
         if found := versions.keys() & {path, *path.parents}:
             return versions[found.pop()]
@@ -123,7 +133,11 @@ def changed_links(
     """
     changed: dict[Location, str] = {}
     blocked: dict[Location, MegalfsError] = {}
+    hanging = set(filter(hangs, {directory for directory, _ in links}))
     for location, version in links.items():
+        if location[0] in hanging:
+            blocked[location] = hang_error(location[0])
+            continue
         if _is_unchanged(location, version):
             continue
         link = Path(*location)
@@ -218,8 +232,11 @@ def is_whole(store: Store, version: Version) -> bool:
     """Whether every file of a version exists and is unchanged since it was verified.
 
     Raises:
-        BusyError, StoreError: that is unknown, because the index or the tree cannot be read now.
+        MegalfsError: that is unknown, because its disk, the index or the tree cannot be read now.
     """
+    with using(version.path):
+        if not exists(Path(version.path)):
+            return False
     try:
         if indexed_path(version) != Path(version.path):
             follow_move(store, indexed_path(version))
@@ -275,9 +292,12 @@ def is_open(version: Version, others: Collection[Version]) -> bool:
 
 def own_files(version: Version, others: Collection[Version]) -> dict[Inode, Path]:
     """The files that a version shares with no other. They may have hard links elsewhere, as in the Hub's cache."""
-    files = list(_stats(Path(version.path)))
-    is_sharing = any(found.st_nlink > 1 for _, found in files)
-    shared = {_inode(found) for other in others if is_sharing for _, found in _stats(Path(other.path))}
+    with using(version.path):
+        files = list(_stats(Path(version.path))) if exists(Path(version.path)) else []
+    shared: set[Inode] = set()
+    for other in others if any(found.st_nlink > 1 for _, found in files) else ():
+        with suppress(MegalfsError), using(other.path):
+            shared.update(_inode(found) for _, found in _stats(Path(other.path)))
     return {_inode(found): path for path, found in files if _inode(found) not in shared}
 
 
@@ -358,7 +378,7 @@ def disk_of(directory: Path, *, counts: bool = True) -> Disk:
     Args:
         counts: add up the disk usage of all versions' files; otherwise `ours` is 0.
     """
-    with map_os_errors(f"cannot use {str(directory)!r}"):
+    with using(directory):
         directory.mkdir(parents=True, exist_ok=True)
         found = os.statvfs(directory)
         files = _stats(directory / VERSIONS) if counts else ()

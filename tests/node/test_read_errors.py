@@ -4,15 +4,19 @@ import asyncio
 import errno
 import os
 from contextlib import contextmanager
+from hashlib import sha256
 from http.client import IncompleteRead
+from pathlib import Path
 from random import Random
 
 import pytest
 from hub_nodes import fill_cache, get, hub_node
-from nodes import publish, running, until
+from nodes import keeper, publish, running, until
 from stand_in_hub import StandInHub
 
 from megalfs.cli.main import main
+from megalfs.core.keep import Version
+from megalfs.errors import MegalfsError
 from megalfs.store.blobs import Store
 from megalfs.store.gc import collect
 from megalfs.store.publishing import publish_link
@@ -140,3 +144,33 @@ def test_an_unreadable_cached_file_is_not_called_edited(tmp_path, hub, capsys):
     with failing(tmp_path / "hub", errno.EIO):
         assert command(tmp_path, hub, "pull", "hf://acme/model") == 1
     assert "check its disk" in capsys.readouterr().err
+
+
+@CODES
+def test_a_kept_version_on_a_failing_disk_is_not_lost_and_blocks_no_other(tmp_path, code):
+    def version(node, name):
+        made = Version(
+            name=name,
+            directory=str(tmp_path / name),
+            oid=sha256(name.encode()).hexdigest(),
+            kind="blob",
+            key="",
+            seq=1,
+            is_whole=True,
+        )
+        publish(node, Path(made.path), name.encode())
+        return made
+
+    async def run():
+        async with running(tmp_path / "root") as node:
+            service = keeper(tmp_path / "cache")(node)
+            service._notes.versions = [far := version(node, "far"), near := version(node, "near")]
+            with failing(far.directory, code, ("stat", "lstat")):
+                assert not await service._has_lost_files(far)
+                with pytest.raises(MegalfsError, match="far"):
+                    await service._arrange()
+            assert [Path(each.path).exists() for each in (far, near)] == [True, False]
+            await service._arrange()
+            assert not Path(far.path).exists()
+
+    asyncio.run(run())

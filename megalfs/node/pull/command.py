@@ -39,7 +39,7 @@ from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
 from megalfs.node.pull.small import SmallJobs
 from megalfs.node.pull.targets import Wanted
-from megalfs.node.threads import StopSignal, in_daemon_thread
+from megalfs.node.threads import StopSignal, in_daemon_thread, look_at
 from megalfs.store.files import map_os_errors, one_spelling, real_path
 from megalfs.store.ingest import publish_bytes
 from megalfs.store.journal import remove_left_behind
@@ -214,7 +214,9 @@ class PullSet:
     async def _plan(self, wanted: Sequence[Wanted]) -> None:
         """Creates the jobs. A tree is pulled first, and expanded into its files."""
         dest = self._options.dest
-        is_directory = dest is not None and (self._options.is_dest_directory or (self._cwd / dest).is_dir())
+        is_directory = dest is not None and (
+            self._options.is_dest_directory or await self._stop.run((self._cwd / dest).is_dir)
+        )
         if dest is not None and not is_directory and len(wanted) > 1:
             raise UsageError(
                 f"-o {str(dest)!r} is not a directory, and there are {len(wanted)} files to pull"
@@ -224,7 +226,7 @@ class PullSet:
                 self._notes.append(each.note)
             if each.kind == "tree" or (each.target is None and self._is_known_tree(each.oid)):
                 # DEST is the tree's directory whether or not it exists, so a killed run cannot change its meaning.
-                directory = self._target(each, dest, is_directory=len(wanted) > 1)
+                directory = await self._stop.run(self._target, each, dest, is_directory=len(wanted) > 1)
                 try:
                     await self._unfold(each, directory)
                 except MegalfsError as error:
@@ -291,9 +293,7 @@ class PullSet:
         tree = await self._stop.run(
             lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
         )
-        is_work_tree = any(
-            (parent / ".git").exists() for parent in (directory.absolute(), *directory.absolute().parents)
-        )
+        is_work_tree = await self._stop.run(_is_in_work_tree, directory.absolute())
         await self._stop.run(self._restrict, wanted.oid, tree)
         for entry in tree.entries:
             fault = work_tree_fault(entry.path) if is_work_tree else None
@@ -302,7 +302,7 @@ class PullSet:
         if self._options.admit is not None:
             await self._options.admit({entry.oid: entry.size for entry in tree.entries})
         holder = self._opened.enter_context(
-            closing(TreeDirectory(store, directory, wanted.name, wanted.oid, tree))
+            closing(await self._stop.run(TreeDirectory, store, directory, wanted.name, wanted.oid, tree))
         )
         await self._stop.run(holder.begin, may_mix=self._options.force, found=self._node.found)
         sources = replace(wanted.sources, origins=tuple(filter(_is_template, wanted.sources.origins)))
@@ -423,7 +423,7 @@ class PullSet:
                     job.pull = Pull(self._node, self._request_of(job))
                     self._jobs.watch(job)
                 await job.pull.run()
-                job.done(job.target.stat().st_size, job.pull.tally())
+                job.done(await look_at(os.path.getsize, job.target), job.pull.tally())
                 self._notes += job.pull.notes
                 job.pull = None  # it holds some 20 kB, and a directory may have 100,000 files
             except MegalfsError as error:
@@ -543,6 +543,10 @@ class PullSet:
                 *(note for pull in pulls for note in pull.notes),
             ],
         )
+
+
+def _is_in_work_tree(directory: Path) -> bool:
+    return any((each / ".git").exists() for each in (directory, *directory.parents))
 
 
 def _is_tree(job: Job) -> bool:

@@ -24,6 +24,7 @@ from megalfs.node.pull.bulk import CONNECTIONS_MAX, BulkPull, BulkTarget, record
 from megalfs.node.pull.in_memory import FILES_MIN, MemoryPull, WriteQueue
 from megalfs.node.pull.local_group import LocalGroup
 from megalfs.node.pull.offers import Offers
+from megalfs.node.threads import look_at
 from megalfs.store.batches import batches
 from megalfs.store.write_group import NewFile, write_group
 
@@ -110,7 +111,7 @@ class SmallJobs:
         async def work() -> None:
             while waiting and not queue.is_full:
                 job = waiting.popleft()
-                if os.path.lexists(job.target):  # an old version, or the file of another pull
+                if await look_at(os.path.lexists, job.target):  # an old version, or the file of another pull
                     continue
                 if (fetched := await pull.fetch(self._request_of(job))) is None:
                     await run_alone(job)
