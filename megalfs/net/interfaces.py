@@ -73,6 +73,12 @@ def ipv6_addresses() -> list[str]:
     return [str(each) for each in found if not (each.is_loopback or each.is_link_local)]
 
 
+def connectivity() -> object:
+    """A value that changes when this machine joins or leaves a network, but not when a container starts."""
+    external = {each.address for each in interfaces() if each.is_external}
+    return external, set(ipv6_addresses()), [*map(source_towards, ELSEWHERE)]
+
+
 def source_towards(there: str) -> str | None:
     """The source address of our route to a host; None without a route."""
     family = socket.AF_INET6 if ":" in there else socket.AF_INET

@@ -274,7 +274,7 @@ _NETWORK_GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 
 
 def watch_network(changed: Callable[[], None]) -> Callable[[], None]:
-    """Calls `changed` on the running loop when this machine gains or loses an address. Returns a stop function.
+    """Calls `changed` on the running loop when a device, an address or a route changes. Returns a stop function.
 
     A laptop that wakes on another network thus need not wait for the next retry. On systems without such notifications,
     `changed` is never called.

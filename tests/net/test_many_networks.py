@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import shlex
 import socket
 from contextlib import ExitStack
 from hashlib import sha256
@@ -159,3 +160,24 @@ def test_a_lack_of_descriptors_does_not_look_like_a_lost_network(monkeypatch):
     assert interfaces() == []
     with pytest.raises(OSError, match="too many"):
         interfaces()
+
+
+@pytest.mark.parametrize("lan", [1], indirect=True)
+def test_a_container_is_no_change_of_network(lan):
+    script = b"""
+import subprocess, sys
+from megalfs.net.interfaces import connectivity
+for lines in sys.argv[1:]:
+    before = connectivity()
+    subprocess.run(["ip", "-batch", "-"], input=lines.encode(), check=True)
+    print(connectivity() != before)
+"""
+    steps = (
+        "\n".join(device("docker0", "172.17.0.1/16")),
+        "addr add 192.168.7.2/24 dev {own}",
+        "link set {own} down",
+    )
+    own = lan["ann"].ok("ip -o -4 addr show scope global").out.split()[1]
+    wait_until(lambda: "state UP" in lan["ann"].ok(f"ip link show {own}").out, "the link is up")
+    done = lan["ann"].run(shlex.join(["python", "-", *steps]).format(own=own), stdin=script)
+    assert done.out.split() == ["False", "True", "True"], done.err

@@ -19,6 +19,7 @@ from megalfs.core.repos.note_exchange import answer, exchange
 from megalfs.core.repos.repoid import RepoId
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
+from megalfs.net.interfaces import connectivity
 from megalfs.net.sockets import watch_network
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.threads import for_asker
@@ -73,19 +74,17 @@ class NoteSync:
         self._room = asyncio.Semaphore(EXCHANGES_MAX)
         self._wake = asyncio.Event()
         self._tasks = Tasks()
-        self._stop_watching: Callable[[], None] = lambda: None
         p2p.register(SERVICE, self._answer)
 
     # --- life ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Starts the sync loop."""
-        self._stop_watching = watch_network(self._network_changed)
+        self._tasks.keep_running(self._follow_network)
         self._tasks.keep_running(self._look_for_ever)
 
     async def close(self) -> None:
         """Cancels running exchanges. The remaining notes are synced later."""
-        self._stop_watching()
         await self._tasks.close()
 
     def wake(self) -> None:
@@ -99,10 +98,21 @@ class NoteSync:
                 state.due_s = 0.0
                 self._wake.set()
 
-    def _network_changed(self) -> None:
-        for state in self._states.values():
-            state.due_s, state.failures = 0.0, 0
-        self._wake.set()
+    async def _follow_network(self) -> None:
+        """Syncs all repositories when this machine joins or leaves a network."""
+        changed, known = asyncio.Event(), None
+        stop_watching = watch_network(changed.set)
+        try:
+            while await changed.wait():
+                changed.clear()
+                before, known = known, await asyncio.to_thread(connectivity)
+                if known != before:
+                    for state in self._states.values():
+                        state.due_s, state.failures = 0.0, 0
+                    self._wake.set()
+                await asyncio.sleep(RETRY_S_MIN)
+        finally:
+            stop_watching()
 
     async def _look_for_ever(self) -> None:
         while True:
