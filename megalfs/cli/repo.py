@@ -45,7 +45,10 @@ def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[PushRecord]) -> dict[
     """The JSON fields of a repository. `pushes` are the pushes to it, oldest first."""
     from megalfs.git.repos.shared import has_updates
 
-    is_behind = has_updates(repos, repo)  # first: the node may write a state between the two reads
+    try:  # first: the node may write a state between the two reads
+        is_behind, problem = has_updates(repos, repo), None
+    except MegalfsError as error:
+        is_behind, problem = False, str(error)
     states = repos.states.newest(repo.id)
     newest = states[-1].state if states else None
     return {
@@ -64,6 +67,7 @@ def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[PushRecord]) -> dict[
         "expired": newest is not None and newest.is_expired(_now()),
         "equivocation": [each.hash for each in states] if len(states) > 1 else [],
         "has_updates": is_behind,
+        "problem": problem,
         "last_push": push_fields(pushes[-1]) if pushes else None,
         "large_files": len(repos.large_files(repo.id)),
         "clones": [clone.path for clone in repos.clones(repo.id)],
@@ -94,6 +98,8 @@ def repo_lines(fields: dict[str, object]) -> list[str]:
     ]
     if (last := cast("dict[str, object] | None", fields["last_push"])) is not None:
         lines.append(f"  last push {last['time']} to {last['ref']} by {last['key']}")
+    if fields["problem"]:
+        lines.append(f"  {fields['path']}: {fields['problem']}")
     if fields["equivocation"]:
         lines.append(
             "  EQUIVOCATION: its creator signed two states that contradict each other; neither is followed"
@@ -224,6 +230,7 @@ def _open(context: Context, *, create: bool) -> closing[Repos]:
 
     from megalfs.store.repos import Repos
 
+    context.show_warnings()
     return closing(Repos(context.root(create=create)))
 
 

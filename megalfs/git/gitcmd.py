@@ -287,10 +287,8 @@ async def start_git(
     import asyncio  # would take a third of the startup time of commands without an event loop
 
     process = await asyncio.create_subprocess_exec(
-        "git",
-        *argv,
-        cwd=directory,
-        env=git_environment(directory, settings, more),
+        *("git", "-C", str(directory), *argv),  # with `cwd`, a mount that hangs would block the event loop
+        env=await asyncio.to_thread(git_environment, directory, settings, more),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

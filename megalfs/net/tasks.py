@@ -83,7 +83,7 @@ class Tasks:
                 except Exception as error:
                     if task.cancelling():  # its clean-up has failed
                         raise
-                    _log_failure(error)
+                    log_failure(error)
                 # A long run brings the pause back to its minimum.
                 pause_s = max(RESTART_S_MIN, min(2 * pause_s, RESTART_S_MAX) - (clock() - began))
                 await asyncio.sleep(pause_s)
@@ -94,7 +94,7 @@ class Tasks:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log_failure(error)
+            log_failure(error)
 
     async def until_fewer(self, count: int) -> None:
         """Waits until fewer than `count` tasks run."""
@@ -115,7 +115,8 @@ class Tasks:
         await self.join()
 
 
-def _log_failure(error: BaseException) -> None:
+def log_failure(error: BaseException) -> None:
+    """Logs an error of background work, with a traceback if it is unexpected."""
     if isinstance(error, MegalfsError):
         log.warning("%s", str(error) or type(error).__name__)
     else:

@@ -18,6 +18,7 @@ from megalfs.formats.ids import Oid
 from megalfs.store.access import AccessRules
 from megalfs.store.files import real_path
 from megalfs.store.known_nodes import KnownNodes
+from megalfs.store.mounts import hangs
 from megalfs.store.notes import RepoNotes
 from megalfs.store.repo_db import RepoDb, now_s
 from megalfs.store.root import REPOS_NAME, Root
@@ -59,7 +60,9 @@ class Repo(Struct, frozen=True, kw_only=True):
 
     def is_at(self, git_dir: Path) -> bool:
         """Whether its path leads to a git directory. It may have been moved and linked back."""
-        return bool(self.path) and (self.path == str(git_dir) or real_path(self.path) == git_dir)
+        if self.path == str(git_dir):
+            return True
+        return bool(self.path) and not hangs(self.path, besides=git_dir) and real_path(self.path) == git_dir
 
 
 class Clone(Struct, frozen=True):

@@ -20,9 +20,10 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.cards import Card
 from megalfs.core.repos.repo_state import SignedState
 from megalfs.core.repos.repoid import RepoId
-from megalfs.errors import StoreError
+from megalfs.errors import MegalfsError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos.mirrors import Mirrors
+from megalfs.store.mounts import using
 from megalfs.store.repos import Repos
 
 TAGS_MAX = 64
@@ -69,12 +70,12 @@ def listing(repos: Repos, own: NodeKey, card_of: Callable[[NodeKey], Card | None
         if state.repo in chosen or (card is not None and state.name in card.repos):
             anchors = (state.creator.sha1, commit_target(state.root))
             refs = repos.refs(state.repo)
-            with suppress(StoreError):  # the directory is gone
+            with suppress(MegalfsError):  # the directory is gone, or hangs
                 order = {ref: at for at, (_, ref) in enumerate(_newest_refs(path, signed.hash))}
                 pairs = [(refs[ref], ref) for ref in sorted(refs, key=lambda ref: order.get(ref, -1))]
                 found.append(Listed(state.repo, anchors, *_split(pairs), signed))
     for mirror in Mirrors(repos).all():
-        with suppress(StoreError):
+        with suppress(MegalfsError):
             found.append(
                 Listed(mirror.id, (mirror.url.target,), *_split(_newest_refs(mirror.path, mirror.fetched_at)))
             )
@@ -84,7 +85,8 @@ def listing(repos: Repos, own: NodeKey, card_of: Callable[[NodeKey], Card | None
 def _newest_refs(git_dir: Path, version: object) -> list[tuple[str, str]]:
     """Ids and names of branches and tags. git is asked again when `version` changes."""
     if git_dir not in _known_refs or _known_refs[git_dir][0] != version:
-        _known_refs[git_dir] = version, _read_refs(git_dir)
+        with using(git_dir):
+            _known_refs[git_dir] = version, _read_refs(git_dir)
     return _known_refs[git_dir][1]
 
 

@@ -10,6 +10,7 @@ import hashlib
 import re
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,7 +26,7 @@ from megalfs.errors import (
 )
 from megalfs.git.gitcmd import run_git
 from megalfs.git.repos.bundles import has_objects, kinds_of
-from megalfs.git.repos.shared import shown_tips
+from megalfs.git.repos.shared import check_present, shown_tips
 from megalfs.net import reach
 from megalfs.net.p2p.dial import open_stream
 from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
@@ -136,11 +137,16 @@ class SharedObjects:
         for repo in self._repos.all():
             if not self._repos.access.may_read(key, repo.id):
                 continue
-            path = Path(repo.path)
-            is_here = repo.path and (path / "HEAD").is_file() and has_objects(path, [name])
-            if is_here and name in self._list_of(repo):  # a list may take a minute
-                return _read(path, name)
+            if repo.path and self._shows(repo, name):
+                return _read(Path(repo.path), name)
         raise NotFoundError(f"no shared repository here has the object {name}")
+
+    def _shows(self, repo: Repo, name: str) -> bool:
+        with suppress(MegalfsError):  # another repository may have the object
+            check_present(repo)
+            if has_objects(Path(repo.path), [name]):
+                return name in self._list_of(repo)  # a list may take a minute
+        return False
 
     async def handle(self, stream: Stream) -> None:
         """The service `object` of a link; the subject is the object's name."""

@@ -29,7 +29,7 @@ from megalfs.git.repos.bundles import PATCH_BYTES_MAX, commit_of, has_objects
 from megalfs.git.repos.mails import bundle_mails
 from megalfs.git.repos.patch_refs import has_changes, patch_refs, take_patch
 from megalfs.git.repos.repo_queue import RepoQueue
-from megalfs.git.repos.shared import PATCHES
+from megalfs.git.repos.shared import PATCHES, check_present
 from megalfs.git.repos.transfer import OFFER_BUNDLES
 from megalfs.net.tasks import Tasks
 from megalfs.node.threads import for_asker
@@ -109,6 +109,8 @@ class PatchKeeper:
         author = load_note_author(self._node.store.root, self._node.key)
         if await asyncio.to_thread(self._repos.notes(row).add_places, author):
             self._noted()
+        if row.path:
+            await asyncio.to_thread(check_present, row)
         items = await asyncio.to_thread(self._patches, row)
         if await asyncio.to_thread(self._close_merged, row, items):
             self._noted()
@@ -236,6 +238,7 @@ class PatchKeeper:
                 or not await for_asker(self._repos.access.may_read, stream.peer, repo)
             ):
                 raise NotFoundError(f"no patches of {repo} are kept here")
+            await for_asker(check_present, row)
         except MegalfsError as error:
             await stream.refuse(error)
             return

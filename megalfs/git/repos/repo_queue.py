@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.core.repos.sync import SyncSchedule
 from megalfs.errors import MegalfsError
-from megalfs.net.tasks import wait_at_most
+from megalfs.net.tasks import log_failure, wait_at_most
 
 if TYPE_CHECKING:
     from megalfs.core.repos.repoid import RepoId
@@ -49,6 +49,11 @@ class RepoQueue:
                     await self._work(repo)
                 except MegalfsError as error:
                     log.info("%s of %s: %s", self._about, repo, error)
-                    self._waiting[repo] = None
-                    self._rounds.failed(self._node.now(), repo)
+                except Exception as error:  # noqa: BLE001 - such as a lack of threads, which passes
+                    log_failure(error)
+                else:
+                    self._rounds.changed(repo)  # ends its backoff
+                    continue
+                self._waiting[repo] = None
+                self._rounds.failed(self._node.now(), repo)
             await wait_at_most(self._rounds.pause_s(self._node.now()), self._wake)

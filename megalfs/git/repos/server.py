@@ -33,7 +33,7 @@ from megalfs.git.repos.objects import SharedObjects
 from megalfs.git.repos.owner import check_persona
 from megalfs.git.repos.pipes import LinkPipe, Pipe, StreamPipe, splice
 from megalfs.git.repos.push_log import push_log
-from megalfs.git.repos.shared import place_to_clone, refs_under_patches, snapshot
+from megalfs.git.repos.shared import check_present, place_to_clone, refs_under_patches, snapshot
 from megalfs.git.repos.wants import CheckedPipe
 from megalfs.net.p2p.stream import Stream
 from megalfs.node.threads import for_asker
@@ -173,12 +173,14 @@ class GitServing:
         Raises:
             NotFoundError: it is gone, or was replaced with a symlink.
             TemporaryError: its newest commits would identify a persona's user.
+            MegalfsError: its disk hangs or fails.
         """
         check_git()
+        check_present(repo)
         path, copies = Path(repo.path), self._repos.directory
         if path.is_relative_to(copies):  # the root may be behind a symlink
             path = copies.resolve() / path.relative_to(copies)
-        if not (path / "HEAD").is_file() or path.resolve() != path:
+        if path.resolve() != path:
             raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
         try:
             check_persona(self._root, self._repos, repo)
@@ -215,7 +217,9 @@ class GitServing:
         if service == "git-upload-pack":
             client = CheckedPipe(client, partial(self._objects.hidden, repo))
         if service != "git-upload-archive":
-            directory = directory if service == "git-receive-pack" else place_to_clone(directory)
+            directory = (
+                directory if service == "git-receive-pack" else await for_asker(place_to_clone, directory)
+            )
             await self._run(repo, directory, words, client, settings=settings, more=more)
             return
         with TemporaryDirectory(prefix="megalfs-") as shown:

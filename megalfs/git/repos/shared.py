@@ -17,7 +17,8 @@ from megalfs.core.repos.repo_state import check_description
 from megalfs.core.repos.repoid import RepoId, parse_repo_name
 from megalfs.errors import BusyError, NotFoundError, StoreError, UsageError
 from megalfs.git.gitcmd import check_git, run_git
-from megalfs.store.files import write_atomic
+from megalfs.store.files import exists, write_atomic
+from megalfs.store.mounts import using, watched
 from megalfs.store.repos import Repo, Repos
 
 DEFAULT_BRANCH = "refs/heads/main"
@@ -191,10 +192,26 @@ def refs_stamp(git_dir: Path) -> tuple[tuple[str, int | str], ...]:
     return tuple(sorted(found))
 
 
+def check_present(repo: Repo) -> None:
+    """Raises a MegalfsError if a repository is gone, or if its disk hangs or fails. Peers may see the text. Blocks."""
+
+    def check() -> None:
+        with using(repo.path, name=repo.name):
+            if not exists(Path(repo.path, "HEAD")):
+                raise NotFoundError(f"the repository {repo.name!r} is no longer at its path")
+
+    watched(check)
+
+
 def has_updates(repos: Repos, repo: Repo) -> bool:
-    """Whether our own repository has unannounced commits, or a clone of an external one is behind its state."""
+    """Whether our own repository has unannounced commits, or a clone of an external one is behind its state.
+
+    Raises:
+        MegalfsError: our own repository cannot be read.
+    """
     if not repo.is_external:
-        return Path(repo.path, "HEAD").is_file() and shared_refs(Path(repo.path)) != repos.refs(repo.id)
+        check_present(repo)
+        return shared_refs(Path(repo.path)) != repos.refs(repo.id)
     states = repos.states.newest(repo.id)
     return bool(states) and any(clone.seq < states[0].state.seq for clone in repos.clones(repo.id))
 

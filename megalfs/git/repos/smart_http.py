@@ -118,7 +118,7 @@ class SmartHttp:
         if request.query.get("service") != _SERVICE:
             raise web.HTTPForbidden(text="megalfs: read only over http; push over p2p://\n")
         repo = await for_asker(self._repo, request)
-        place = str(place_to_clone(Path(repo.path)))
+        place = str(await for_asker(place_to_clone, Path(repo.path)))
         words = ("upload-pack", "--strict", "--stateless-rpc", "--advertise-refs", place)
         kind = f"application/x-{_SERVICE}-advertisement"
         version = request.headers.get("Git-Protocol", "")
@@ -127,7 +127,12 @@ class SmartHttp:
 
     async def _upload_pack(self, request: web.Request) -> web.StreamResponse:
         repo = await for_asker(self._repo, request)
-        words = ("upload-pack", "--strict", "--stateless-rpc", str(place_to_clone(Path(repo.path))))
+        words = (
+            "upload-pack",
+            "--strict",
+            "--stateless-rpc",
+            str(await for_asker(place_to_clone, Path(repo.path))),
+        )
         blocks: AsyncIterator[bytes] = request.content.iter_chunked(BLOCK_BYTES)
         if request.headers.get("Content-Encoding", "") in {"gzip", "x-gzip"}:
             blocks = _unpacked(blocks)
@@ -158,7 +163,7 @@ class SmartHttp:
         """Streams git's output. If git fails, the connection is aborted before the response is complete."""
         version = "version=2" if "version=2" in request.headers.get("Git-Protocol", "") else ""
         async with self._clients.turn():
-            directory = place_to_clone(Path(repo.path))
+            directory = await for_asker(place_to_clone, Path(repo.path))
             more = {"GIT_PROTOCOL": version} if version else {}
             settings = await for_asker(serving_settings, Path(repo.path))
             process = await start_git(directory, *words, settings=settings, more=more)

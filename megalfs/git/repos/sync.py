@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -34,11 +35,13 @@ from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.bundles import apply_bundles, forget_past_bundles, make_mirror
 from megalfs.git.repos.owner import publish_repository
-from megalfs.git.repos.shared import refs_stamp
+from megalfs.git.repos.shared import check_present, refs_stamp
 from megalfs.git.repos.states import StateIntake
 from megalfs.git.repos.transfer import BundleTransfer, forget_partials
-from megalfs.net.tasks import Tasks, wait_at_most
+from megalfs.net.tasks import Tasks, log_failure, wait_at_most
 from megalfs.node.events import tell
+from megalfs.node.troubles import Troubles
+from megalfs.store.mounts import using, watched
 from megalfs.store.repos import Repo
 
 if TYPE_CHECKING:
@@ -75,6 +78,7 @@ class RepoSync:
         self._copied: dict[RepoId, str] = {}
         self._wakes = (asyncio.Event(), asyncio.Event())
         self._tasks = Tasks()
+        self._troubles = Troubles(node.now)
         self._locks: WeakValueDictionary[RepoId, asyncio.Lock] = WeakValueDictionary()
         self._announced: dict[RepoId, RepoBody] = {}
         self._was_closed = True  # whether allow_keys was set, as it may have been in the last run
@@ -131,7 +135,9 @@ class RepoSync:
                 elif repo.is_followed and self._rounds.is_due(self._node.now(), repo.id):
                     await self._keep_in_step(repo)
             except MegalfsError as error:
-                log.warning("%s: %s", repo.name, error)
+                self._troubles.say(f"{repo.name}: {error}")
+            except Exception as error:  # noqa: BLE001 - the other repositories go on
+                log_failure(error)
 
     async def _keep_in_step(self, repo: Repo) -> None:
         states = await asyncio.to_thread(self._repos.states.newest, repo.id)
@@ -153,7 +159,7 @@ class RepoSync:
 
     async def _publish_if_changed(self, repo: Repo) -> None:
         """Runs `_publish` if the repository has changed, and at least once a day so that states are renewed."""
-        files = await asyncio.to_thread(refs_stamp, Path(repo.path))
+        files = await asyncio.to_thread(watched, partial(_stamp_of, repo))
         keys = await asyncio.to_thread(
             lambda: (self._repos.access.writers(repo.id), self._repos.access.readers(repo.id))
         )
@@ -163,8 +169,7 @@ class RepoSync:
             self._stamps[repo.id] = stamp
 
     async def _publish(self, repo: Repo) -> None:
-        if not (Path(repo.path) / "HEAD").is_file():
-            raise NotFoundError(f"the repository is no longer at {repo.path!r}")
+        await asyncio.to_thread(check_present, repo)
         async with self._lock(repo.id):
             await asyncio.to_thread(self._restrict_to_allow_keys, repo)
             signed = await asyncio.to_thread(publish_repository, self._node.store, self._repos, repo)
@@ -406,3 +411,8 @@ class RepoSync:
         self._rounds.changed(repo)
         self._stamps.pop(repo, None)
         self.wake()
+
+
+def _stamp_of(repo: Repo) -> object:
+    with using(repo.path):
+        return refs_stamp(Path(repo.path))

@@ -1,18 +1,25 @@
-"""Odd branch names and a removal at a bad moment do not end a node's sync loops."""
+"""Odd branch names, damaged repositories and errors at a bad moment do not end a node's sync loops."""
 
 from __future__ import annotations
 
 import asyncio
+import shutil
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+from helpers_p2p import P2pNode
+from nodes import until
+from processes import ask
 
 from megalfs.core.repos.sync import Step
 from megalfs.errors import NotFoundError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos import relays, sync
+from megalfs.git.repos import note_sync, relays, sync
+from megalfs.git.repos.repo_queue import RepoQueue
 from megalfs.git.repos.shared import DEFAULT_BRANCH, head_of
+from megalfs.net.tasks import Tasks
 
 
 @pytest.mark.parametrize(
@@ -42,3 +49,48 @@ def test_the_relay_of_a_removed_repository_is_not_dialled(monkeypatch: pytest.Mo
     syncing = relays.RelaySync(MagicMock(), repos, AsyncMock())
     syncing._news[relay] = asyncio.Event()
     asyncio.run(syncing._stay_connected(relay))
+
+
+def test_a_damaged_repository_hides_no_other(tmp_path):
+    with closing(P2pNode(tmp_path)) as ann:
+        for name in ("broken", "deleted", "good"):
+            ann.share(ann.repository(name, commits=1))
+        (tmp_path / "broken/.git/config").write_text("[core")
+        shutil.rmtree(tmp_path / "deleted")
+        listed = ann.megalfs.ok("repo", "list").out
+        assert all(text in listed for text in ("bad config", "no longer at its path", "good did:repo:"))
+        assert ask(ann.start().running.address, f"/v1/object/{ann.head(tmp_path / 'good')}").status == 200
+
+
+def test_queued_work_is_repeated_after_an_unexpected_error(monkeypatch):
+    monkeypatch.setattr("megalfs.core.repos.sync.RETRY_S_MIN", 0.01)
+    work = AsyncMock(side_effect=[RuntimeError("can't start new thread"), None, None])
+
+    async def run():
+        node = MagicMock(now=asyncio.get_running_loop().time, settings=MagicMock(sync_interval_s=60))
+        queue, tasks = RepoQueue(node, "patches", work), Tasks()
+        queue.add("one")
+        queue.add("two")
+        tasks.keep_running(queue.run)
+        await until(lambda: work.await_count == 3)
+        await tasks.close()
+
+    asyncio.run(run())
+    assert [call.args[0] for call in work.await_args_list] == ["one", "two", "one"]
+
+
+def test_only_another_network_makes_all_notes_due(monkeypatch):
+    monkeypatch.setattr(note_sync, "RETRY_S_MIN", 0)
+    monkeypatch.setattr(note_sync, "watch_network", watch := MagicMock())
+    notes = note_sync.NoteSync(*[MagicMock()] * 4)
+    notes._wake, networks = MagicMock(), ["home", "home", "home", "office", "office"]
+
+    async def look(_):
+        watch.call_args.args[0]()
+        return networks.pop(0)
+
+    monkeypatch.setattr(asyncio, "to_thread", look)
+    watch.side_effect = lambda changed: changed() or MagicMock()
+    with pytest.raises(IndexError):
+        asyncio.run(notes._follow_network())
+    assert notes._wake.set.call_count == 2
