@@ -1,13 +1,16 @@
 """A FUSE mount whose server is stopped. Every call on it blocks, as on NFS without its server."""
 
+import json
 import os
 import signal
 import subprocess
 from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
+from pathlib import Path
 from random import Random
 
 import pytest
+from helpers_p2p import P2pNode
 from hf_clients import hf_client
 from hub_nodes import fill_cache
 from processes import Megalfs, ask, wait_until
@@ -16,11 +19,12 @@ from stand_in_hub import StandInHub
 
 WEIGHTS = {name: Random(name).randbytes(2 << 20) for name in ("far", "near", "new", "pulled", "kept")}
 NODE = ("node", "start", "--addr", "127.0.0.1:0")
+FAULTS = pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hangs", "fails"])
 
 
 @pytest.fixture
 def outage(tmp_path):
-    """Mounts `disk`. It hangs within `with outage():`."""
+    """Mounts `disk`. It hangs within `with outage():`. After SIGKILL, every call on it fails."""
     if os.geteuid() or not os.access("/dev/fuse", os.F_OK):
         pytest.skip("no FUSE (needs root)")
     need(FUSE)
@@ -28,8 +32,8 @@ def outage(tmp_path):
         each.mkdir()
 
     @contextmanager
-    def outage():
-        server.send_signal(signal.SIGSTOP)
+    def outage(number=signal.SIGSTOP):
+        server.send_signal(number)
         try:
             yield
         finally:
@@ -128,3 +132,57 @@ def test_a_pull_outlasts_the_seeders_outage(tmp_path, outage, bob, megalfs):
         wait_until(lambda: "does not answer" in node.err, "the node notices")
     assert pull.wait().code == 0, pull.err
     assert sha256((megalfs.directory / "model/file").read_bytes()).digest() == sha256(content).digest()
+
+
+@FAULTS
+def test_other_repositories_are_synced_and_served(tmp_path, outage, fault):
+    with closing(P2pNode(tmp_path / "ann")) as ann, closing(P2pNode(tmp_path / "eve")) as eve:
+        ann.share(far := ann.repository("../disk/far"))
+        eve.start("--bootstrap-node", ann.start().bootstrap).until("far", here=True)
+        with outage(fault):
+            wait_until(lambda: "far: cannot use" in ann.running.err, "the node notices")
+            ann.share(near := ann.repository("near"))
+            eve.until("near", here=True)
+            eve.until_commit("near", commit := ann.commit(near, "new", "text"))
+            assert ask(ann.running.address, f"/v1/object/{commit}").status == 200
+            listed = ann.megalfs.ok("repo", "list", "--json").records
+            assert {each["name"]: bool(each["problem"]) for each in listed} == {"far": True, "near": False}
+            assert ann.megalfs.run("repo", "sync").code == 5
+            refused = eve.git("ls-remote", f"{ann.http}/far.git", ok=False).err
+            assert ("503" in refused, str(tmp_path) in refused) == (True, False)
+            assert "from other nodes" in eve.git("clone", ann.url("far.git"), "far").err
+            if fault == signal.SIGKILL:
+                return
+            batch = json.dumps({"operation": "download", "objects": [{"oid": "a" * 64, "size": 1}]}).encode()
+            headers = dict.fromkeys(["Content-Type", "Accept"], "application/vnd.git-lfs+json")
+            route = "/far.git/info/lfs/objects/batch"
+            assert ask(ann.running.address, route, method="POST", body=batch, headers=headers).status == 503
+        eve.until_commit("far", ann.commit(far, "new", "text"))
+
+
+@FAULTS
+def test_names_on_other_disks_are_kept_and_dropped(tmp_path, outage, bob, fault):
+    node = bob.serve(*NODE)
+    bob.ok("keep", "hf://acme/kept", "hf://acme/pulled", "--dir", tmp_path / "disk")
+    with outage(fault):
+        wait_until(lambda: "cannot use" in bob.ok("keep").out, "the node notices")
+        bob.ok("drop", "hf://acme/pulled")
+        others = [bob.start("ls"), bob.start("gc")]
+        waiting = bob.start("keep", "hf://acme/near", "--dir", tmp_path / "disk")
+        version = Path(bob.ok("keep", "hf://acme/new").out.strip()).resolve(strict=True)
+        bob.ok("drop", "hf://acme/new")
+        wait_until(lambda: not version.exists(), "the dropped version is removed")
+        assert [each.wait().code for each in others] == [0, 0]
+    assert (waiting.wait().code == 0) == (fault == signal.SIGSTOP), waiting.err
+    assert "Traceback" not in node.err
+
+
+def test_a_node_outlasts_an_outage_while_it_fetches_small_files(tmp_path, outage, bob, hub):
+    hub.add("acme/many", {f"{n}.safetensors": Random(n).randbytes(30_000) for n in range(400)})
+    node = bob.serve(*NODE, "--limit-down", "3M")
+    waiting = bob.start("keep", "hf://acme/many", "--dir", tmp_path / "disk")
+    wait_until(lambda: any((tmp_path / "below").rglob("*.safetensors")), "files arrive")
+    with outage():
+        wait_until(lambda: "does not answer" in node.err, "the node notices")
+        bob.ok("keep", "hf://acme/new")
+    assert waiting.wait().code == 0, waiting.err

@@ -32,7 +32,12 @@ def is_shown(git_dir: Path, oid: Oid) -> bool:
 def _shown(git_dir: str, _: object, *, with_history: bool) -> frozenset[Oid]:
     refs = shared_refs(Path(git_dir))
     tips = sorted({tip for name, tip in refs.items() if with_history or name.startswith("refs/heads/")})
-    contents = _small_blobs(Path(git_dir), tips, with_history=with_history) if tips else ()
+    return referenced(Path(git_dir), tips, with_history=with_history)
+
+
+def referenced(git_dir: Path, revisions: Sequence[str], *, with_history: bool = True) -> frozenset[Oid]:
+    """As `pointers_of`, but pointers that are not canonical count too. Access to objects depends on this."""
+    contents = _small_blobs(git_dir, revisions, with_history=with_history) if revisions else ()
     return frozenset(Oid.parse(oid.decode()) for content in contents for oid in _NAMED.findall(content))
 
 

@@ -48,6 +48,7 @@ from megalfs.node.http.callers import host_for
 from megalfs.node.http.requests import read_json
 from megalfs.node.pull.offers import ask_offers
 from megalfs.node.threads import for_asker
+from megalfs.store.mounts import MountHangError
 
 if TYPE_CHECKING:
     from megalfs.git.lfs.downloads import Downloads
@@ -304,9 +305,12 @@ class LfsServer:
         """
         if operation == "upload":
             return self._objects.keep(oid, may_copy=False)
-        with suppress(MegalfsError):
+        try:
             return self._shared.take_in(repo, oid)
-        return False
+        except MountHangError:
+            raise  # the client must not take the object for missing
+        except MegalfsError:
+            return False
 
     def _check_size(self, oid: Oid, size: int) -> None:
         blob = self._node.store.find(oid)

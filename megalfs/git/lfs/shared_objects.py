@@ -7,6 +7,7 @@ stays in git-lfs's storage, and enters the node's store when a peer first asks f
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
@@ -16,15 +17,21 @@ from typing import TYPE_CHECKING
 from megalfs.errors import MegalfsError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.objects import Objects, object_path, storage_of
-from megalfs.git.lfs.pointers import is_shown, pointers_of
+from megalfs.git.lfs.pointers import is_shown, referenced
+from megalfs.git.repos.bundles import index_bundle, scratch_repository
+from megalfs.git.repos.shared import check_present
 from megalfs.store.files import exists, real_path
+from megalfs.store.mounts import MountHangError, real_unless_hanging, using
 from megalfs.store.repos import Repos
 from megalfs.store.root import REPOS_NAME
 
 if TYPE_CHECKING:
+    from megalfs.core.repos.repo_state import RepoState
     from megalfs.core.repos.repoid import RepoId
     from megalfs.store.blobs import Store
     from megalfs.store.repos import Repo
+
+log = logging.getLogger(__name__)
 
 
 class SharedLfs:
@@ -44,6 +51,7 @@ class SharedLfs:
 
         Raises:
             IntegrityError: the file in the storage does not match its oid.
+            MountHangError: the repository's disk hangs. Our own request waits instead.
         """
         if self._store.holds(oid) and self._repos.access.may_read(None, oid):
             return True
@@ -58,6 +66,10 @@ class SharedLfs:
         """Records the readers of an object, and returns its path if it may be imported."""
         try:
             repo = self._repos.served(name)
+            if not is_for_us:
+                check_present(repo)
+        except MountHangError:
+            raise
         except MegalfsError:
             return None
         storage = storage_of(Path(repo.path))
@@ -106,7 +118,7 @@ class SharedLfs:
     def restrict_history(self, repo: Repo, commits: Sequence[str]) -> None:
         """Restricts the objects that git-lfs stored here before our repository became private. Blocks."""
         if commits:
-            named = [each.oid for each in pointers_of(Path(repo.path), commits, with_history=True)]
+            named = referenced(Path(repo.path), commits)
             own = self._objects.directory
             self._repos.access.restrict_pending(
                 repo.id, [oid for oid in named if self._store.holds(oid, at=own / str(oid))]
@@ -120,22 +132,37 @@ class SharedLfs:
             self._repos.access.restrict(storage, [oid])
             self._repos.access.release_pending(repo.id, oid, is_here=True)
 
-    def take_back(self, repo: Repo, before: Iterable[str], now: Iterable[str]) -> None:
+    def take_back(self, repo: Repo, before: RepoState, now: Iterable[str]) -> None:
         """Hides objects that only withdrawn commits reference, unless they are here for another reason. Blocks."""
-        with suppress(StoreError):  # git has already deleted the old commits
-            revisions = [*before, *(f"^{tip}" for tip in now)]
-            gone = [each.oid for each in pointers_of(Path(repo.path), revisions, with_history=True)]
-            self.hide(
-                repo, [oid for oid in gone if self._store.holds(oid) and not self._is_elsewhere(repo, oid)]
+        revisions = [*set(before.refs.values()), *(f"^{tip}" for tip in now)]
+        try:
+            gone = referenced(Path(repo.path), revisions)
+        except StoreError:
+            gone = self._referenced_in_bundles(repo, before, revisions)
+        self.hide(repo, [oid for oid in gone if self._store.holds(oid) and not self._is_elsewhere(repo, oid)])
+
+    def _referenced_in_bundles(self, repo: Repo, state: RepoState, revisions: list[str]) -> frozenset[Oid]:
+        """Tools that rewrite a history prune its old commits at once. The bundles of the last state still have them."""
+        try:
+            with scratch_repository(Path(repo.path), revisions[0].removeprefix("^")) as scratch:
+                for bundle in state.bundles:
+                    with self._store.open(bundle.oid) as blob:
+                        index_bundle(scratch, blob.path)
+                return referenced(scratch, revisions)
+        except MegalfsError as error:  # the new state must still withdraw the commits
+            hint = "megalfs unpublish SHA256 stops that"
+            log.warning(
+                "%s: large files of removed commits may still be served (%s); %s", repo.name, error, hint
             )
+            return frozenset()
 
     def _is_elsewhere(self, repo: Repo, oid: Oid) -> bool:
         """Whether an object was published separately, or a branch or tag of a local repository references it."""
         blob, tree = self._store.find(oid), real_path(repo.path.removesuffix("/.git"))
-        places = [real_path(each.path) for each in blob.places] if blob else []
+        places = [real_unless_hanging(each.path, besides=tree) for each in blob.places] if blob else []
         return any(
             each.parent != self._objects.directory and not each.is_relative_to(tree) for each in places
-        ) or any(is_shown(Path(each.path), oid) for each in self._repos.all() if each.path)
+        ) or any(_surely_shows(each, oid) for each in self._repos.all() if each.path)
 
     def came(self, repo: RepoId, oid: Oid) -> None:
         """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage."""
@@ -155,6 +182,13 @@ class SharedLfs:
         """Whether a URL of this node names a public repository. Blocks."""
         repo = self.named(name)
         return repo is not None and self._repos.access.may_read(None, repo)
+
+
+def _surely_shows(repo: Repo, oid: Oid) -> bool:
+    """False for a repository that cannot be read. A later request through it gives its readers the object again."""
+    with suppress(MegalfsError), using(repo.path):
+        return is_shown(Path(repo.path), oid)
+    return False
 
 
 def expect_from(storage: Path, store: Store, oids: Iterable[Oid]) -> None:

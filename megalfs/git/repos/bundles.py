@@ -131,6 +131,13 @@ def scratch_repository(git_dir: Path, commit: str) -> Iterator[Path]:
         yield desk
 
 
+def index_bundle(git_dir: Path, path: Path) -> None:
+    """Imports the objects of our own bundle, without the checks and limits for those of peers."""
+    with map_os_errors(f"cannot read {str(path)!r}"), path.open("rb") as file:
+        file.seek(len(read_header(path)))
+        run_git(git_dir, "index-pack", "--stdin", "--fix-thin", stdin=file)
+
+
 def make_mirror(mirror: Path, names: ObjectFormat) -> None:
     """Creates our bare copy with the owner's object format, unless it exists."""
     check_git()

@@ -78,7 +78,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
     found, bundles = _bundle(store, repos, repo, last, found, seq)
     shared, tips = SharedLfs(store, repos, Objects(store)), sorted(set(found.refs.values()))
     if last is not None:
-        shared.take_back(repo, sorted(set(last.refs.values())), tips)
+        shared.take_back(repo, last, tips)
     if readers:
         repos.access.restrict(repo.id, [bundle.oid for bundle in bundles])
         if last is None or not last.readers:  # later large files are restricted before they arrive

@@ -437,6 +437,53 @@ def test_a_large_file_that_no_branch_references_is_not_served(new: New) -> None:
     assert asks(ann, hasty)
 
 
+def test_a_missing_repository_does_not_keep_withdrawn_files_public(new: New) -> None:
+    ann, hasty, common = new("ann"), content(3, 50_000), content(4, 50_000)
+    work, other = ann.repository({"first.bin": b"first"}), ann.repository({"same.bin": common}, "other")
+    ann.commit(work, {"a.bin": hasty, "b.bin": common})
+    for each in (work, other):
+        ann.share(each)
+    ann.with_node()
+    ann.ok("repo", "sync")
+    assert [asks(ann, hasty), asks(ann, common)] == [True, True]
+    moved = other.rename(other.with_name("moved"))
+    ann.git("reset", "-q", "--hard", "HEAD~1", cwd=work)
+    ann.ok("repo", "sync", "work")
+    assert not asks(ann, hasty)
+    moved.rename(other)
+    (bob := new("bob")).git("clone", "-q", f"p2p://{ann.key}/other.git?addr={ann.addr}", "clone")
+    assert (bob.directory / "clone/same.bin").read_bytes() == common
+
+
+@pytest.mark.parametrize("how", ["pruned", "conflict markers", "pruned without bundles"])
+def test_a_rewritten_history_withdraws_a_large_file(new: New, how: str) -> None:
+    """git-filter-repo prunes the old commits before a node can read them."""
+    ann, hasty = new("ann"), content(3, 50_000)
+    ann.share(work := ann.repository({"first.bin": b"first"}))
+    ann.with_node().ok("repo", "sync")
+    if how == "conflict markers":
+        (ann.directory / "hasty").write_bytes(hasty)
+        ann.git("hash-object", "--path=a.bin", "../hasty", cwd=work)  # git-lfs stores it
+        pointer = f"version https://git-lfs.github.com/spec/v1\n<<<<<<<\noid sha256:{oid_of(hasty)}\n"
+        ann.commit(work, {"odd.txt": pointer.encode()})
+    else:
+        ann.commit(work, {"a.bin": hasty})
+    ann.ok("repo", "sync")
+    assert [asks(ann, b"first"), asks(ann, hasty)] == [True, True]
+    ann.node_running.stop()
+    ann.git("reset", "-q", "--hard", "HEAD~1", cwd=work)
+    if "pruned" in how:
+        ann.git("reflog", "expire", "--expire=now", "--all", cwd=work)
+        ann.git("gc", "-q", "--prune=now", cwd=work)
+    for bundle in list(ann.directory.rglob("*.bundle")) if "without" in how else ():
+        bundle.unlink()
+    ann.with_node().ok("repo", "sync")
+    if "without" in how:
+        assert "megalfs unpublish" in ann.node_running.err
+        ann.ok("unpublish", oid_of(hasty))
+    assert [asks(ann, b"first"), asks(ann, hasty)] == [True, False]
+
+
 def test_non_canonical_pointers_count_as_references(new: New) -> None:
     pointer = f"version https://git-lfs.github.com/spec/v1\r\noid sha256:{oid_of(b'x')}\r\nsize 1\r\n"
     work = new("ann").repository({"odd.txt": pointer.encode()})
