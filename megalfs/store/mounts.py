@@ -46,9 +46,8 @@ class Mount:
 
     def __init__(self, path: str, kind: str) -> None:
         self._path = path
-        self._questions = (
-            _QUESTIONS[:1] * 2 if kind == "fuse.sshfs" else _QUESTIONS
-        )  # sshfs caches attributes
+        # sshfs caches attributes, so only the first question reaches its server.
+        self._questions = _QUESTIONS[:1] * 2 if kind == "fuse.sshfs" else _QUESTIONS
         self._answered = threading.Condition()
         self._asking: set[Callable[[str], object]] = set()
         self._asked_at: float | None = None  # until an answer comes in time
@@ -189,7 +188,7 @@ def outages() -> int:
 
 
 def forget_answers() -> None:
-    """The next checks ask their mounts anew. A hang since the last answer must not catch an event loop."""
+    """Drops the cached answers, so that an event loop does not enter a mount that has just begun to hang."""
     for mount in _table.read().values():
         mount.forget()
 
@@ -224,7 +223,7 @@ def hang_error(path: Path | str) -> MountHangError:
 
 
 def using(path: Path | str, *, name: str = "") -> map_os_errors:
-    """Wraps work on one of several paths, which must not hold up the others. Raises MountHangError if it hangs.
+    """As `map_os_errors` for work on a path, but first raises MountHangError if the path hangs.
 
     Args:
         name: replaces the path in errors, for peers.

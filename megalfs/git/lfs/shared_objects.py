@@ -142,7 +142,7 @@ class SharedLfs:
         self.hide(repo, [oid for oid in gone if self._store.holds(oid) and not self._is_elsewhere(repo, oid)])
 
     def _referenced_in_bundles(self, repo: Repo, state: RepoState, revisions: list[str]) -> frozenset[Oid]:
-        """Tools that rewrite a history prune its old commits at once. The bundles of the last state still have them."""
+        """As `referenced`, for commits that git has pruned. Reads them from the bundles of `state`."""
         try:
             with scratch_repository(Path(repo.path), revisions[0].removeprefix("^")) as scratch:
                 for bundle in state.bundles:
@@ -185,7 +185,7 @@ class SharedLfs:
 
 
 def _surely_shows(repo: Repo, oid: Oid) -> bool:
-    """False for a repository that cannot be read. A later request through it gives its readers the object again."""
+    """As `is_shown`, but False if the repository is unreadable. `take_in` restores its readers' access later."""
     with suppress(MegalfsError), using(repo.path):
         return is_shown(Path(repo.path), oid)
     return False

@@ -49,7 +49,7 @@ class RepoQueue:
                     await self._work(repo)
                 except MegalfsError as error:
                     log.info("%s of %s: %s", self._about, repo, error)
-                except Exception as error:  # noqa: BLE001 - such as a lack of threads, which passes
+                except Exception as error:  # noqa: BLE001 - such as a temporary lack of threads
                     log_failure(error)
                 else:
                     self._rounds.changed(repo)  # ends its backoff

@@ -216,10 +216,8 @@ class GitServing:
             more |= {"MEGALFS_REPO": str(repo.id), "MEGALFS_SIGNERS": str(self._signers(repo))}
         if service == "git-upload-pack":
             client = CheckedPipe(client, partial(self._objects.hidden, repo))
+            directory = await for_asker(place_to_clone, directory)
         if service != "git-upload-archive":
-            directory = (
-                directory if service == "git-receive-pack" else await for_asker(place_to_clone, directory)
-            )
             await self._run(repo, directory, words, client, settings=settings, more=more)
             return
         with TemporaryDirectory(prefix="megalfs-") as shown:

@@ -127,12 +127,8 @@ class SmartHttp:
 
     async def _upload_pack(self, request: web.Request) -> web.StreamResponse:
         repo = await for_asker(self._repo, request)
-        words = (
-            "upload-pack",
-            "--strict",
-            "--stateless-rpc",
-            str(await for_asker(place_to_clone, Path(repo.path))),
-        )
+        place = str(await for_asker(place_to_clone, Path(repo.path)))
+        words = ("upload-pack", "--strict", "--stateless-rpc", place)
         blocks: AsyncIterator[bytes] = request.content.iter_chunked(BLOCK_BYTES)
         if request.headers.get("Content-Encoding", "") in {"gzip", "x-gzip"}:
             blocks = _unpacked(blocks)
