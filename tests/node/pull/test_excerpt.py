@@ -216,7 +216,8 @@ def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub, is_damaged: bo
     hub.limiter = RateLimiter(None)
     before = hub.bytes_sent
     machine.ok(*argv)
-    assert hub.bytes_sent - before < (0.9 if is_damaged else 0.6) * size
+    # A kill during a write loses that block, which is a fifth of the file.
+    assert hub.bytes_sent - before < (0.9 if is_damaged else 0.75) * size
     found = safetensors.numpy.load_file(machine.directory / "one/model.safetensors")
     assert found.keys() == TENSORS.keys()
     assert all((array == TENSORS[name]).all() for name, array in found.items())
