@@ -123,6 +123,8 @@ class SwarmDriver:
         self._exchanges = exchanges
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[PeerId, Session] = {}
+        self._invited: set[NodeKey] = set()
+        self._unlisted: set[NodeKey] = set()  # seeders that may not read our copy
         self._newcomers: list[Session] = []  # not yet announced to the other peers
         self._web_seeds: dict[PeerId, WebSeed] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -182,9 +184,21 @@ class SwarmDriver:
         manifest = self.manifest
         end = session.joins_sent.get(manifest.id)
         if end is None:
+            if self._sink is not None:
+                self._invited.add(session.key)
             end = session.joins_sent[manifest.id] = asyncio.Event()
             session.send(Join(manifest.id, manifest.oid, self.parts.count, self.swarm.is_complete))
         return end
+
+    def admit(self, key: NodeKey, *, may_read: bool, is_complete: bool) -> bool:
+        """Whether a peer may join. A seeder that our pull has invited may send, even if it may not read our copy."""
+        if may_read:
+            self._unlisted.discard(key)
+            return True
+        is_needed = not (self.swarm.is_complete or isinstance(self.manifest, Growing))
+        if is_source := is_needed and is_complete and key in self._invited:
+            self._unlisted.add(key)
+        return is_source
 
     def joined(self, session: Session, piece_count: int) -> None:
         """Adds a peer to the core's swarm, once the peer has joined.
@@ -256,7 +270,7 @@ class SwarmDriver:
     def _tell(self, session: Session, others: Iterable[Session]) -> None:
         """Sends a peer the addresses of other dialable peers, up to the limit of one message."""
         addresses = tuple(address for other in others for address in _dialable_addresses(other))
-        if addresses:
+        if addresses and session.key not in self._unlisted:
             session.send(Peers(self.manifest.id, addresses[:EXCHANGED_PEERS_MAX]))
 
     def tell_relays(self, sessions: Iterable[Session]) -> None:
@@ -578,6 +592,10 @@ class SwarmDriver:
     def _serve(self, peer: PeerId, first: int, count: int) -> None:
         session = self._sessions.get(peer)
         if session is None:
+            return
+        if session.key in self._unlisted:
+            session.send(Leave(self.manifest.id))
+            self.left(session)
             return
         offset, size = self.parts.extent(first, count)
         proof = partial(proof_of_run, self.manifest, self._proofs, first, count)

@@ -338,7 +338,8 @@ class PeerNode:
     def restrict(self, *oids: Oid) -> None:
         """Lets only us and `allow_keys` read password-protected blobs. Call before their first byte. Blocks."""
         if oids:
-            self.repos.access.set_readers_of_all(oids, {self.key.public, *self.settings.allow_keys})
+            new = self.store.index.unknown(oids)
+            self.repos.access.restrict_gated(oids, self.key.public, self.settings.allow_keys, new=new)
 
     def open_up(self, *oids: Oid) -> None:
         """Makes blobs public, because the same bytes were available without a password. Blocks."""
@@ -384,8 +385,7 @@ class PeerNode:
             here = {oid for oid in oids if found.is_private(oid) and found.has(oid)}
             oids = tuple(oid for oid in oids if oid not in here and not found.is_public(oid))
         if new := {oid for oid in oids if not self.store.holds(oid, may_wait=False)}:
-            access = self.repos.access
-            access.set_readers_of_all(new - access.access_lists(new).keys(), {self.key.public, *readers})
+            self.repos.access.inherit(new, self.key.public, readers)
 
     @cached_property
     def _repos_path(self) -> Path:
@@ -563,9 +563,10 @@ class PeerNode:
     def _open_swarm(self, key: NodeKey, join: Join) -> SwarmDriver | None:
         """The swarm that a peer wants to take part in, if it may."""
         driver = self.swarms.driver(join.manifest)
-        if not self.may_read(key, driver.manifest.oid if driver is not None else join.oid):
-            return None
-        return driver or (None if self.is_draining else self.swarms.open(join))
+        if driver is None:
+            return self.swarms.open(join) if self.may_read(key, join.oid) and not self.is_draining else None
+        may_read = self.may_read(key, driver.manifest.oid)
+        return driver if driver.admit(key, may_read=may_read, is_complete=join.is_seeder) else None
 
     def _exchanged(self, session: Session, message: Peers) -> None:
         own = [peer for peer in message.peers if peer.instance == session.hello.instance]

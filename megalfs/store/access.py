@@ -8,15 +8,23 @@ may push to a repository. `invitations` holds the tokens that add a reader. `Acc
 - A subject without listed readers is open to every node.
 - Otherwise its readers and its writers may read it.
 - A blob that belongs to no subject is open. Any other blob requires read access to one of its subjects.
+
+A blob gets its readers before it arrives. A peer can cause such an entry with the SHA-256 alone, so the entry is only a
+claim. The source that supplies the bytes overrules it: see `restrict` and `inherit`. Entries of a local subject, which
+is a path, `FOUND` or `GATED`, are no claims.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
-from collections.abc import Callable, Iterable, Sequence
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set, Sized
 from functools import cache
 from pathlib import Path
+from typing import TypeVar
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.repoid import RepoId, RepoUrl
@@ -30,7 +38,13 @@ INVITATIONS_MAX = 256  # open at one time, for one repository
 INVITATION_KEPT_S = 30 * 86400
 _ESCAPED_BYTE = re.compile(r"\\u(dc[89a-f][0-9a-f])")  # see `_name`
 
+# Subjects whose only reader is our own key.
+FOUND = Oid(hashlib.sha256(b"megalfs:found:v1").digest())  # the files found in the Hub's caches
+GATED = Oid(hashlib.sha256(b"megalfs:gated:v1").digest())  # the files that needed a login
+_IS_LOCAL = f"(subject LIKE '/%' OR subject IN ('{FOUND}', '{GATED}'))"
+
 Subject = RepoId | RepoUrl | Oid | Path
+_Some = TypeVar("_Some", bound=Subject)
 
 
 class AccessRules:
@@ -114,22 +128,41 @@ class AccessRules:
 
     def set_readers_of_all(self, subjects: Iterable[Subject], keys: Iterable[NodeKey]) -> None:
         """As `set_readers` for each subject. Each transaction waits for the disk, so it takes many of them."""
-        ordered, listed = sorted(subjects, key=_name), [str(key) for key in keys]
-        step = max(1, ROWS_MAX // (1 + len(listed)))
-        for start in range(0, len(ordered), step):
-            self._replace_readers(ordered[start : start + step], listed)
+        listed = [str(key) for key in keys]
+        for batch in _batches(subjects, listed):
+            with self._db.writing() as db:
+                _replace_readers(db, batch, listed)
 
-    def _replace_readers(self, subjects: Sequence[Subject], listed: Sequence[str]) -> None:
-        names = [(_name(each),) for each in subjects]
-        blobs = [(str(each),) for each in subjects if isinstance(each, Oid)]
-        with self._db.writing() as db:
-            db.executemany("DELETE FROM readers WHERE subject = ?", names)
-            rows = ((name, key) for (name,) in names for key in listed)
-            db.executemany("INSERT OR IGNORE INTO readers VALUES (?, ?)", rows)
-            if listed:
-                db.executemany("INSERT OR IGNORE INTO restricted VALUES (?1, ?1)", blobs)
-            else:
-                db.executemany("DELETE FROM restricted WHERE oid = ?", blobs)
+    def restrict_gated(
+        self, oids: Iterable[Oid], own: NodeKey, keys: Iterable[NodeKey], *, new: Set[Oid]
+    ) -> None:
+        """Sets the readers of blobs that needed a login. `new` is as for `restrict`."""
+        listed = [str(key) for key in {own, *keys}]
+        for batch in _batches(oids, listed):
+            with self._db.writing() as db:
+                db.execute("INSERT OR IGNORE INTO readers VALUES (?, ?)", (str(GATED), str(own)))
+                _add(db, GATED, batch, new=(oid for oid in batch if oid in new))
+                _replace_readers(db, batch, listed)
+
+    def inherit(self, oids: Iterable[Oid], own: NodeKey, keys: Iterable[NodeKey]) -> None:
+        """Applies a source's access list to blobs that are not here yet.
+
+        A claim stays if it admits no other keys. Otherwise only the keys on both lists remain.
+        """
+        allowed = frozenset(map(str, {own, *keys}))
+        is_within = cache(lambda listed: all(self._is_ours(NodeKey.parse(key)) for key in listed - allowed))
+        for batch in _batches(oids, allowed):
+            with self._db.writing() as db:
+                claimed, groups = self.access_lists(batch), defaultdict(list)
+                for oid in batch:
+                    if oid not in claimed or not (is_within(claimed[oid]) or self._is_local(oid)):
+                        groups[claimed.get(oid, allowed)].append(oid)
+                for listed, group in groups.items():
+                    db.executemany("DELETE FROM restricted WHERE oid = ?", ((str(oid),) for oid in group))
+                    _replace_readers(db, group, sorted(listed & allowed | {str(own)}))
+
+    def _is_local(self, oid: Oid) -> bool:
+        return bool(self._db.rows(f"SELECT 1 FROM restricted WHERE oid = ? AND {_IS_LOCAL}", str(oid)))  # noqa: S608
 
     def readers(self, subject: Subject) -> tuple[NodeKey, ...]:
         """The keys that may read a subject; empty where every node may."""
@@ -156,15 +189,17 @@ class AccessRules:
 
     # --- which blobs belong to a subject -----------------------------------------------------------------
 
-    def restrict(self, subject: Subject, oids: Iterable[Oid]) -> None:
-        """Adds blobs to a subject. The subject grants them only to nodes that may read it."""
-        with self._db.writing() as db:
-            db.executemany(
-                "INSERT OR IGNORE INTO restricted VALUES (?, ?)", [(str(oid), _name(subject)) for oid in oids]
-            )
+    def restrict(self, subject: Subject, oids: Iterable[Oid], *, new: Iterable[Oid] = ()) -> None:
+        """Adds blobs to a subject that has their bytes. The subject grants them only to nodes that may read it.
 
-    def restrict_pending(self, repo: RepoId, oids: Iterable[Oid]) -> list[Oid]:
-        """Adds blobs to a private repository before their first byte arrives. Does nothing for an open repository.
+        Args:
+            new: those of the blobs that the store does not know yet. Claims on them are dropped.
+        """
+        with self._db.writing() as db:
+            _add(db, subject, oids, new=new)
+
+    def restrict_pending(self, repo: RepoId | Oid, oids: Iterable[Oid]) -> list[Oid]:
+        """Claims blobs for a private repository or tree before their first byte arrives. An open one claims nothing.
 
         A blob that already belongs to another subject is not added, or else any repository could admit its own
         readers to a foreign blob by naming it. One exception: copies do not keep a blob from a repository of ours.
@@ -174,14 +209,14 @@ class AccessRules:
         """
         if not self.readers(repo):
             return []
-        is_copy = bool(self._db.rows("SELECT 1 FROM repos WHERE id = ? AND is_external = 1", str(repo)))
+        is_foreign = not self._db.rows("SELECT 1 FROM repos WHERE id = ? AND is_external = 0", str(repo))
         with self._db.writing() as db:
             insert = (
                 "INSERT OR IGNORE INTO restricted SELECT ?1, ?2 WHERE NOT EXISTS (SELECT 1 FROM restricted"
                 " LEFT JOIN repos ON id = subject WHERE oid = ?1 AND coalesce(is_external, 0) <= ?3)"
             )
             return [
-                oid for oid in oids if db.execute(insert, (str(oid), str(repo), int(is_copy))).rowcount > 0
+                oid for oid in oids if db.execute(insert, (str(oid), str(repo), int(is_foreign))).rowcount > 0
             ]
 
     def release_pending(self, repo: RepoId, oid: Oid, *, is_here: bool) -> None:
@@ -257,6 +292,31 @@ class AccessRules:
             db.execute("UPDATE invitations SET key = ? WHERE token = ?", (str(guest), token))
             db.execute("INSERT OR IGNORE INTO readers VALUES (?, ?)", (str(repo), str(guest)))
             return True
+
+
+def _batches(subjects: Iterable[_Some], listed: Sized) -> Iterator[list[_Some]]:
+    """Splits subjects that each get an access list into transactions."""
+    ordered, step = sorted(subjects, key=_name), max(1, ROWS_MAX // (1 + len(listed)))
+    return (ordered[start : start + step] for start in range(0, len(ordered), step))
+
+
+def _replace_readers(db: sqlite3.Connection, subjects: Sequence[Subject], listed: Sequence[str]) -> None:
+    names = [(_name(each),) for each in subjects]
+    blobs = [(str(each),) for each in subjects if isinstance(each, Oid)]
+    db.executemany("DELETE FROM readers WHERE subject = ?", names)
+    rows = ((name, key) for (name,) in names for key in listed)
+    db.executemany("INSERT OR IGNORE INTO readers VALUES (?, ?)", rows)
+    if listed:
+        db.executemany("INSERT OR IGNORE INTO restricted VALUES (?1, ?1)", blobs)
+    else:
+        db.executemany("DELETE FROM restricted WHERE oid = ?", blobs)
+
+
+def _add(db: sqlite3.Connection, subject: Subject, oids: Iterable[Oid], *, new: Iterable[Oid]) -> None:
+    name, local = _name(subject), f"SELECT 1 FROM restricted WHERE oid = ?1 AND {_IS_LOCAL}"  # noqa: S608
+    drop = f"DELETE FROM restricted WHERE oid = ?1 AND NOT EXISTS ({local})"  # noqa: S608
+    db.executemany(drop, [(str(oid),) for oid in new])
+    db.executemany("INSERT OR IGNORE INTO restricted VALUES (?, ?)", [(str(oid), name) for oid in oids])
 
 
 def _name(subject: Subject) -> str:

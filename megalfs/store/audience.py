@@ -86,7 +86,7 @@ class Audience(Struct):
             closed = [
                 oid for oid in dict.fromkeys(oids) if oid in private or not self._is_open_elsewhere(oid)
             ]
-            self.repos.access.restrict(self.path, closed)
+            self.repos.access.restrict(self.path, closed, new=self.store.index.unknown(private))
         else:
             self._still_closed.update(private)
 

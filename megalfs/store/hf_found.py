@@ -58,8 +58,6 @@ SHARED_MARKER = ".huggingface-shared-blobs"  # see huggingface_hub/utils/_shared
 _SHA256 = re.compile(r"[0-9a-f]{64}\Z")
 _FOLDER = re.compile(r"(models|datasets|spaces|kernels)--(.+)\Z")
 _SNAPSHOT = re.compile(r"/(models|datasets|spaces|kernels)--[^/]+/snapshots/")
-OWN = Oid(hashlib.sha256(b"megalfs:found:v1").digest())
-"""The entry for all found files in the table of readers. Its only reader is this machine's key."""
 _restricting = threading.Lock()  # SQLite has no queue: threads that write at once would sleep and try again
 
 
@@ -492,13 +490,14 @@ def take_up_found(
 
 def _restrict(store: Store, oids: Sequence[Oid]) -> None:
     """Keeps found files for the cluster, before they are recorded."""
+    from megalfs.store.access import FOUND
     from megalfs.store.repos import Repos  # most pulls need none of its many modules
 
     with _restricting, closing(Repos(store.root)) as repos:
-        if not repos.access.readers(OWN):
-            repos.access.set_readers(OWN, {store.root.load_or_create_key().public})
-        if not all(repos.access.is_restricted_to(OWN, oid) for oid in oids):
-            repos.access.restrict(OWN, oids)
+        if not repos.access.readers(FOUND):
+            repos.access.set_readers(FOUND, {store.root.load_or_create_key().public})
+        if not all(repos.access.is_restricted_to(FOUND, oid) for oid in oids):
+            repos.access.restrict(FOUND, oids, new=store.index.unknown(oids))
 
 
 def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
@@ -513,12 +512,13 @@ def give_out(store: Store, oids: Iterable[Oid]) -> None:
     """Lifts the restriction from found files, since the user publishes them."""
     if not exists(store.root.host / REPOS_NAME):
         return
+    from megalfs.store.access import FOUND
     from megalfs.store.repos import Repos
 
     with closing(Repos(store.root)) as repos:
         private = repos.access.access_lists(oids)
         repos.access.set_readers_of_all(
-            [oid for oid in private if repos.access.is_restricted_to(OWN, oid)], ()
+            [oid for oid in private if repos.access.is_restricted_to(FOUND, oid)], ()
         )
 
 

@@ -216,6 +216,7 @@ class Pull:
         manifest = await manifests.load(candidate)
         if manifest is None:
             return False
+        await self._sources.inherit_readers(manifest)
         outcome = await self._attempt_manifest(candidate, manifest)
         if outcome is Outcome.REFUTED and isinstance(manifest, Growing):
             manifests.refuted.add(manifest.id)

@@ -393,7 +393,7 @@ class PullSet:
         if self._node.readers_of(oid) is not None:
             oids = {each.oid for each in tree.entries}
             coming = [each for each in oids if not self._node.store.holds(each, may_wait=False)]
-            self._node.repos.access.restrict(oid, coming)
+            self._node.repos.access.restrict_pending(oid, coming)
 
     async def _run_small(self, jobs: Sequence[Job]) -> None:
         """Pulls small files in bulk. Files that no peer sends that way are pulled one by one."""

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -47,6 +48,7 @@ ASKED_AT_ONCE_MAX = 16
 PEERS_MAX = 200
 OFFERS_PER_PEER_MAX = 8
 HEDGE_S = 2.0
+PUBLIC_PROOF_S_MAX = 10.0  # after that, a blob that one peer calls private stays private
 RETRY_S_MIN = 1.0
 RETRY_S_MAX = 10.0
 NOT_YET_S_MAX = 5.0
@@ -66,6 +68,7 @@ class _AskedPeer(Struct):
     answer: PeerAnswer = PeerAnswer.ASKING
     is_asked: bool = False
     offers: list[Offer] = field(default_factory=list)
+    readers: list[NodeKey] | None = None  # None if the peer says that the blob is public
     error: MegalfsError | None = None
     retry_s: float = RETRY_S_MIN
     away_at: float = -math.inf  # the time of its latest answer that was not an offer
@@ -130,6 +133,18 @@ class Offers:
         """All offers so far."""
         return [offer for peer in self._peers.values() for offer in peer.offers]
 
+    async def access_lists(self, manifest: Manifest) -> set[frozenset[NodeKey]]:
+        """The access lists of the peers that offer a manifest. Empty if a peer that has it says that it is public."""
+        peers = [self._peers[offer.peer] for offer in self.offers() if offer.manifest_id == manifest.id]
+        lists = {frozenset(peer.readers) for peer in peers if peer.readers is not None}
+        if lists and (public := [peer.address for peer in peers if peer.readers is None]):
+            # A link shows the manifest's id, but only a reader has its content.
+            with suppress(MegalfsError, TimeoutError):
+                async with asyncio.timeout(PUBLIC_PROOF_S_MAX):
+                    await self._fetch_from(public, manifest.id, size_max=manifest.size)
+                return set()
+        return lists
+
     def answers(self) -> dict[HostPort, PeerAnswer]:
         """The latest answer of each known peer."""
         return {address: peer.answer for address, peer in self._peers.items()}
@@ -182,8 +197,9 @@ class Offers:
         async with self._slots:
             try:
                 key, held = await _ask_held(self._calls, peer.address, self.oid)
-                if held.readers is not None:
-                    await self._restricted(peer.address, list(map(NodeKey, held.readers)))
+                peer.readers = None if held.readers is None else list(map(NodeKey, held.readers))
+                if peer.readers is not None:
+                    await self._restricted(peer.address, peer.readers)
                 peer.offers = _offers_of(peer.address, key, held)
                 peer.answer, peer.error = PeerAnswer.OFFERS, None
             except NotFoundError as error:
@@ -211,8 +227,13 @@ class Offers:
             IntegrityError: every peer sent a manifest that does not match the id.
             TemporaryError: no peer answered.
         """
-        last: MegalfsError = TemporaryError(f"no peer offers manifest {manifest_id}")
         peers = [offer.peer for offer in self.offers() if offer.manifest_id == manifest_id]
+        return await self._fetch_from(peers, manifest_id, size_max=size_max)
+
+    async def _fetch_from(
+        self, peers: list[HostPort], manifest_id: ManifestId, *, size_max: int | None
+    ) -> Manifest:
+        last: MegalfsError = TemporaryError(f"no peer offers manifest {manifest_id}")
         asked: set[asyncio.Task[Manifest]] = set()
         try:
             while peers or asked:

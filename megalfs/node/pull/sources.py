@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING
 
 from megalfs.core.link import S3_SCHEME
+from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import NodeKey
 from megalfs.core.pull.ranking import PeerAnswer
 from megalfs.core.sources import place_of
@@ -202,6 +203,11 @@ class BlobSources:
             self._changed()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, TRACKER_INTERVAL_S_MAX)
+
+    async def inherit_readers(self, manifest: Manifest) -> None:
+        """Adopts the access lists of a manifest's peers. A stranger's earlier offer makes `_restricted` skip them."""
+        for readers in await self.offers.access_lists(manifest):
+            await asyncio.to_thread(self._node.inherit_readers, readers, self._request.oid)
 
     async def _restricted(self, peer: HostPort, readers: Sequence[NodeKey]) -> None:
         """Adopts a peer's access list for the blob.
