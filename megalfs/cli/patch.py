@@ -281,7 +281,7 @@ def _absence(workspace: Workspace, item: Item) -> MegalfsError:
             hint=f"megalfs patch {verb} {item.short}",
         )
     return TemporaryError(
-        f"the newest commits of {item.short} have not arrived yet",
+        f"the newest commits of {item.short} have not arrived yet, or their base was removed from the repository",
         hint="megalfs node start" if workspace.is_at_home else "try again when its author's node has run",
     )
 

@@ -69,7 +69,7 @@ def repo_fields(repos: Repos, repo: Repo, pushes: Sequence[PushRecord]) -> dict[
         "has_updates": is_behind,
         "problem": problem,
         "last_push": push_fields(pushes[-1]) if pushes else None,
-        "large_files": len(repos.large_files(repo.id)),
+        "large_files": len(repos.large_files(repo.id)) if repo.is_external else 0,
         "clones": [clone.path for clone in repos.clones(repo.id)],
         "faults": [
             {"peer": fault.peer, "reason": fault.reason, "count": fault.count}
@@ -434,14 +434,18 @@ def _change_writers(context: Context, *, is_added: bool) -> int:
 
 
 def _remove(context: Context) -> int:
+    from megalfs.git.repos.bundle_access import withdraw_bundles
     from megalfs.git.repos.shared import find_repository
+    from megalfs.store.blobs import Store
 
     with _open(context, create=False) as repos:
         if repo_find.remove_mirror(context, repos):
             _wake(context)
             return 0
         repo = find_repository(repos, context.args.repo)
-        repos.remove(repo.id)
+        with Store(context.root(create=False)) as store:
+            repos.remove(repo.id)
+            withdraw_bundles(store, repos, repo)
     _wake(context)
     context.ui.note(f"{repo.name} is no longer shared; its files are where they were")
     return 0

@@ -140,7 +140,8 @@ class Repos:
         known = self.find(signed.state.repo)
         state = signed.state
         if known is None or known.is_external:
-            self.access.set_readers(state.repo, state.readers)
+            # The creator can add itself at any time, so `AccessRules.inherit` must count it.
+            self.access.set_readers(state.repo, state.readers and (state.creator, *state.readers))
         self._put(
             Repo(
                 id=state.repo,
@@ -321,20 +322,27 @@ class Repos:
         return bool(self._db.rows("SELECT 1 FROM repos WHERE id = ? AND keeps_lfs = 1", str(repo)))
 
     def large_files(self, repo: RepoId) -> set[Oid]:
-        """The objects that were fetched for a copy."""
+        """The objects that were fetched for a copy, or imported from our repository since its last check."""
         rows = self._db.rows("SELECT oid FROM large_files WHERE repo_id = ?", str(repo))
         return {Oid.parse(str(row[0])) for row in rows}
 
     def put_large_file(self, repo: RepoId, oid: Oid) -> None:
-        """Notes that an object was fetched for a copy."""
+        """Adds an object to `large_files`."""
         with self._db.writing() as db:
-            db.execute("INSERT OR IGNORE INTO large_files VALUES (?, ?)", (str(repo), str(oid)))
+            db.execute(
+                "INSERT OR IGNORE INTO large_files SELECT id, ? FROM repos WHERE id = ?",
+                (str(oid), str(repo)),
+            )
 
-    def forget_large_file(self, repo: RepoId, oid: Oid) -> bool:
-        """Undoes `put_large_file`. Returns True if no other copy needs the object."""
+    def forget_large_files(self, repo: RepoId, oids: set[Oid]) -> set[Oid]:
+        """Undoes `put_large_file`. Returns the objects that no other repository needs."""
+        if not oids:
+            return set()
         with self._db.writing() as db:
-            db.execute("DELETE FROM large_files WHERE repo_id = ? AND oid = ?", (str(repo), str(oid)))
-            return db.execute("SELECT 1 FROM large_files WHERE oid = ?", (str(oid),)).fetchone() is None
+            rows = [(str(repo), str(oid)) for oid in oids]
+            db.executemany("DELETE FROM large_files WHERE repo_id = ? AND oid = ?", rows)
+            needed = {oid for (oid,) in db.execute("SELECT oid FROM large_files")}
+        return {oid for oid in oids if str(oid) not in needed}
 
     def set_copy(self, repo: RepoId, path: Path, refs: dict[str, str]) -> None:
         """Records the path and the refs of our copy."""

@@ -131,11 +131,11 @@ class CopyLfs:
 
     def _release_unused(self, repo: RepoId, wanted: list[Pointer]) -> None:
         """Releases objects that were fetched for this copy and that no branch references any more. Blocks."""
-        for oid in self._repos.large_files(repo) - {each.oid for each in wanted}:
-            if self._repos.forget_large_file(repo, oid):
-                self._objects.release(oid)
-                if not self._node.store.holds(oid):
-                    self._repos.access.release_pending(repo, oid, is_here=False)
+        unused = self._repos.large_files(repo) - {each.oid for each in wanted}
+        for oid in self._repos.forget_large_files(repo, unused):
+            self._objects.release(oid)
+            if not self._node.store.holds(oid):
+                self._repos.access.release_pending(repo, oid, is_here=False)
 
 
 def leaves_room(size: int, *, free: int, total: int) -> bool:

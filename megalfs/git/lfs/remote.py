@@ -194,12 +194,15 @@ class Remotes:
     def _restrict_to_owner(self, url: RepoUrl, oids: Sequence[Oid], *, is_known: bool) -> None:
         """Restricts pushed objects to us and the owner, until the owner reports the repository's readers. Blocks."""
         subject = RepoUrl(peer=url.peer, repo=url.repo)
-        if is_known:
-            if self._repos.access.readers(subject):
-                self._repos.access.set_readers(subject, ())
-        else:
-            self._repos.access.set_readers(subject, {self._node.key.public, url.peer})
-            self._repos.access.restrict(subject, [oid for oid in oids if not self._node.store.holds(oid)])
+        access = self._repos.access
+        if not is_known:
+            access.set_readers(subject, {self._node.key.public, url.peer})
+            access.restrict(subject, [oid for oid in oids if not self._node.store.holds(oid)])
+        elif access.readers(subject):
+            if (repo := self._private.get(url)) is None:
+                access.set_readers(subject, ())
+            else:
+                access.restrict(repo, [oid for oid in oids if access.is_restricted_to(subject, oid)])
 
     async def expect_no_more(self, repo: RepoId, oid: Oid) -> None:
         """Undoes `expect` for an object that did not arrive."""
@@ -373,7 +376,7 @@ async def _readers_of(repos: Repos, own: NodeKey, remote: PeerStream) -> RepoId:
     def note() -> None:
         if state.creator != own and not repos.states.newest(state.repo):
             # The owner may have just made the repository private, without having signed that yet.
-            repos.access.set_readers(state.repo, state.readers or (state.creator,))
+            repos.access.set_readers(state.repo, (state.creator, *state.readers))
 
     await asyncio.to_thread(note)
     return state.repo

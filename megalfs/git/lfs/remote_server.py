@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import TYPE_CHECKING
 
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, SpaceError
@@ -102,13 +103,13 @@ class LfsLinks:
         await stream.accept()
         oid, size, peers = parse_offer(await _next(stream))
         # A client without read access must send the bytes, since it may know only the object's SHA-256.
-        may_read = await asyncio.to_thread(self._repos.access.may_read, stream.peer, oid)
+        may_read = partial(asyncio.to_thread, self._repos.access.may_read, stream.peer, oid)
         try:
             async with self._shared.coming(repo.id, oid):
-                has_pulled = may_read and await say_while_busy(
+                has_pulled = await may_read() and await say_while_busy(
                     self._pull(oid, size, peers), lambda: _say_busy(stream)
                 )
-                if not has_pulled:
+                if not (has_pulled and await may_read()):  # the pull ran with our own rights
                     await stream.send(encode({"send": True}))
                     await receive(_StreamBody(stream), oid, self._intake, size=size)
             await asyncio.to_thread(self._shared.came, repo.id, oid)

@@ -78,13 +78,22 @@ class SharedLfs:
         if not (is_there or self._repos.access.is_restricted_to(storage, oid)):
             return None
         if is_shown(Path(repo.path), oid):
-            self.expect(repo.id, [oid])
-            self._repos.access.add_readers_of(repo.id, oid)
+            self._admit(repo, oid)
         elif is_for_us:
             self.hide(repo, [oid])
         else:
             return None
         return path if is_there else None
+
+    def _admit(self, repo: Repo, oid: Oid) -> None:
+        """Lets a repository's readers have an object from its LFS storage."""
+        access = self._repos.access
+        if not access.is_restricted_to(repo.id, oid):
+            self._repos.put_large_file(repo.id, oid)  # for `take_back_unsigned`
+        if access.readers(repo.id) and not self._store.holds(oid):
+            access.restrict(repo.id, [oid], new=self._store.index.unknown([oid]))
+        else:
+            access.add_readers_of(repo.id, oid)
 
     @asynccontextmanager
     async def coming(self, repo: RepoId | None, oid: Oid) -> AsyncIterator[None]:
@@ -129,7 +138,7 @@ class SharedLfs:
         storage = storage_of(Path(repo.path))
         for oid in oids:
             self._repos.access.set_readers(storage, {self._store.root.public_key()})
-            self._repos.access.restrict(storage, [oid])
+            self._repos.access.restrict(storage, [oid], new=self._store.index.unknown([oid]))
             self._repos.access.release_pending(repo.id, oid, is_here=True)
 
     def take_back(self, repo: Repo, before: RepoState, now: Iterable[str]) -> None:
@@ -139,7 +148,33 @@ class SharedLfs:
             gone = referenced(Path(repo.path), revisions)
         except StoreError:
             gone = self._referenced_in_bundles(repo, before, revisions)
-        self.hide(repo, [oid for oid in gone if self._store.holds(oid) and not self._is_elsewhere(repo, oid)])
+        self._withdraw(repo, [oid for oid in gone if self._store.find(oid)])
+
+    def take_back_unsigned(self, repo: Repo, imported: set[Oid]) -> None:
+        """Hides objects whose commits came and went between two states. Blocks.
+
+        Args:
+            imported: `Repos.large_files`, read before the refs of the newest state were.
+        """
+        gone, tips = imported, sorted(set(self._repos.refs(repo.id).values()))
+        for with_history in (False, True):
+            gone = gone and gone - referenced(Path(repo.path), tips, with_history=with_history)
+        self._withdraw(repo, gone)
+        self._repos.forget_large_files(repo.id, imported)
+
+    def _withdraw(self, repo: Repo, oids: Iterable[Oid]) -> None:
+        """Leaves objects only to the other repositories that reference them."""
+        access = self._repos.access
+        for oid in oids:
+            if self._is_published(repo, oid):
+                continue
+            users = [each.id for each in self._repos.all() if each.path and _surely_shows(each, oid)]
+            is_public = access.may_read(None, oid)
+            if repo.id in users or (is_public and any(access.may_read(None, each) for each in users)):
+                continue
+            self.hide(repo, [oid])
+            for each in users if is_public else ():
+                access.restrict(each, [oid])
 
     def _referenced_in_bundles(self, repo: Repo, state: RepoState, revisions: list[str]) -> frozenset[Oid]:
         """As `referenced`, for commits that git has pruned. Reads them from the bundles of `state`."""
@@ -156,13 +191,13 @@ class SharedLfs:
             )
             return frozenset()
 
-    def _is_elsewhere(self, repo: Repo, oid: Oid) -> bool:
-        """Whether an object was published separately, or a branch or tag of a local repository references it."""
+    def _is_published(self, repo: Repo, oid: Oid) -> bool:
+        """Whether an object also has a file outside of the repository and our LFS directory."""
         blob, tree = self._store.find(oid), real_path(repo.path.removesuffix("/.git"))
         places = [real_unless_hanging(each.path, besides=tree) for each in blob.places] if blob else []
         return any(
             each.parent != self._objects.directory and not each.is_relative_to(tree) for each in places
-        ) or any(_surely_shows(each, oid) for each in self._repos.all() if each.path)
+        )
 
     def came(self, repo: RepoId, oid: Oid) -> None:
         """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage."""

@@ -15,8 +15,11 @@ from megalfs.core.repos.sync import holders
 from megalfs.core.sources import Sources
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, TemporaryError
 from megalfs.formats.hostport import HostPort
+from megalfs.formats.ids import Oid
+from megalfs.git.repos.bundle_access import adopt_bundle, may_use
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.request import PullRequest
+from megalfs.store.ingest import take_up
 
 if TYPE_CHECKING:
     from megalfs.git.repos.transfer import BundleTransfer
@@ -66,9 +69,9 @@ class BundleSources:
             http[key] = http.get(key) or self._p2p.addresses_of(key)  # both ports serve the swarm
         return tuple(dict.fromkeys(address for key in keys for address in http.get(key, ())))
 
-    def is_held(self, bundle: BundleRef) -> bool:
-        """Whether this node has the whole bundle."""
-        return self._node.store.holds(bundle.oid)
+    def is_held(self, repo: RepoId, bundle: BundleRef) -> bool:
+        """Whether this node has the whole bundle, and the repository may use it."""
+        return self._node.store.holds(bundle.oid) and may_use(self._repos, repo, bundle.oid)
 
     def place_of(self, bundle: BundleRef) -> Path:
         """The bundle's file; raises TemporaryError if it is not here."""
@@ -79,6 +82,8 @@ class BundleSources:
 
     async def fetch(self, repo: RepoId, bundle: BundleRef) -> None:
         """Fetches a bundle from the swarm, or over a link to a holder if no swarm port is reachable.
+
+        A blob with other readers must come over a link, which proves that the repository's holders have it.
 
         Raises:
             MegalfsError: the error from the last source that was tried.
@@ -100,10 +105,19 @@ class BundleSources:
             wait_peers_s=SWARM_WAIT_S,
         )
         failure: MegalfsError = TemporaryError(f"no known peer has {path.name}")
-        if request.sources:
+        is_usable = await asyncio.to_thread(self._claim, repo, bundle.oid)
+        # A copy that was removed has left its bundles.
+        if (
+            is_usable
+            and path.exists()
+            and await asyncio.to_thread(take_up, self._node.store, path, bundle.oid)
+        ):
+            return
+        if is_usable and request.sources:
             try:
                 await Pull(self._node, request).run()
-                return
+                if await asyncio.to_thread(may_use, self._repos, repo, bundle.oid):
+                    return
             except MegalfsError as error:
                 failure = error
         for peer in peers:
@@ -115,6 +129,11 @@ class BundleSources:
             except MegalfsError as error:
                 failure = error
             else:
-                await asyncio.to_thread(self._node.store.adopt_bare, path, bundle.oid)
+                await asyncio.to_thread(adopt_bundle, self._node.store, self._repos, repo, bundle.oid)
                 return
         raise failure
+
+    def _claim(self, repo: RepoId, oid: Oid) -> bool:
+        """Restricts a private repository's new bundle. Returns whether the repository may use the blob. Blocks."""
+        self._repos.access.restrict_pending(repo, self._node.store.index.unknown([oid]))
+        return may_use(self._repos, repo, oid)

@@ -24,8 +24,6 @@ from megalfs.git.repos.bundles_again import has_header, keep_header, read_header
 from megalfs.store.files import map_os_errors
 
 if TYPE_CHECKING:
-    from megalfs.core.repos.repoid import RepoId
-    from megalfs.store.blobs import Store
     from megalfs.store.repos import Repos
 
 PATCH_BYTES_MAX = 16 << 20  # large files are for git-lfs
@@ -38,6 +36,7 @@ STRICT: tuple[Setting, ...] = (
     ("fetch.unpackLimit", "1"),
     ("fetch.recurseSubmodules", "false"),
 )
+_COUNT_AT = 8  # in a pack, the number of objects follows its magic and version
 _EMPTY = "Refusing to create empty bundle"
 
 
@@ -58,19 +57,6 @@ def make_bundle(git_dir: Path, path: Path, refs: Iterable[str], basis: Iterable[
             return False
         raise
     return True
-
-
-def forget_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
-    """Removes the bundles that only older states name, since they may hold retracted commits. Blocks."""
-    states = [each.state for each in repos.states.newest(repo)]
-    wanted = {bundle.oid for state in states for bundle in state.bundles}
-    past = {bundle.oid for each in repos.states.all(repo) for bundle in each.state.bundles}
-    for oid in past - wanted:
-        blob = store.find(oid)
-        for place in blob.places if blob else ():
-            if place.path.parent == repos.bundles:
-                place.path.unlink(missing_ok=True)
-                store.forget(oid)
 
 
 def make_version(repos: Repos, work_tree: Path, upstreams: Sequence[str]) -> PatchVersion:
@@ -131,11 +117,22 @@ def scratch_repository(git_dir: Path, commit: str) -> Iterator[Path]:
         yield desk
 
 
-def index_bundle(git_dir: Path, path: Path) -> None:
-    """Imports the objects of our own bundle, without the checks and limits for those of peers."""
+def index_bundle(git_dir: Path, path: Path, *, is_strangers: bool = False) -> None:
+    """Imports the objects of a bundle, without checking their form. `is_strangers` is as for `run_git`."""
     with map_os_errors(f"cannot read {str(path)!r}"), path.open("rb") as file:
         file.seek(len(read_header(path)))
-        run_git(git_dir, "index-pack", "--stdin", "--fix-thin", stdin=file)
+        run_git(git_dir, "index-pack", "--stdin", "--fix-thin", stdin=file, is_strangers=is_strangers)
+
+
+def objects_in(git_dir: Path, path: Path, tip: str) -> set[str]:
+    """The objects that a peer's bundle contains. `git_dir` has the bases of its deltas."""
+    with scratch_repository(git_dir, tip) as desk, path.open("rb") as file:
+        index_bundle(desk, path, is_strangers=True)
+        file.seek(len(read_header(path)) + _COUNT_AT)
+        count = int.from_bytes(file.read(4), "big")
+        listed = run_git(desk, "show-index", stdin=next(desk.glob("objects/pack/*.idx")).read_bytes())
+    entries = sorted(map(str.split, listed.decode().splitlines()), key=lambda entry: int(entry[0]))
+    return {entry[1] for entry in entries[:count]}  # git has appended the bases
 
 
 def make_mirror(mirror: Path, names: ObjectFormat) -> None:

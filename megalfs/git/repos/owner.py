@@ -17,11 +17,12 @@ from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.refs import fit_in_state
 from megalfs.core.repos.repo_state import BundleRef, RepoState, SignedState
 from megalfs.core.repos.sync import succession
-from megalfs.errors import BusyError, NotFoundError, PolicyError, StoreError, UsageError
+from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, StoreError, UsageError
 from megalfs.git.gitcmd import run_git
 from megalfs.git.lfs.objects import Objects
 from megalfs.git.lfs.shared_objects import SharedLfs
-from megalfs.git.repos.bundles import forget_past_bundles, make_bundle
+from megalfs.git.repos.bundle_access import delete_past_bundles
+from megalfs.git.repos.bundles import make_bundle
 from megalfs.git.repos.push_log import read_pushes
 from megalfs.git.repos.shared import (
     SharedRefs,
@@ -33,6 +34,7 @@ from megalfs.git.repos.shared import (
     shared_refs,
     snapshot,
 )
+from megalfs.store.files import exists
 from megalfs.store.ingest import publish
 from megalfs.store.repos import Repo, Repos
 
@@ -57,6 +59,17 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
         PolicyError: as `check_persona`.
         StoreError: git or the disk failed.
     """
+    imported = repos.large_files(repo.id)
+    signed = _sign_changes(store, repos, repo)
+    try:
+        if imported:
+            SharedLfs(store, repos, Objects(store)).take_back_unsigned(repo, imported)
+    except MegalfsError as error:  # the state must still be announced; the next check tries again
+        log.warning("%s: %s", repo.name, error)
+    return signed
+
+
+def _sign_changes(store: Store, repos: Repos, repo: Repo) -> SignedState | None:
     known = repos.states.newest(repo.id)
     last = known[0].state if known else None
     git_dir = Path(repo.path)
@@ -68,7 +81,8 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
     writers = tuple(repos.access.writers(repo.id))
     listed = repos.access.readers(repo.id)
     readers = tuple(sorted({*listed, *writers})) if listed else ()
-    if last is not None and len(known) == 1 and _is_current(last, repo, found, writers, readers, now):
+    is_sound = last is not None and len(known) == 1 and all(_has_file(store, each) for each in last.bundles)
+    if last is not None and is_sound and _is_current(last, repo, found, writers, readers, now):
         if repos.refs(repo.id) != found.refs:
             repos.set_copy(repo.id, git_dir, found.refs)
         return None
@@ -83,6 +97,9 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
         repos.access.restrict(repo.id, [bundle.oid for bundle in bundles])
         if last is None or not last.readers:  # later large files are restricted before they arrive
             shared.restrict_history(repo, tips)
+    else:
+        for bundle in bundles:  # a private fork may have the same bytes
+            repos.access.add_readers_of(repo.id, bundle.oid)
     state = RepoState(
         name=repo.name,
         description=repo.description,
@@ -106,7 +123,7 @@ def publish_repository(store: Store, repos: Repos, repo: Repo) -> SignedState | 
     repos.states.put(signed)
     repos.note_published(state)
     repos.set_copy(repo.id, git_dir, found.refs)
-    forget_past_bundles(store, repos, repo.id)
+    delete_past_bundles(store, repos, repo.id)
     return signed
 
 
@@ -149,6 +166,11 @@ def _is_current(
     same = replace(last, name=repo.name, description=repo.description, branch=found.branch, refs=found.refs)
     keys = (set(writers), set(readers)) == (set(last.delegates), set(last.readers))
     return same == last and keys and now < last.expires - RENEW_S
+
+
+def _has_file(store: Store, bundle: BundleRef) -> bool:
+    """Whether a bundle's file exists. A touched file counts, since the node will hash it again."""
+    return any(exists(place.path) for place in store.index.places(bundle.oid))
 
 
 def _bundle(

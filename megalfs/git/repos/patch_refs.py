@@ -8,8 +8,15 @@ from typing import TYPE_CHECKING
 
 from megalfs.errors import IntegrityError, StoreError, TemporaryError
 from megalfs.git.gitcmd import only_writer, run_git
-from megalfs.git.repos.bundles import STRICT, commit_of, has_objects, scratch_repository
-from megalfs.git.repos.shared import refs_under_patches
+from megalfs.git.repos.bundles import (
+    STRICT,
+    commit_of,
+    has_objects,
+    kinds_of,
+    objects_in,
+    scratch_repository,
+)
+from megalfs.git.repos.shared import refs_under_patches, shown_tips
 
 if TYPE_CHECKING:
     from megalfs.core.repos.versions import PatchVersion
@@ -27,7 +34,7 @@ def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None
     """Imports the commits of a bundle, and sets `ref` to their tip.
 
     Raises:
-        TemporaryError: their base commit has not arrived yet, or the bundle was deleted.
+        TemporaryError: their base commit has not arrived yet or is not shared, or the bundle was deleted.
         IntegrityError: they are damaged, or their tip is not the one that the author signed.
     """
     git_dir = Path(row.path)
@@ -41,10 +48,29 @@ def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None
             f"+HEAD:{_INCOMING}", settings=STRICT, error=IntegrityError, holding=fd, is_strangers=True,
         )  # fmt: skip
         tip = commit_of(git_dir, _INCOMING)
-        commands = f"delete {_INCOMING}\n" + (f"update {ref} {tip}\n" if tip == version.tip else "")
+        is_taken = tip == version.tip and not _reaches_hidden(git_dir, bundle, tip)
+        commands = f"delete {_INCOMING}\n" + (f"update {ref} {tip}\n" if is_taken else "")
         run_git(git_dir, "update-ref", "--stdin", stdin=commands.encode(), holding=fd)
     if tip != version.tip:
         raise IntegrityError(f"its bundle ends at {tip} instead of {version.tip}")
+    if not is_taken:
+        raise TemporaryError("it is based on commits or files that no branch or tag has")
+
+
+def _reaches_hidden(git_dir: Path, bundle: Path, tip: str) -> bool:
+    """Whether a patch needs objects that are neither shared nor in its bundle, such as a retracted commit."""
+    shown = shown_tips(git_dir)
+    new = _objects(git_dir, [tip, *(f"^{each}" for each in shown)])
+    if not new or not (unsent := new - objects_in(git_dir, bundle, tip)):
+        return False
+    # `^` excludes all shared commits, but not the files of old ones.
+    return "commit" in kinds_of(git_dir, unsent).values() or not unsent <= _objects(git_dir, shown)
+
+
+def _objects(git_dir: Path, revisions: list[str]) -> set[str]:
+    stdin = "".join(f"{each}\n" for each in revisions).encode()
+    listed = run_git(git_dir, "rev-list", "--objects", "--no-object-names", "--stdin", stdin=stdin)
+    return set(listed.decode().split())
 
 
 def has_changes(git_dir: Path, head: str, tip: str) -> bool:

@@ -25,6 +25,7 @@ from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import IntegrityError, MegalfsError, NotFoundError, TemporaryError
 from megalfs.git.gitcmd import run_git
+from megalfs.git.repos.bundle_access import adopt_bundle, delete_bundles, may_use, restrict_bundles
 from megalfs.git.repos.bundles import PATCH_BYTES_MAX, commit_of, has_objects
 from megalfs.git.repos.mails import bundle_mails
 from megalfs.git.repos.patch_refs import has_changes, patch_refs, take_patch
@@ -106,6 +107,7 @@ class PatchKeeper:
         row = await asyncio.to_thread(self._repos.find, repo)
         if row is None:
             return
+        await asyncio.to_thread(restrict_bundles, self._node.store, self._repos, row)
         author = load_note_author(self._node.store.root, self._node.key)
         if await asyncio.to_thread(self._repos.notes(row).add_places, author):
             self._noted()
@@ -163,23 +165,25 @@ class PatchKeeper:
     async def _bundle(self, row: Repo, item: Item, bundle: BundleRef, offerer: Stream | None) -> Path:
         """Fetches a patch's bundle and returns its path. Without a copy, only the user's own bundles are kept."""
         path = self._repos.bundle_path(str(bundle.oid))
-        if not await asyncio.to_thread(self._hold, row, bundle.oid) and row.path:
+        is_own = item.author.node == self._node.key.public
+        if not await asyncio.to_thread(self._hold, row, bundle.oid, is_own=is_own) and row.path:
             try:
                 async with asyncio.timeout(BUNDLE_S_MAX):
                     await self._fetch(row, item, bundle, path, offerer)
             except TimeoutError as error:
                 raise TemporaryError("the download of its bundle timed out") from error
-            await asyncio.to_thread(self._hold, row, bundle.oid)
+            await asyncio.to_thread(adopt_bundle, self._node.store, self._repos, row.id, bundle.oid)
         return path
 
-    def _hold(self, row: Repo, oid: Oid) -> bool:
-        """Serves a bundle to the repository's readers. Returns False if its file does not exist."""
-        if self._repos.access.readers(row.id):
-            self._repos.access.restrict(row.id, [oid])
-        path = self._repos.bundle_path(str(oid))
-        if not self._node.store.holds(oid) and path.exists():
-            self._node.store.adopt_bare(path, oid)
-        return self._node.store.holds(oid)
+    def _hold(self, row: Repo, oid: Oid, *, is_own: bool) -> bool:
+        """Serves a bundle to the repository's readers. Returns False if a peer must send it first."""
+        store, is_usable = self._node.store, may_use(self._repos, row.id, oid)
+        if is_usable and store.holds(oid):
+            return True
+        if not ((is_usable or is_own) and self._repos.bundle_path(str(oid)).exists()):
+            return False
+        adopt_bundle(store, self._repos, row.id, oid)
+        return store.holds(oid)
 
     async def _fetch(
         self, row: Repo, item: Item, bundle: BundleRef, path: Path, offerer: Stream | None
@@ -222,7 +226,7 @@ class PatchKeeper:
 
     def _held(self, repo: RepoId, bundles: set[Oid]) -> set[Oid]:
         row = self._repos.find(repo)
-        return {oid for oid in bundles if row and self._hold(row, oid)}
+        return {oid for oid in bundles if row and self._hold(row, oid, is_own=True)}
 
     async def _accept_bundles(self, stream: Stream) -> None:
         """Fetches the missing bundles that a peer offers.
@@ -321,12 +325,8 @@ class PatchKeeper:
             for each in item.versions
         }
         kept = {bundle.oid for bundle in needed if bundle}
-        for item in items:
-            for bundle in filter(None, [version.bundle for version in item.versions]):
-                path = self._repos.bundle_path(str(bundle.oid))
-                if bundle.oid not in kept and path.exists():
-                    path.unlink()
-                    self._node.store.forget(bundle.oid)
+        named = {each.bundle.oid for item in items for each in item.versions if each.bundle}
+        delete_bundles(self._node.store, self._repos, row.id, named - kept)
 
 
 def _moment(item: Item) -> tuple[str, int, str]:

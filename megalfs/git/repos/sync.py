@@ -32,8 +32,9 @@ from megalfs.errors import (
     TemporaryError,
 )
 from megalfs.formats.hostport import HostPort
+from megalfs.git.repos.bundle_access import delete_past_bundles, restrict_bundles
 from megalfs.git.repos.bundle_sources import BundleSources
-from megalfs.git.repos.bundles import apply_bundles, forget_past_bundles, make_mirror
+from megalfs.git.repos.bundles import apply_bundles, make_mirror
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import check_present, refs_stamp
 from megalfs.git.repos.states import StateIntake
@@ -164,7 +165,8 @@ class RepoSync:
             lambda: (self._repos.access.writers(repo.id), self._repos.access.readers(repo.id))
         )
         stamp = (repo.name, repo.description, keys, files, self._node.now() // LOOK_ANYWAY_S)
-        if self._stamps.get(repo.id) != stamp or repo.id not in self._announced:
+        imported = await asyncio.to_thread(self._repos.large_files, repo.id)
+        if imported or self._stamps.get(repo.id) != stamp or repo.id not in self._announced:
             await self._publish(repo)
             self._stamps[repo.id] = stamp
 
@@ -325,12 +327,12 @@ class RepoSync:
             return []
         bundles = states[0].state.bundles
         is_big = sum(bundle.size for bundle in bundles) >= BUNDLES_BYTES_MIN
-        missing = [bundle for bundle in bundles if not self.sources.is_held(bundle)]
+        missing = [bundle for bundle in bundles if not self.sources.is_held(repo.id, bundle)]
         if not is_big or (missing and not set(self.sources.holders(repo.id)) - {creator}):
             return []
         async with self._lock(repo.id):
             for bundle in missing:
-                if not self.sources.is_held(bundle):  # it may have arrived while we waited
+                if not self.sources.is_held(repo.id, bundle):  # it may have arrived while we waited
                     await self.sources.fetch(repo.id, bundle)
         self._announce(repo, states)
         return [self.sources.place_of(bundle) for bundle in bundles]
@@ -348,6 +350,8 @@ class RepoSync:
         row = await asyncio.to_thread(self._repos.find, repo)
         if row is None:
             raise NotFoundError(f"{repo} is not known here", hint="megalfs repo list")
+        if states and states[0].state.readers and self._copied.get(repo) != states[0].hash:
+            await asyncio.to_thread(self._restrict_copy, row)
         match next_step(states, 0, await asyncio.to_thread(self._copy, row)):
             case Step.WAIT | Step.ASK:
                 raise TemporaryError("its state has not arrived yet")
@@ -375,22 +379,23 @@ class RepoSync:
             self._rounds.failed(self._node.now(), repo)
         return row, states[0]
 
+    def _restrict_copy(self, row: Repo) -> None:
+        """Restricts the blobs of a private repository that may have been public so far. Blocks."""
+        self._repos.access.restrict_pending(row.id, self._repos.large_files(row.id))
+        restrict_bundles(self._node.store, self._repos, row)
+
     def _copy(self, row: Repo) -> dict[str, str] | None:
         """The refs that our copy is at; None when there is none. Blocks."""
         is_here = bool(row.path) and (Path(row.path) / "HEAD").is_file()
         return self._repos.refs(row.id) if is_here else None
 
     async def _fetch_and_apply(self, row: Repo, state: RepoState, *, is_asked: bool) -> None:
-        wanted = [bundle for bundle in state.bundles if not self.sources.is_held(bundle)]
+        wanted = [bundle for bundle in state.bundles if not self.sources.is_held(row.id, bundle)]
         size = sum(bundle.size for bundle in wanted)
         if size > self._node.settings.sync_bytes_max and not is_asked:
             raise SpaceError(
                 f"its bundles have {size} bytes, more than sync_bytes_max allows for an automatic sync"
             )
-        if state.readers:
-            kept = await asyncio.to_thread(self._repos.large_files, row.id)  # it may have been open so far
-            await asyncio.to_thread(self._repos.access.restrict_pending, row.id, kept)
-            await asyncio.to_thread(self._repos.access.restrict, row.id, [each.oid for each in state.bundles])
         for bundle in wanted:
             await self.sources.fetch(row.id, bundle)
         mirror = self._repos.mirror(row.id)
@@ -400,7 +405,7 @@ class RepoSync:
         await asyncio.to_thread(self._repos.set_copy, row.id, mirror, state.refs)
         await asyncio.to_thread(forget_partials, self._repos.bundles, row.id)
         log.info("%s is at state %d of %s", row.name, state.seq, row.creator)
-        await asyncio.to_thread(forget_past_bundles, self._node.store, self._repos, row.id)
+        await asyncio.to_thread(delete_past_bundles, self._node.store, self._repos, row.id)
 
     # --- one at a time, and not too often ----------------------------------------------------------------------
 

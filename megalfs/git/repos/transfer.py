@@ -42,6 +42,7 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.formats.ids import Oid
+from megalfs.git.repos.bundle_access import may_use, named_bundles
 from megalfs.git.repos.bundles_again import remake_bundle
 from megalfs.net.p2p.stream import FRAME_BYTES_MAX, Stream
 from megalfs.node.threads import for_asker
@@ -273,10 +274,7 @@ class BundleTransfer:
     def _offered(self, repo: RepoId) -> set[Oid]:
         """The bundles of a repository's history and patches."""
         row = self._repos.find(repo)
-        patches = self._repos.notes(row).bundles() if row else set()
-        return {
-            bundle.oid for each in self._repos.states.newest(repo) for bundle in each.state.bundles
-        } | patches
+        return named_bundles(self._repos, row) if row else set()
 
     def _open(self, repo: RepoId, oid: Oid) -> OpenBlob:
         """Opens a bundle. A damaged or missing file is rebuilt from our copy of the repository. Blocks."""
@@ -297,7 +295,11 @@ class BundleTransfer:
 
     async def _send_bundle(self, stream: Stream, repo: RepoId, offered: set[Oid], frame: bytes) -> None:
         request = decode(frame)
-        if not isinstance(request, BundleRequest) or request.oid not in offered:
+        if not (
+            isinstance(request, BundleRequest)
+            and request.oid in offered
+            and await for_asker(may_use, self._repos, repo, request.oid)
+        ):
             raise RemoteProtocolError("the request is not for a bundle of this repository")
         with await for_asker(self._open, repo, request.oid) as blob:
             size = os.fstat(blob.fileno()).st_size

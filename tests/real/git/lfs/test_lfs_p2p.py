@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import urllib.error
 import urllib.request
@@ -15,9 +16,13 @@ from helpers_lfs import Person, content, new_person, objects_in, oid_of, require
 from helpers_p2p import FAST
 from processes import Running, wait_until
 
+from megalfs.core.node_key import NodeKey
+from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.copies import leaves_room
 from megalfs.git.lfs.pointers import is_shown
+from megalfs.git.lfs.remote import PUT, decode, encode
+from megalfs.net.p2p.dial import open_stream
 from megalfs.store.repos import Repos
 from megalfs.store.root import Root
 
@@ -358,6 +363,9 @@ def test_objects_pushed_while_the_owner_is_offline_stay_private(new: New) -> Non
     bob.commit(clone, FILES)
     assert bob.try_git("push", "origin", "HEAD:refs/heads/more", cwd=clone).code != 0
     assert not any(is_given(bob, data) for data in FILES.values())
+    bob.git("remote", "set-url", "origin", f"{ann.url()}?addr={ann.with_node().addr}", cwd=clone)
+    bob.git("push", "origin", "HEAD:refs/heads/more", cwd=clone)
+    assert not any(is_given(node, data) for node in (ann, bob) for data in FILES.values())
 
 
 def test_pulling_pruning_and_uploads_over_http_keep_objects_private(new: New) -> None:
@@ -511,3 +519,83 @@ def test_a_force_push_withdraws_a_large_file(new: New) -> None:
     assert [asks(ann, hasty), asks(ann, common)] == [False, True]
     bob.git("push", "-q", "origin", "main", cwd=clone)
     assert [asks(ann, hasty), asks(ann, common)] == [True, True]
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_large_file_that_came_and_went_between_two_checks_is_withdrawn(new, has_restarted):
+    ann, old, hasty = new("ann", MEGALFS_SYNC_INTERVAL_S="3600"), content(2, 50_000), content(3, 50_000)
+    work = ann.repository({"a.bin": old})
+    ann.commit(work, {"a.bin": b"second"})
+    ann.share(work)
+    ann.with_node().ok("repo", "sync")
+    ann.commit(work, {"b.bin": hasty})
+    assert [asks(ann, old), asks(ann, hasty)] == [True, True]
+    assert ann.ok("repo", "list", "--json").records[0]["large_files"] == 0
+    ann.git("reset", "-q", "--hard", "HEAD~1", cwd=work)
+    if has_restarted:
+        ann.node_running.stop()
+        ann.with_node()
+    ann.ok("repo", "sync")
+    assert [is_given(ann, old), asks(ann, hasty)] == [True, False]
+
+
+def test_a_large_file_that_moves_to_a_private_repository_becomes_private(new):
+    ann, bob, weights = new("ann"), new("bob"), content(3, 50_000)
+    work = ann.repository({"first.bin": b"first"})
+    ann.commit(work, {"a.bin": weights})
+    ann.share(work)
+    ann.share(closed := ann.repository({"other.bin": b"other"}, "closed"), "--reader", bob.key)
+    ann.with_node().ok("repo", "sync")
+    assert asks(ann, weights)
+    ann.commit(closed, {"a.bin": weights})
+    ann.git("reset", "-q", "--hard", "HEAD~1", cwd=work)
+    ann.ok("repo", "sync")
+    assert not asks(ann, weights)
+    bob.git("clone", "-q", f"{ann.url('closed')}?addr={ann.addr}", "clone")
+    assert (bob.directory / "clone/a.bin").read_bytes() == weights
+
+
+@pytest.fixture
+def trio(new):
+    """Ann has published a file for Bob alone. Eve knows its SHA-256."""
+    ann, bob, eve = new("ann"), new("bob"), new("eve")
+    (ann.directory / "secret").write_bytes(FILES["a.bin"])
+    ann.ok("publish", "secret", "--reader", bob.key)
+    return ann.with_node(), bob, eve
+
+
+def may_read(node, reader, data):
+    with closing(Repos(Root.open(node.root, create=False))) as repos:
+        return repos.access.may_read(NodeKey.parse(reader.key), Oid.parse(oid_of(data)))
+
+
+def test_a_pointer_in_a_private_repository_adds_no_readers_to_a_file(trio):
+    (ann, bob, eve), secret = trio, FILES["a.bin"]
+    eve.share(bait := eve.repository({"mine.bin": secret}), "--reader", bob.key)
+    next(bait.rglob(oid_of(secret))).unlink()
+    bob.environ["MEGALFS_PEERS"] = f"127.0.0.1:{ann.node_running.ready['port']}"
+    bob.with_node().git("clone", "-q", f"{eve.url()}?addr={eve.with_node().addr}", "clone")
+    assert (bob.directory / "clone/mine.bin").read_bytes() == secret
+    assert not may_read(bob, eve, secret)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_writer_cannot_push_a_file_that_only_the_owner_may_pull(trio, is_private):
+    (ann, bob, eve), secret = trio, FILES["a.bin"]
+    readers = ["--reader", eve.key] if is_private else []
+    bob.share(bob.repository({"first.bin": b"first"}), "--allow", eve.key, *readers)
+    place, source = HostPort.parse(bob.with_node().addr), f"127.0.0.1:{ann.node_running.ready['port']}"
+
+    async def offer():
+        key = Root.open(eve.root, create=False).load_or_create_key()
+        remote = await open_stream(key, NodeKey.parse(bob.key), PUT, "work", addresses=[place])
+        try:
+            await remote.stream.send(encode({"oid": oid_of(secret), "size": len(secret), "http": [source]}))
+            while "busy" in (answer := decode(await remote.stream.receive())):
+                pass
+            return answer
+        finally:
+            await remote.close()
+
+    assert asyncio.run(offer()) == {"send": True}
+    assert not may_read(bob, eve, secret)

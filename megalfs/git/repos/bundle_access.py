@@ -1,0 +1,91 @@
+"""Decides which stored bundles belong to a repository. All functions block.
+
+A state or a patch can name any SHA-256, and forks can have equal bundles. So a name alone does not let a repository
+read, hide or delete a blob.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from megalfs.store.files import real_path
+from megalfs.store.unpublishing import forget_files
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from megalfs.core.repos.repoid import RepoId
+    from megalfs.formats.ids import Oid
+    from megalfs.store.blobs import Store
+    from megalfs.store.repos import Repo, Repos
+
+
+def named_bundles(repos: Repos, repo: Repo) -> set[Oid]:
+    """The bundles that a repository's newest states and its patches name."""
+    return _history(repos, repo.id) | repos.notes(repo).bundles()
+
+
+def may_use(repos: Repos, repo: RepoId, oid: Oid) -> bool:
+    """Whether a repository may apply a blob, and send it to its readers."""
+    return repos.access.may_read(None, oid) or repos.access.is_restricted_to(repo, oid)
+
+
+def adopt_bundle(store: Store, repos: Repos, repo: RepoId, oid: Oid) -> None:
+    """Serves a bundle to a repository's readers, after a holder of that repository has supplied its bytes."""
+    if repos.access.readers(repo) and store.find(oid) is None:
+        repos.access.restrict(repo, [oid], new=[oid])
+    else:
+        repos.access.add_readers_of(repo, oid)
+    store.adopt_bare(repos.bundle_path(str(oid)), oid)
+
+
+def restrict_bundles(store: Store, repos: Repos, repo: Repo) -> None:
+    """Restricts the bundles that a private repository got while it was public, unless a public one has them too."""
+    if repos.access.readers(repo.id):
+        public = repos.access.readable(None, list(named_bundles(repos, repo)))
+        if files := _sole_files(store, repos, repo.id, public, among_public=True):
+            repos.access.restrict(repo.id, files.values())
+
+
+def delete_bundles(store: Store, repos: Repos, repo: RepoId, oids: Iterable[Oid]) -> None:
+    """Deletes bundles, except those of the repository's present history and those of other repositories."""
+    files = _sole_files(store, repos, repo, set(oids) - _history(repos, repo))
+    for path in files:
+        path.unlink(missing_ok=True)
+    forget_files(store, files)
+
+
+def delete_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
+    """Deletes the bundles that only older states name, since they may hold retracted commits."""
+    past = (bundle.oid for each in repos.states.all(repo) for bundle in each.state.bundles)
+    delete_bundles(store, repos, repo, past)
+
+
+def withdraw_bundles(store: Store, repos: Repos, repo: Repo) -> None:
+    """Stops serving the bundles of a removed repository. Deletes only those that we can make again."""
+    files = _sole_files(store, repos, repo.id, named_bundles(repos, repo))
+    forget_files(store, files)
+    ours = set() if repo.is_external else _history(repos, repo.id)
+    for path in (path for path, oid in files.items() if oid in ours):
+        path.unlink(missing_ok=True)
+
+
+def _history(repos: Repos, repo: RepoId) -> set[Oid]:
+    return {bundle.oid for each in repos.states.newest(repo) for bundle in each.state.bundles}
+
+
+def _sole_files(
+    store: Store, repos: Repos, repo: RepoId, oids: Iterable[Oid], *, among_public: bool = False
+) -> dict[Path, Oid]:
+    """The bundle files of those blobs that no other repository here uses."""
+    directories = {repos.bundles, real_path(repos.bundles)}
+    places = ((place.path, blob.oid) for blob in store.blobs(list(oids)) for place in blob.places)
+    files = {path: oid for path, oid in places if path.parent in directories}
+    for other, _ in repos.discussed() if files else ():
+        if other.id != repo and not (among_public and repos.access.readers(other.id)):
+            # A patch's file is named after its oid. So a stranger's patch cannot keep a bundle of our own history.
+            used = _history(repos, other.id)
+            patches = set(map(str, repos.notes(other).bundles()))
+            files = {path: oid for path, oid in files.items() if oid not in used and path.stem not in patches}
+    return files
