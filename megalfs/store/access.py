@@ -38,7 +38,7 @@ INVITATIONS_MAX = 256  # open at one time, for one repository
 INVITATION_KEPT_S = 30 * 86400
 _ESCAPED_BYTE = re.compile(r"\\u(dc[89a-f][0-9a-f])")  # see `_name`
 
-# Subjects whose only reader is our own key.
+# Subjects whose only reader is our own key. Anyone can make a file with such an id, so `_batches` skips them.
 FOUND = Oid(hashlib.sha256(b"megalfs:found:v1").digest())  # the files found in the Hub's caches
 GATED = Oid(hashlib.sha256(b"megalfs:gated:v1").digest())  # the files that needed a login
 _IS_LOCAL = f"(subject LIKE '/%' OR subject IN ('{FOUND}', '{GATED}'))"
@@ -133,6 +133,12 @@ class AccessRules:
             with self._db.writing() as db:
                 _replace_readers(db, batch, listed)
 
+    def restrict_found(self, oids: Iterable[Oid], own: NodeKey, *, new: Set[Oid]) -> None:
+        """Keeps found files for the cluster. `new` is as for `restrict`."""
+        with self._db.writing() as db:
+            _replace_readers(db, [FOUND], [str(own)])
+            _add(db, FOUND, oids, new=new)
+
     def restrict_gated(
         self, oids: Iterable[Oid], own: NodeKey, keys: Iterable[NodeKey], *, new: Set[Oid]
     ) -> None:
@@ -140,7 +146,7 @@ class AccessRules:
         listed = [str(key) for key in {own, *keys}]
         for batch in _batches(oids, listed):
             with self._db.writing() as db:
-                db.execute("INSERT OR IGNORE INTO readers VALUES (?, ?)", (str(GATED), str(own)))
+                _replace_readers(db, [GATED], [str(own)])
                 _add(db, GATED, batch, new=(oid for oid in batch if oid in new))
                 _replace_readers(db, batch, listed)
 
@@ -296,7 +302,7 @@ class AccessRules:
 
 def _batches(subjects: Iterable[_Some], listed: Sized) -> Iterator[list[_Some]]:
     """Splits subjects that each get an access list into transactions."""
-    ordered, step = sorted(subjects, key=_name), max(1, ROWS_MAX // (1 + len(listed)))
+    ordered, step = sorted(set(subjects) - {FOUND, GATED}, key=_name), max(1, ROWS_MAX // (1 + len(listed)))
     return (ordered[start : start + step] for start in range(0, len(ordered), step))
 
 

@@ -494,10 +494,9 @@ def _restrict(store: Store, oids: Sequence[Oid]) -> None:
     from megalfs.store.repos import Repos  # most pulls need none of its many modules
 
     with _restricting, closing(Repos(store.root)) as repos:
-        if not repos.access.readers(FOUND):
-            repos.access.set_readers(FOUND, {store.root.load_or_create_key().public})
         if not all(repos.access.is_restricted_to(FOUND, oid) for oid in oids):
-            repos.access.restrict(FOUND, oids, new=store.index.unknown(oids))
+            own = store.root.load_or_create_key().public
+            repos.access.restrict_found(oids, own, new=store.index.unknown(oids))
 
 
 def _is_written_here(store: Store, path: Path, oid: Oid) -> bool:
