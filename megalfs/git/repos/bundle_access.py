@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from megalfs.git.repos.bundles_again import has_header
 from megalfs.store.files import real_path
 from megalfs.store.unpublishing import forget_files
 
@@ -82,10 +83,17 @@ def _sole_files(
     directories = {repos.bundles, real_path(repos.bundles)}
     places = ((place.path, blob.oid) for blob in store.blobs(list(oids)) for place in blob.places)
     files = {path: oid for path, oid in places if path.parent in directories}
-    for other, _ in repos.discussed() if files else ():
+    # We name the bundles that we make after their repository, and all others after their oid.
+    made = {path: oid for path, oid in files.items() if path.name.startswith(f"{repo.digest.hex()}-")}
+    unused = {oid for path, oid in files.items() if path.stem == str(oid)}
+    history = _applied(repos, repo, unused)
+    for other, _ in repos.discussed() if unused else ():
         if other.id != repo and not (among_public and repos.access.readers(other.id)):
-            # A patch's file is named after its oid. So a stranger's patch cannot keep a bundle of our own history.
-            used = _history(repos, other.id)
-            patches = set(map(str, repos.notes(other).bundles()))
-            files = {path: oid for path, oid in files.items() if oid not in used and path.stem not in patches}
-    return files
+            named = unused & _history(repos, other.id)
+            unused -= _applied(repos, other.id, named) if other.is_external else named
+            unused -= repos.notes(other).bundles() - history
+    return made | {path: oid for path, oid in files.items() if path.stem == str(oid) and oid in unused}
+
+
+def _applied(repos: Repos, repo: RepoId, oids: set[Oid]) -> set[Oid]:
+    return {oid for oid in oids if has_header(repos.mirror(repo), oid)}

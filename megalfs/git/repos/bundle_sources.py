@@ -89,7 +89,11 @@ class BundleSources:
             MegalfsError: the error from the last source that was tried.
         """
         log.info("requesting the bundle %s of %s", bundle.oid, repo)
-        await self._fetch(repo, bundle)
+        try:
+            await self._fetch(repo, bundle)
+        except MegalfsError:
+            await asyncio.to_thread(self._release, repo, bundle.oid)
+            raise
         log.info("received the bundle %s of %s: %d bytes", bundle.oid, repo, bundle.size)
 
     async def _fetch(self, repo: RepoId, bundle: BundleRef) -> None:
@@ -137,3 +141,8 @@ class BundleSources:
         """Restricts a private repository's new bundle. Returns whether the repository may use the blob. Blocks."""
         self._repos.access.restrict_pending(repo, self._node.store.index.unknown([oid]))
         return may_use(self._repos, repo, oid)
+
+    def _release(self, repo: RepoId, oid: Oid) -> None:
+        """Undoes `_claim` for a bundle that did not arrive. Blocks."""
+        if self._node.store.find(oid) is None and not self._repos.bundle_path(str(oid)).exists():
+            self._repos.access.release_pending(repo, oid, is_here=False)

@@ -165,7 +165,7 @@ def _apply(mirror: Path, bundles: Sequence[Path], state: RepoState, fd: int, *, 
     for path, bundle in zip(bundles, state.bundles, strict=True):
         header = read_header(path)
         tips = [line.split()[0].decode() for line in header.splitlines() if line[:1] not in b"#@-"]
-        if has_header(mirror, bundle) and len(has_objects(mirror, tips)) == len(tips):
+        if has_header(mirror, bundle.oid) and len(has_objects(mirror, tips)) == len(tips):
             continue  # an earlier state had it too
         # `git fetch` would create a file per ref, and only new versions of it check the objects.
         with map_os_errors(f"cannot read {str(path)!r}"), path.open("rb") as file:

@@ -36,9 +36,9 @@ def read_header(path: Path) -> bytes:
     return header + end
 
 
-def has_header(mirror: Path, bundle: BundleRef) -> bool:
+def has_header(mirror: Path, bundle: Oid) -> bool:
     """Whether the bundle was applied to the copy."""
-    return (mirror / _HEADERS / str(bundle.oid)).is_file()
+    return (mirror / _HEADERS / str(bundle)).is_file()
 
 
 def keep_header(mirror: Path, bundle: BundleRef, header: bytes) -> None:
@@ -59,7 +59,7 @@ def remake_bundle(mirror: Path, bundle: BundleRef, root: str, path: Path) -> Non
         StoreError, SpaceError: the disk failed.
     """
     missing = f"the bundle {bundle.oid} is not here, and cannot be rebuilt"
-    if not has_header(mirror, bundle):
+    if not has_header(mirror, bundle.oid):
         raise NotFoundError(missing)
     with map_os_errors("cannot rebuild a bundle"), only_writer(mirror):
         header = (mirror / _HEADERS / str(bundle.oid)).read_bytes()

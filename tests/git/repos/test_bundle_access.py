@@ -134,6 +134,23 @@ def test_a_fork_that_moves_on_leaves_the_owners_bundle(victim, repos, eve):
     assert file.exists()
 
 
+def test_another_state_does_not_keep_the_bundle_of_a_retracted_commit(victim, repos, eve):
+    victim.start("--bootstrap-node", f"{eve.key}@{eve.addr}")
+    victim.commit(path := victim.repository(), "password", "password")
+    before = shared(victim, repos, path)
+    assert sync(victim, repos, eve, signed_repo(eve, victim, bundles=before.bundles)) != 0
+    victim.git("reset", "-q", "--hard", "HEAD^", cwd=path)
+    shared(victim, repos, path)
+    assert not is_public(victim, *before.bundles)
+
+
+def test_a_bundle_that_never_arrives_leaves_no_claim(victim, repos, eve):
+    victim.start("--bootstrap-node", f"{eve.key}@{eve.addr}")
+    later = ref_of(b"later")
+    assert sync(victim, repos, eve, signed_repo(eve, victim, bundles=(later,), readers=(eve.key,))) != 0
+    wait_until(lambda: repos.access.may_read(None, later.oid), "no fetch claims it")
+
+
 def test_a_root_behind_a_symlink_deletes_the_bundle_of_a_retracted_commit(victim, repos):
     victim.megalfs.root.symlink_to(victim.megalfs.root.rename(victim.directory / "disk"))
     victim.commit(path := victim.repository(), "password", "password")
@@ -179,6 +196,8 @@ def test_a_patch_neither_reads_nor_hides_nor_deletes_other_blobs(victim, repos, 
     assert not gets(eve, victim, ours.repo, secret)
     assert not repos.access.may_read(eve.key, secret.oid)
     assert [is_public(victim, each) for each in (notice, *theirs.state.bundles)] == [True, True]
+    victim.megalfs.ok("repo", "remove", "theirs")
+    assert not is_public(victim, *theirs.state.bundles)
 
 
 def open_patch(node, path, name):
