@@ -187,7 +187,8 @@ class Remotes:
                 if transfer.path is not None:
                     await asyncio.to_thread(self._restrict_to_owner, url, oids, is_known=is_known)
             repo = self._private.get(url)
-        if repo is None or not await asyncio.to_thread(self._shared.expect, repo, oids):
+        storage = None if transfer.path is None else transfer.storage
+        if repo is None or not await asyncio.to_thread(self._shared.expect, repo, oids, storage):
             return None
         return repo
 
@@ -197,7 +198,8 @@ class Remotes:
         access = self._repos.access
         if not is_known:
             access.set_readers(subject, {self._node.key.public, url.peer})
-            access.restrict(subject, [oid for oid in oids if not self._node.store.holds(oid)])
+            coming = [oid for oid in oids if not self._node.store.holds(oid)]
+            access.restrict(subject, coming, new=self._node.store.index.unknown(coming))
         elif access.readers(subject):
             if (repo := self._private.get(url)) is None:
                 access.set_readers(subject, ())

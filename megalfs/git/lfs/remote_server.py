@@ -105,14 +105,14 @@ class LfsLinks:
         # A client without read access must send the bytes, since it may know only the object's SHA-256.
         may_read = partial(asyncio.to_thread, self._repos.access.may_read, stream.peer, oid)
         try:
-            async with self._shared.coming(repo.id, oid):
+            async with self._shared.coming(repo.id, oid) as is_claimed:
                 has_pulled = await may_read() and await say_while_busy(
                     self._pull(oid, size, peers), lambda: _say_busy(stream)
                 )
                 if not (has_pulled and await may_read()):  # the pull ran with our own rights
                     await stream.send(encode({"send": True}))
                     await receive(_StreamBody(stream), oid, self._intake, size=size)
-            await asyncio.to_thread(self._shared.came, repo.id, oid)
+            await asyncio.to_thread(self._shared.came, repo.id, oid, is_claimed=is_claimed)
         except (IntegrityError, SpaceError) as error:
             await stream.send(encode({"error": str(error)}))
         else:

@@ -78,47 +78,51 @@ class SharedLfs:
         if not (is_there or self._repos.access.is_restricted_to(storage, oid)):
             return None
         if is_shown(Path(repo.path), oid):
-            self._admit(repo, oid)
+            if not self._repos.access.is_restricted_to(repo.id, oid):
+                self._repos.put_large_file(repo.id, oid)  # for `take_back_unsigned`
+            self.expect(repo.id, [oid], storage)
+            self._repos.access.add_readers_of(repo.id, oid)
         elif is_for_us:
             self.hide(repo, [oid])
         else:
             return None
         return path if is_there else None
 
-    def _admit(self, repo: Repo, oid: Oid) -> None:
-        """Lets a repository's readers have an object from its LFS storage."""
-        access = self._repos.access
-        if not access.is_restricted_to(repo.id, oid):
-            self._repos.put_large_file(repo.id, oid)  # for `take_back_unsigned`
-        if access.readers(repo.id) and not self._store.holds(oid):
-            access.restrict(repo.id, [oid], new=self._store.index.unknown([oid]))
-        else:
-            access.add_readers_of(repo.id, oid)
-
     @asynccontextmanager
-    async def coming(self, repo: RepoId | None, oid: Oid) -> AsyncIterator[None]:
-        """Wraps an object's transfer. An object of a private repository is restricted from its first byte."""
+    async def coming(self, repo: RepoId | None, oid: Oid) -> AsyncIterator[bool]:
+        """Wraps an object's transfer. An object of a private repository is restricted from its first byte.
+
+        Yields whether this transfer has claimed the object.
+        """
         if repo is None:
-            yield
+            yield False
             return
         is_new = bool(await asyncio.to_thread(self.expect, repo, [oid]))
         has_come = False
         try:
-            yield
+            yield is_new
             has_come = await asyncio.to_thread(self._store.holds, oid)
         finally:
             if is_new and not has_come:
                 await asyncio.to_thread(self.expect_no_more, repo, oid)
 
-    def expect(self, repo: RepoId, oids: Iterable[Oid]) -> list[Oid]:
+    def expect(self, repo: RepoId, oids: Iterable[Oid], storage: Path | None = None) -> list[Oid]:
         """Applies `AccessRules.restrict_pending` before objects arrive for a repository. Blocks.
 
         Objects that are already here came from elsewhere. A reference from one more repository does not change their
         access.
+
+        Args:
+            storage: the git-lfs storage that they come from. Its files overrule the claims of other repositories.
         """
-        if not self._repos.access.readers(repo):
+        access = self._repos.access
+        if not access.readers(repo):
             return []
-        return self._repos.access.restrict_pending(repo, [oid for oid in oids if not self._store.holds(oid)])
+        coming = [oid for oid in oids if not self._store.holds(oid)]
+        local = [oid for oid in coming if storage and object_path(storage, oid).is_file()]
+        if new := self._store.index.unknown(local):
+            access.restrict(repo, new, new=new)
+        return [*new, *access.restrict_pending(repo, coming)]
 
     def expect_no_more(self, repo: RepoId, oid: Oid) -> None:
         """Undoes `expect` for an object that did not arrive. Blocks."""
@@ -199,8 +203,14 @@ class SharedLfs:
             each.parent != self._objects.directory and not each.is_relative_to(tree) for each in places
         )
 
-    def came(self, repo: RepoId, oid: Oid) -> None:
-        """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage."""
+    def came(self, repo: RepoId, oid: Oid, *, is_claimed: bool = False) -> None:
+        """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage.
+
+        Args:
+            is_claimed: the result of `coming`. The pusher's outdated access list may have replaced that claim.
+        """
+        if is_claimed and not self._repos.access.is_restricted_to(repo, oid):
+            self._repos.access.restrict(repo, [oid], new=[oid])
         self._repos.access.add_readers_of(repo, oid)
         row = self._repos.find(repo)
         if row is not None and Path(row.path).name == ".git":
@@ -236,5 +246,6 @@ def expect_from(storage: Path, store: Store, oids: Iterable[Oid]) -> None:
             if (repo := repos.at(storage.parent.resolve())) is not None:
                 new = {oid for oid in oids if not store.holds(oid)}
                 shown = {oid for oid in new if is_shown(Path(repo.path), oid)}
-                repos.access.restrict_pending(repo.id, shown)
-                SharedLfs(store, repos, Objects(store)).hide(repo, new - shown)
+                shared = SharedLfs(store, repos, Objects(store))
+                shared.expect(repo.id, shown, storage)
+                shared.hide(repo, new - shown)

@@ -361,10 +361,11 @@ def test_objects_pushed_while_the_owner_is_offline_stay_private(new: New) -> Non
     bob.with_node()
     clone = bob.directory / "clone"
     bob.commit(clone, FILES)
-    assert bob.try_git("push", "origin", "HEAD:refs/heads/more", cwd=clone).code != 0
+    assert bob.try_git("lfs", "push", "origin", "HEAD", cwd=clone).code != 0
+    assert set(map(oid_of, FILES.values())) <= {each["oid"] for each in bob.ok("ls", "--json").records}
     assert not any(is_given(bob, data) for data in FILES.values())
     bob.git("remote", "set-url", "origin", f"{ann.url()}?addr={ann.with_node().addr}", cwd=clone)
-    bob.git("push", "origin", "HEAD:refs/heads/more", cwd=clone)
+    bob.git("lfs", "push", "origin", "HEAD", cwd=clone)
     assert not any(is_given(node, data) for node in (ann, bob) for data in FILES.values())
 
 
@@ -599,3 +600,22 @@ def test_a_writer_cannot_push_a_file_that_only_the_owner_may_pull(trio, is_priva
 
     assert asyncio.run(offer()) == {"send": True}
     assert not may_read(bob, eve, secret)
+
+
+def test_a_pushed_file_gets_the_readers_of_its_repository_alone(new):
+    """Bob's node has an outdated access list, and a claim of Eve on the file."""
+    ann, carol, dave, eve = map(new, ("ann", "carol", "dave", "eve"))
+    bob, data = new("bob", MEGALFS_SYNC_INTERVAL_S="3600"), FILES["a.bin"]
+    ann.share(work := ann.repository({"first.bin": b"first"}), "--allow", bob.key, "--reader", carol.key)
+    bob.with_node().git("clone", "-q", f"{ann.url()}?addr={ann.with_node().addr}", "clone")
+    wait_until(
+        lambda: any(each["here"] for each in bob.ok("repo", "list", "--json").records), "Bob has a copy"
+    )
+    with closing(Repos(Root.open(bob.root, create=False))) as repos:
+        repos.access.set_readers(Oid.parse(oid_of(data)), [NodeKey.parse(eve.key)])
+    ann.share(work, "--reader", dave.key)
+    bob.commit(clone := bob.directory / "clone", {"a.bin": data})
+    bob.git("lfs", "push", "origin", "HEAD", cwd=clone)
+    assert [may_read(bob, each, data) for each in (ann, eve)] == [True, False]
+    ann.ok("repo", "forbid", "work", carol.key)
+    assert [may_read(ann, each, data) for each in (dave, carol)] == [True, False]
