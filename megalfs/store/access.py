@@ -10,8 +10,8 @@ may push to a repository. `invitations` holds the tokens that add a reader. `Acc
 - A blob that belongs to no subject is open. Any other blob requires read access to one of its subjects.
 
 A blob gets its readers before it arrives. A peer can cause such an entry with the SHA-256 alone, so the entry is only a
-claim. The source that supplies the bytes overrules it: see `restrict` and `inherit`. Entries of a local subject, which
-is a path, `FOUND` or `GATED`, are no claims.
+claim. The source that supplies the bytes overrules it: see `restrict` and `inherit`. The entries of a path, `FOUND`
+or `GATED` are local decisions, and stay.
 """
 
 from __future__ import annotations

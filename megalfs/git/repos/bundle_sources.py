@@ -110,12 +110,8 @@ class BundleSources:
         )
         failure: MegalfsError = TemporaryError(f"no known peer has {path.name}")
         is_usable = await asyncio.to_thread(self._claim, repo, bundle.oid)
-        # A copy that was removed has left its bundles.
-        if (
-            is_usable
-            and path.exists()
-            and await asyncio.to_thread(take_up, self._node.store, path, bundle.oid)
-        ):
+        is_left_over = is_usable and path.exists()  # `repo remove` keeps the files of a copy
+        if is_left_over and await asyncio.to_thread(take_up, self._node.store, path, bundle.oid):
             return
         if is_usable and request.sources:
             try:
