@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import product
@@ -210,14 +212,15 @@ def test_a_killed_pull_resumes(machine: Megalfs, hub: StandInHub, is_damaged: bo
         return sum(path.stat().st_size for path in (machine.directory / "one").glob(".*-part"))
 
     wait_until(lambda: written() > size // 2, "half of the file has arrived")
+    killed.process.send_signal(signal.SIGSTOP)  # unlike a kill, this lets the write of a block finish
+    os.waitpid(killed.process.pid, os.WUNTRACED)
     killed.kill()
     if is_damaged:  # as by a power cut
         flip(*(machine.directory / "one").glob(".*-part"), size // 3)
     hub.limiter = RateLimiter(None)
     before = hub.bytes_sent
     machine.ok(*argv)
-    # A kill during a write loses that block, which is a fifth of the file.
-    assert hub.bytes_sent - before < (0.9 if is_damaged else 0.75) * size
+    assert hub.bytes_sent - before < (0.9 if is_damaged else 0.6) * size
     found = safetensors.numpy.load_file(machine.directory / "one/model.safetensors")
     assert found.keys() == TENSORS.keys()
     assert all((array == TENSORS[name]).all() for name, array in found.items())
