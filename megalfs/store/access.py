@@ -199,7 +199,7 @@ class AccessRules:
         """Adds blobs to a subject that has their bytes. The subject grants them only to nodes that may read it.
 
         Args:
-            new: those of the blobs that the store does not know yet. Claims on them are dropped.
+            new: the blobs that this subject brings to the store. Claims on them are dropped.
         """
         with self._db.writing() as db:
             _add(db, subject, oids, new=new)

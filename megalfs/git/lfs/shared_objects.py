@@ -158,7 +158,7 @@ class SharedLfs:
         """Hides objects whose commits came and went between two states. Blocks.
 
         Args:
-            imported: `Repos.large_files`, read before the refs of the newest state were.
+            imported: the result of `Repos.large_files`. The caller must read it before it reads the refs.
         """
         gone, tips = imported, sorted(set(self._repos.refs(repo.id).values()))
         for with_history in (False, True):
@@ -167,7 +167,7 @@ class SharedLfs:
         self._repos.forget_large_files(repo.id, imported)
 
     def _withdraw(self, repo: Repo, oids: Iterable[Oid]) -> None:
-        """Leaves objects only to the other repositories that reference them."""
+        """Hides objects, except from the readers of other repositories that reference them."""
         access = self._repos.access
         for oid in oids:
             if self._is_published(repo, oid):

@@ -99,6 +99,13 @@ def has_objects(git_dir: Path, oids: Iterable[str]) -> list[str]:
     return list(kinds_of(git_dir, oids))
 
 
+def reachable_objects(git_dir: Path, revisions: Iterable[str]) -> list[str]:
+    """The names of all objects in the history of some revisions."""
+    stdin = "".join(f"{each}\n" for each in revisions).encode()
+    listed = run_git(git_dir, "rev-list", "--objects", "--no-object-names", "--stdin", stdin=stdin)
+    return listed.decode().split()
+
+
 def kinds_of(git_dir: Path, oids: Iterable[str]) -> dict[str, str]:
     """Maps each oid that exists in the repository to its type: `commit`, `tree`, `blob` or `tag`."""
     asked = "".join(f"{oid}\n" for oid in oids).encode()

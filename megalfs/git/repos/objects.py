@@ -25,7 +25,7 @@ from megalfs.errors import (
     UsageError,
 )
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos.bundles import has_objects, kinds_of
+from megalfs.git.repos.bundles import has_objects, kinds_of, reachable_objects
 from megalfs.git.repos.shared import check_present, shown_tips
 from megalfs.net import reach
 from megalfs.net.p2p.dial import open_stream
@@ -114,13 +114,7 @@ class SharedObjects:
             return names
 
     def _names(self, repo: Repo, tips: Sequence[str]) -> ObjectList:
-        if not tips:
-            return ObjectList([])
-        stdin = "".join(f"{oid}\n" for oid in tips).encode()
-        listed = run_git(
-            Path(repo.path), "rev-list", "--objects", "--no-object-names", "--stdin", stdin=stdin
-        )
-        return ObjectList(listed.decode().split())
+        return ObjectList(reachable_objects(Path(repo.path), tips) if tips else [])
 
     async def read(self, name: str, key: NodeKey | None) -> bytes:
         """Reads one object as git stores it. `key` is the client's authenticated key, if any.

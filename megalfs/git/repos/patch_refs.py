@@ -14,6 +14,7 @@ from megalfs.git.repos.bundles import (
     has_objects,
     kinds_of,
     objects_in,
+    reachable_objects,
     scratch_repository,
 )
 from megalfs.git.repos.shared import refs_under_patches, shown_tips
@@ -60,17 +61,12 @@ def take_patch(row: Repo, bundle: Path, version: PatchVersion, ref: str) -> None
 def _reaches_hidden(git_dir: Path, bundle: Path, tip: str) -> bool:
     """Whether a patch needs objects that are neither shared nor in its bundle, such as a retracted commit."""
     shown = shown_tips(git_dir)
-    new = _objects(git_dir, [tip, *(f"^{each}" for each in shown)])
+    new = set(reachable_objects(git_dir, [tip, *(f"^{each}" for each in shown)]))
     if not new or not (unsent := new - objects_in(git_dir, bundle, tip)):
         return False
     # `^` excludes all shared commits, but not the files of old ones.
-    return "commit" in kinds_of(git_dir, unsent).values() or not unsent <= _objects(git_dir, shown)
-
-
-def _objects(git_dir: Path, revisions: list[str]) -> set[str]:
-    stdin = "".join(f"{each}\n" for each in revisions).encode()
-    listed = run_git(git_dir, "rev-list", "--objects", "--no-object-names", "--stdin", stdin=stdin)
-    return set(listed.decode().split())
+    has_commit = "commit" in kinds_of(git_dir, unsent).values()
+    return has_commit or not unsent.issubset(reachable_objects(git_dir, shown))
 
 
 def has_changes(git_dir: Path, head: str, tip: str) -> bool:
