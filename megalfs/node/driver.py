@@ -41,6 +41,7 @@ from megalfs.net.webseed import NoRangeError, OriginLimitError, WebSeed, WebSeed
 from megalfs.node.bases import SwarmBases
 from megalfs.node.events import tell
 from megalfs.node.hub import PeerHub
+from megalfs.node.questions import ACCESS_CHECK_S
 from megalfs.node.reports import Part
 from megalfs.store.open_blob import OpenBlob
 
@@ -65,6 +66,7 @@ class _UploadCount(Struct):
     key: NodeKey
     size: int = 0
     open_count: int = 0
+    check_at: float = 0.0  # when to check the peer's access again
 
 
 class Arrival(Protocol):
@@ -91,6 +93,7 @@ class SwarmDriver:
         have: Bitfield,
         source: UploadFile,
         bases: SwarmBases,
+        may_read: Callable[[NodeKey, Oid], bool],
         labels: Labels,
         params: SwarmParams,
         rng: Random,
@@ -115,6 +118,7 @@ class SwarmDriver:
         self._has_origin_warned = False  # since the last piece from an origin
         self._hub = hub
         self._source = source
+        self._may_read = may_read
         self._labels = labels
         self._sink = sink
         self._proofs = ChunkProofs(manifest) if sink is None else sink.proofs
@@ -593,7 +597,7 @@ class SwarmDriver:
         session = self._sessions.get(peer)
         if session is None:
             return
-        if session.key in self._unlisted:
+        if not self._still_reads(session):
             session.send(Leave(self.manifest.id))
             self.left(session)
             return
@@ -604,11 +608,26 @@ class SwarmDriver:
             if not self._is_closed:
                 self._hub.report(self._served, peer, Run(first, count), size, is_sent, saved)
 
-        self._sent.setdefault(peer, _UploadCount(session.key)).open_count += 1
+        self._sent[peer].open_count += 1
         bases = self.bases.sent_to(session)
         session.upload(
             LaneUpload(self.manifest.id, first, count, offset, size, self._source, proof, served, bases)
         )
+
+    def _still_reads(self, session: Session) -> bool:
+        """Whether a peer may get more pieces. Any process of the root can change the readers during an upload."""
+        if session.key in self._unlisted:
+            return False
+        sent, now = self._sent.setdefault(PeerId(session.id), _UploadCount(session.key)), self._loop.time()
+        if now >= sent.check_at:
+            try:
+                if not self._may_read(session.key, self.manifest.oid):
+                    return False
+            except MegalfsError as error:
+                log.warning("cannot check the readers of %s: %s", self.manifest.oid, error)
+                return False
+            sent.check_at = now + ACCESS_CHECK_S
+        return True
 
     def _served(self, peer: PeerId, run: Run, size: int, is_sent: bool, saved: int) -> None:
         if self._is_closed:

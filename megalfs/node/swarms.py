@@ -222,6 +222,7 @@ class Swarms:
             have=Bitfield.full(manifest.parts.count),
             source=source,
             bases=self.bases(manifest),
+            may_read=self._may_read,
             labels=self.labels,
             params=SwarmParams(upload_slots=self._settings.upload_slots),
             rng=self._rng,

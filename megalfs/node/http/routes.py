@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -242,7 +243,14 @@ class Routes:
                 headers["Content-Range"] = f"bytes {start}-{stop - 1}/{holding.size}"
             status_code = 200 if wanted is None else 206
             response = await send_range(
-                self._node, request, holding.source, start, stop, status_code=status_code, headers=headers
+                self._node,
+                request,
+                holding.source,
+                start,
+                stop,
+                status_code=status_code,
+                headers=headers,
+                may_read=partial(_may_read, self._node, request),
             )
         tell("sent", oid=str(oid), to=request.remote or "", bytes=stop - start, via="http")
         return response

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
@@ -15,9 +15,10 @@ from msgspec import Struct
 
 from megalfs.core.bitfield import Bitfield
 from megalfs.core.manifest import Manifest
-from megalfs.errors import NotFoundError, StoreError
+from megalfs.errors import MegalfsError, NotFoundError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.net.lanes import DISK_ERRORS
+from megalfs.node.questions import ACCESS_CHECK_S
 from megalfs.node.threads import for_asker
 from megalfs.store.mounts import POLL_S
 from megalfs.store.open_blob import OpenBlob
@@ -89,8 +90,18 @@ async def send_range(
     *,
     status_code: int,
     headers: dict[str, str],
+    may_read: Callable[[Oid], bool] = lambda _: True,
 ) -> web.StreamResponse:
-    """Sends a range of an open file. If the file has changed, aborts the connection before the body is complete."""
+    """Sends a range of an open file. If the file has changed, aborts the connection before the body is complete.
+
+    Args:
+        may_read: whether the client is still a reader. It may block.
+    """
+
+    async def check_access() -> None:
+        if node.guard.refusal(request) or not await for_asker(may_read, source.oid):
+            raise StoreError(f"the client may no longer read {source.oid}")
+
     if source.may_hang:
         await for_asker(source.check)
     else:
@@ -103,8 +114,8 @@ async def send_range(
         await response.write_eof()
         return response
     try:
-        await _send_file(node, transport, response, source, start, stop)
-    except StoreError:
+        await _send_file(node, transport, response, source, start, stop, check_access=check_access)
+    except MegalfsError:
         transport.abort()
         raise
     except OSError as error:
@@ -124,16 +135,21 @@ async def _send_file(
     source: OpenBlob,
     start: int,
     stop: int,
+    *,
+    check_access: Callable[[], Awaitable[None]],
 ) -> None:
     loop = asyncio.get_running_loop()
     # Under TLS, asyncio's fallback for sendfile reads 16 KiB at a time and reaches only 0.1 GB/s.
     # On a mount that hangs, sendfile would stop the event loop.
     is_copied = transport.get_extra_info("sslcontext") is not None or source.may_hang
-    offset, unpublish_count = start, node.unpublish_count
+    offset, unpublish_count, checked_at = start, node.unpublish_count, loop.time()
     with source.reading() as fd, nullcontext() if is_copied else os.fdopen(fd, "rb", closefd=False) as file:
         while offset < stop:
             size = min(COPY_BLOCK_BYTES if is_copied else SEND_BLOCK_BYTES, stop - offset)
             await asyncio.sleep(node.limits.all_up.debt_s(size))
+            if loop.time() - checked_at >= ACCESS_CHECK_S:
+                await check_access()
+                checked_at = loop.time()
             if unpublish_count != node.unpublish_count:
                 unpublish_count = node.unpublish_count
                 # A running pull has no stamp, and the index does not know its blob yet.

@@ -194,6 +194,7 @@ class Attempt:
             have=Bitfield(manifest.parts.count),
             source=self.source,
             bases=node.swarms.bases(manifest),
+            may_read=node.may_read,
             labels=node.swarms.labels,
             params=SwarmParams(
                 from_end=candidate.trusted_by is None and not isinstance(manifest, Growing),
