@@ -6,6 +6,7 @@ since operators need to see dead machines.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Annotated, Literal, TypeAlias
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from megalfs.core.keep import Disk, Kept, without_channel
 from megalfs.core.node_key import KEY_BYTES, NodeKey
+from megalfs.core.places import network_of
 
 SILENT_S = 210.0  # a tracker forgets peers after the same time
 REMEMBERED_S = 86400.0
@@ -116,24 +118,26 @@ class Fleet(Struct):
     # Indexed by name too: machines cloned from one disk share a key, and each must be listed.
     _reports: dict[tuple[NodeKey, str], tuple[MachineState, float]] = field(default_factory=dict)
     _chars: dict[tuple[NodeKey, str], int] = field(default_factory=dict)
+    _hosts: dict[tuple[NodeKey, str], str] = field(default_factory=dict)  # the source of each report
     _chars_sum: int = 0
     full_at: float | None = None  # when a machine was last dropped for lack of room
     # Time, machine and text of each event, newest first.
     events: list[tuple[float, str, str]] = field(default_factory=list)
 
-    def put(self, key: NodeKey, state: MachineState, *, now: float) -> float:
+    def put(self, key: NodeKey, state: MachineState, *, now: float, host: str = "") -> float:
         """Replaces a machine's report; returns the seconds until the next report is due."""
         machine = key, state.name
         before = self._drop(machine)
         if not state.kept:  # a publisher, or a machine that keeps nothing any more
             return 30.0
         if before is None and len(self._reports) >= NODES_MAX:
-            self._drop(next(iter(self._reports)))  # the machine with the oldest report
+            counts = Counter(self._hosts.values())  # the oldest report of the busiest network goes
+            self._drop(max(self._hosts, key=lambda each: counts[self._hosts[each]]))
             self.full_at = now
         while self._reports and self._chars_sum + _chars_of(state) > TEXT_CHARS_MAX:
             self._drop(max(self._chars, key=self._chars.__getitem__))
             self.full_at = now
-        self._add(machine, state, now)
+        self._add(machine, state, now, host)
         had = {each.name: each.have for each in before[0].kept} if before is not None else {}
         for each in state.kept:
             if each.state == "ready" and had.get(each.name) != each.have:
@@ -142,12 +146,14 @@ class Fleet(Struct):
         is_busy = any(each.state == "fetching" for each in state.kept)
         return max(5.0 if is_busy else 30.0, len(self._reports) / 50)
 
-    def _add(self, machine: tuple[NodeKey, str], state: MachineState, at: float) -> None:
+    def _add(self, machine: tuple[NodeKey, str], state: MachineState, at: float, host: str = "") -> None:
+        self._hosts[machine] = network_of(host)
         self._reports[machine] = state, at
         self._chars[machine] = _chars_of(state)
         self._chars_sum += self._chars[machine]
 
     def _drop(self, machine: tuple[NodeKey, str]) -> tuple[MachineState, float] | None:
+        self._hosts.pop(machine, None)
         self._chars_sum -= self._chars.pop(machine, 0)
         return self._reports.pop(machine, None)
 

@@ -249,7 +249,7 @@ class FleetService:
         if not self._node.cluster.is_alone:
             self._check(asker)
         return _ReportAccepted(
-            self._fleet.put(NodeKey(asker.key.raw), state, now=self._node.now()), NAMES_MAX
+            self._fleet.put(NodeKey(asker.key.raw), state, now=self._node.now(), host=asker.host), NAMES_MAX
         )
 
     async def _forget(self, asker: Asker, retired: _Retired) -> _Forgotten:

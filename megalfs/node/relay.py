@@ -18,13 +18,14 @@ import logging
 import secrets
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 from msgspec import Struct
 
 from megalfs.core.node_key import NodeKey
-from megalfs.core.places import crowd_of, network_of
+from megalfs.core.places import crowd_of, network_of, place_for
 from megalfs.core.relaying import (
     CALL_BYTES,
     CALL_MAGIC,
@@ -62,15 +63,16 @@ class _Waiting:
         self.stream = stream
         self.is_stranger = is_stranger
         self.rings: asyncio.Queue[bytes] = asyncio.Queue(CALLS_MAX)
-        self.call_count = 0
 
 
-class _Call(Struct, frozen=True):
-    """A call for which the waiting node has not yet connected back."""
+class _Call(Struct):
+    """A call. It is pending until the waiting node connects back."""
 
     caller: socket.socket
+    host: str
     waiting: _Waiting
     deadline: asyncio.TimerHandle
+    joining: asyncio.Task[None] | None = None
 
 
 class _Used(Struct):
@@ -94,7 +96,6 @@ class Relay:
         self._waiting: dict[NodeKey, _Waiting] = {}
         self._calls: dict[bytes, _Call] = {}
         self._used: dict[NodeKey, _Used] = {}
-        self._joined: set[_End] = set()
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
 
@@ -151,7 +152,7 @@ class Relay:
         key = waiting.stream.peer
         before, self._waiting[key] = self._waiting.get(key), waiting
         for token, call in self._calls.items():
-            if call.waiting is before:  # the token went over a connection that may be dead
+            if call.waiting is before and call.joining is None:  # the old connection may be dead
                 waiting.rings.put_nowait(token)
         log.info("%s waits here", key)
         telling = asyncio.create_task(self._tell(waiting))
@@ -191,42 +192,58 @@ class Relay:
 
     def _call(self, caller: socket.socket, key: NodeKey) -> None:
         """Notifies a waiting node of a call. Closes the socket without a reply if the key does not wait here."""
-        waiting = self._waiting.get(key)
+        waiting, host = self._waiting.get(key), None
+        with suppress(OSError):
+            host = _place(caller).host
         if (
             waiting is None
-            or waiting.call_count >= CALLS_MAX
+            or host is None
             or waiting.rings.full()
-            or not self._has_room(waiting)
+            or self._is_spent(waiting)
+            or not self._make_room(host, waiting)
         ):
             caller.close()
             return
         token = secrets.token_bytes(TOKEN_BYTES)
-        waiting.call_count += 1
         deadline = self._loop.call_later(RING_S_MAX, self._give_up, token)
-        self._calls[token] = _Call(caller, waiting, deadline)
+        self._calls[token] = _Call(caller, host, waiting, deadline)
         waiting.rings.put_nowait(token)
+
+    def _make_room(self, host: str, waiting: _Waiting) -> bool:
+        """Whether another call fits. At a limit, evicts the oldest call of the busiest network."""
+        taken = {token: call.host for token, call in self._calls.items() if call.waiting is waiting}
+        if len(taken) < CALLS_MAX:
+            if len(self._calls) < JOINED_MAX:
+                return True
+            taken = {token: call.host for token, call in self._calls.items()}
+        if (oldest := place_for(host, taken)) is not None:
+            self._give_up(oldest)
+        return oldest is not None
 
     def _give_up(self, token: bytes) -> None:
         call = self._calls.pop(token)
-        call.waiting.call_count -= 1
-        call.caller.close()
+        call.deadline.cancel()
+        if call.joining is None:
+            call.caller.close()
+        else:
+            self._loop.call_soon(call.joining.cancel)  # after its start, so that it closes its sockets
 
     def ring(self, sock: socket.socket, octets: bytes) -> None:
         """Takes over the socket of a waiting node that connects back for a call."""
-        call = self._calls.pop(octets[len(RING_MAGIC) :], None) if len(octets) == RING_BYTES else None
-        if call is None:
+        token = octets[len(RING_MAGIC) :]
+        call = self._calls.get(token) if len(octets) == RING_BYTES else None
+        if call is None or call.joining is not None:
             sock.close()
             return
         call.deadline.cancel()
-        self._tasks.start(self._join(call, sock))
+        call.joining = self._tasks.start(self._join(token, call, sock))
 
-    async def _join(self, call: _Call, sock: socket.socket) -> None:
+    async def _join(self, token: bytes, call: _Call, sock: socket.socket) -> None:
         passed = partial(self._passed, call.waiting)
         caller, waiting = _End(passed), _End(passed)
         caller.other, waiting.other = waiting, caller
-        self._joined |= {caller, waiting}
         try:
-            ends = msgspec.msgpack.encode(Ends(_place(call.caller), _place(sock)))
+            ends = msgspec.msgpack.encode(Ends(str(_place(call.caller)), str(_place(sock))))
             await self._loop.sock_sendall(sock, bytes([len(ends)]) + ends)
             await self._loop.connect_accepted_socket(lambda: waiting, sock)
             await self._loop.connect_accepted_socket(lambda: caller, call.caller)
@@ -234,8 +251,7 @@ class Relay:
         except OSError as error:
             log.debug("a call was lost: %s", error)
         finally:
-            call.waiting.call_count -= 1
-            self._joined -= {caller, waiting}
+            self._calls.pop(token, None)
             for end, its_socket in ((caller, call.caller), (waiting, sock)):
                 end.abort()
                 if end.transport is None:
@@ -243,13 +259,12 @@ class Relay:
 
     # --- limits ----------------------------------------------------------------------------------------------
 
-    def _has_room(self, waiting: _Waiting) -> bool:
+    def _is_spent(self, waiting: _Waiting) -> bool:
         used = self._used.get(waiting.stream.peer)
         if used is not None and self._loop.time() - used.since > DAY_S:
             del self._used[waiting.stream.peer]
             used = None
-        is_spent = waiting.is_stranger and used is not None and used.size > STRANGER_BYTES_A_DAY
-        return not is_spent and len(self._joined) < 2 * JOINED_MAX
+        return waiting.is_stranger and used is not None and used.size > STRANGER_BYTES_A_DAY
 
     def _passed(self, waiting: _Waiting, size: int) -> bool:
         """Counts the bytes relayed for a node. Returns whether it is still within its limit."""
@@ -261,8 +276,7 @@ class Relay:
 
     async def close(self) -> None:
         """Closes all joined connections and pending calls."""
-        for token, call in list(self._calls.items()):
-            call.deadline.cancel()
+        for token in list(self._calls):
             self._give_up(token)
         await self._tasks.close()
 
@@ -324,9 +338,9 @@ class _End(asyncio.Protocol):
             self.transport.abort()
 
 
-def _place(sock: socket.socket) -> str:
+def _place(sock: socket.socket) -> HostPort:
     host, port = sock.getpeername()[:2]
-    return str(HostPort(str(host).removeprefix("::ffff:"), port))
+    return HostPort(str(host).removeprefix("::ffff:"), port)
 
 
 def _port(text: str) -> int:

@@ -91,3 +91,11 @@ def test_the_largest_reports_are_evicted_first() -> None:
     seen = fleet.seen(now=2)
     assert "honest" in {each.state.name for each in seen}
     assert len(seen) < 70
+
+
+def test_a_full_table_evicts_from_the_busiest_address(monkeypatch) -> None:
+    monkeypatch.setattr("megalfs.core.fleet.NODES_MAX", 3)
+    fleet = Fleet()
+    for number, name in enumerate("abcde"):
+        fleet.put(NodeKey(bytes([number]) * 32), state(name), now=0.0, host=f"192.0.2.{min(number, 1)}")
+    assert [each.state.name for each in fleet.saved(now=0.0, date=0.0)] == ["a", "d", "e"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -40,10 +40,10 @@ from megalfs.store.root import Root
 ANN, BOB, EVE = (SigningKey(bytes([number]) * 32).public for number in (1, 2, 3))
 
 
-def pair() -> tuple[socket.socket, socket.socket]:
+def pair(source: str = "127.0.0.1") -> tuple[socket.socket, socket.socket]:
     """Two ends of a TCP connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        ours = socket.create_connection(server.getsockname())
+        ours = socket.create_connection(server.getsockname(), source_address=(source, 0))
         theirs, _ = server.accept()
     ours.setblocking(False)
     theirs.setblocking(False)
@@ -140,7 +140,7 @@ def test_a_relay_joins_each_call_once_and_only_to_a_waiting_node() -> None:
             caller.send(b"x")
             while not (await loop.sock_recv(answering, 256)).endswith(b"x"):
                 pass
-        ends = [each.transport.get_extra_info("socket") for each in relay._joined]
+        ends = [relay._calls[token].caller, its]
         assert [each.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) for each in ends] == [1, 1]
         mine, its = pair()
         relay.ring(its, RING_MAGIC + token)
@@ -151,6 +151,32 @@ def test_a_relay_joins_each_call_once_and_only_to_a_waiting_node() -> None:
         await asyncio.sleep(0)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("limit", ["CALLS_MAX", "JOINED_MAX"])
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_one_address_cannot_take_all_calls_at_a_relay(monkeypatch, limit, is_joined):
+    monkeypatch.setattr(f"megalfs.node.relay.{limit}", 3)
+
+    async def run(stack):
+        relay, callers, rung = Relay(SigningKey(bytes(32)), is_open=True), [], []
+        waiting = relay._waiting[BOB] = _Waiting(SimpleNamespace(peer=BOB), is_stranger=False)
+        for host in [*["127.0.0.2"] * 4, "127.0.0.3"]:
+            caller, its = pair(host)
+            callers.append(stack.enter_context(caller))
+            relay.call_lane(its, CALL_MAGIC + BOB.raw)
+            rung.append(not waiting.rings.empty())
+            if rung[-1] and (token := waiting.rings.get_nowait()) and is_joined:
+                answering, its = pair()
+                stack.enter_context(answering)
+                relay.ring(its, RING_MAGIC + token)
+        assert rung == [True, True, True, False, True]
+        assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(callers[0], 1), 10) == b""
+        await relay.close()
+        await asyncio.sleep(0)
+
+    with ExitStack() as stack:
+        asyncio.run(run(stack))
 
 
 def test_pending_calls_are_resent_when_a_waiting_node_reconnects() -> None:
