@@ -172,11 +172,17 @@ class Calls:
     ) -> tuple[Session, Found]:
         """As `ask`; also returns the session that carried the call."""
         session = await self._connect(place.host, place.port)
+        return session, await self.ask_session(session, service, question, shape)
+
+    async def ask_session(
+        self, session: Session, service: str, question: Struct, shape: type[Found]
+    ) -> Found:
+        """As `ask`, for a node that is connected."""
         answer = await self._exchange(session, service, msgspec.msgpack.encode(question))
         try:
-            return session, msgspec.msgpack.decode(answer, type=shape)
+            return msgspec.msgpack.decode(answer, type=shape)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise RemoteProtocolError(f"{place} sent an invalid response: {error}") from error
+            raise RemoteProtocolError(f"{session.name} sent an invalid response: {error}") from error
 
     async def ping(self, place: HostPort) -> None:
         """Returns when a node has answered a call."""

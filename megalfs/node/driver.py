@@ -81,6 +81,9 @@ class Arrival(Protocol):
     def source_lost(self) -> None:
         """A source went away; perhaps none is left."""
 
+    def defers(self, session: Session) -> bool:
+        """Whether the pull answers an uninvited peer later, with `SwarmDriver.answer`."""
+
 
 class SwarmDriver:
     """One blob under one manifest on this node: leeching into a sink, serving from a source, or both."""
@@ -129,6 +132,7 @@ class SwarmDriver:
         self._sessions: dict[PeerId, Session] = {}
         self._invited: set[NodeKey] = set()
         self._unlisted: set[NodeKey] = set()  # seeders that may not read our copy
+        self._deferred: set[Session] = set()  # their Join awaits our answer
         self._newcomers: list[Session] = []  # not yet announced to the other peers
         self._web_seeds: dict[PeerId, WebSeed] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -192,7 +196,19 @@ class SwarmDriver:
                 self._invited.add(session.key)
             end = session.joins_sent[manifest.id] = asyncio.Event()
             session.send(Join(manifest.id, manifest.oid, self.parts.count, self.swarm.is_complete))
+            if session in self._deferred:
+                self._deferred.remove(session)
+                self.joined(session, self.parts.count)
         return end
+
+    def answer(self, session: Session, *, is_accepted: bool) -> None:
+        """Answers a deferred Join, if it still waits."""
+        if session in self._deferred and not self._is_closed:
+            (self.join if is_accepted else self._dismiss)(session)
+
+    def _dismiss(self, session: Session) -> None:
+        session.send(Leave(self.manifest.id))
+        self.left(session)
 
     def admit(self, key: NodeKey, *, may_read: bool, is_complete: bool) -> bool:
         """Whether a peer may join. A seeder that our pull has invited may send, even if it may not read our copy."""
@@ -212,6 +228,11 @@ class SwarmDriver:
         """
         if piece_count != self.parts.count:
             self._decline(session, piece_count)
+            return
+        if session in self._deferred:
+            return
+        if self.manifest.id not in session.joins_sent and self._arrival and self._arrival.defers(session):
+            self._deferred.add(session)
             return
         self.join(session)
         peer = PeerId(session.id)
@@ -305,6 +326,7 @@ class SwarmDriver:
     def left(self, session: Session) -> None:
         """Removes a peer whose session ended or that left the swarm."""
         peer = PeerId(session.id)
+        self._deferred.discard(session)
         if (end := session.joins_sent.pop(self.manifest.id, None)) is not None:
             end.set()
         if self._sessions.pop(peer, None) is None:
@@ -598,8 +620,7 @@ class SwarmDriver:
         if session is None:
             return
         if not self._still_reads(session):
-            session.send(Leave(self.manifest.id))
-            self.left(session)
+            self._dismiss(session)
             return
         offset, size = self.parts.extent(first, count)
         proof = partial(proof_of_run, self.manifest, self._proofs, first, count)
@@ -678,7 +699,7 @@ class SwarmDriver:
         if self._timer is not None:
             self._timer.cancel()
         for session in self._hub.sessions.values():  # also those that have not answered yet
-            if session.joins_sent.pop(self.manifest.id, None) is not None:
+            if session.joins_sent.pop(self.manifest.id, None) is not None or session in self._deferred:
                 session.send(Leave(self.manifest.id))
         for seed in self._web_seeds.values():
             seed.close()

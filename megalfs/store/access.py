@@ -150,6 +150,17 @@ class AccessRules:
                 _add(db, GATED, batch, new=(oid for oid in batch if oid in new))
                 _replace_readers(db, batch, listed)
 
+    def set_gated_readers(self, keys: Set[NodeKey]) -> None:
+        """Replaces the readers that `restrict_gated` has recorded. `keys` includes our own."""
+        rows = self._db.rows(
+            "SELECT oid, group_concat(key) FROM restricted JOIN readers ON readers.subject = oid"
+            " WHERE restricted.subject = ? GROUP BY oid",
+            str(GATED),
+        )
+        listed = set(map(str, keys))
+        outdated = [Oid.parse(str(oid)) for oid, old in rows if set(str(old).split(",")) != listed]
+        self.set_readers_of_all(outdated, keys)
+
     def inherit(self, oids: Iterable[Oid], own: NodeKey, keys: Iterable[NodeKey]) -> None:
         """Applies a source's access list to blobs that are not here yet.
 
@@ -161,13 +172,14 @@ class AccessRules:
             with self._db.writing() as db:
                 claimed, groups = self.access_lists(batch), defaultdict(list)
                 for oid in batch:
-                    if oid not in claimed or not (is_within(claimed[oid]) or self._is_local(oid)):
+                    if oid not in claimed or not (is_within(claimed[oid]) or self.is_local(oid)):
                         groups[claimed.get(oid, allowed)].append(oid)
                 for listed, group in groups.items():
                     db.executemany("DELETE FROM restricted WHERE oid = ?", ((str(oid),) for oid in group))
                     _replace_readers(db, group, sorted(listed & allowed | {str(own)}))
 
-    def _is_local(self, oid: Oid) -> bool:
+    def is_local(self, oid: Oid) -> bool:
+        """Whether a blob's readers are a local decision, which no peer changes."""
         return bool(self._db.rows(f"SELECT 1 FROM restricted WHERE oid = ? AND {_IS_LOCAL}", str(oid)))  # noqa: S608
 
     def readers(self, subject: Subject) -> tuple[NodeKey, ...]:

@@ -33,11 +33,13 @@ from megalfs.core.topology import Tier
 from megalfs.errors import BusyError, MegalfsError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.http import RETRY_AFTER_S_MAX, shown_url
-from megalfs.net.tasks import to_the_end
+from megalfs.net.session import Session
+from megalfs.net.tasks import Tasks, to_the_end
 from megalfs.net.webseed import LIMIT_S_MAX, PausingLink
 from megalfs.node.driver import SwarmDriver
 from megalfs.node.pull.growing_prover import GrowingProver
 from megalfs.node.pull.prover import Prover
+from megalfs.node.pull.source_check import SourceCheck
 from megalfs.node.threads import StopSignal
 from megalfs.store.bases import similar
 from megalfs.store.open_blob import OpenBlob
@@ -174,6 +176,8 @@ class Attempt:
         self.source = OpenBlob(os.dup(partial.fd), manifest.oid, partial.target)
         self.exchanged: list[HostPort] = []  # peers of this swarm, from peer exchange
         self._dials: dict[HostPort, _Dial] = {}
+        self._check: SourceCheck | None = None
+        self._answers = Tasks()  # to uninvited peers
         self._origins: set[str] = set()
         self._link: PausingLink | None = None  # of a growing blob's only origin
         self._limit_s_max = LIMIT_S_MAX
@@ -224,6 +228,8 @@ class Attempt:
         """Reserves the pieces that this disk already has, and joins the swarm."""
         if self.prover is not None:
             self.prover.start()
+        if isinstance(self.manifest, Growing):
+            self._check = await self._stop.run(SourceCheck, self._node, self.manifest.oid)
         kept, claimed, begun = self.partial.have.runs(), self.partial.candidates.runs(), self.partial.begun()
         wanted = Bitfield.full(self.manifest.chunk_count)
         for first, count in (*kept, *claimed):
@@ -333,6 +339,27 @@ class Attempt:
         """A source disconnected."""
         self._changed()
 
+    def defers(self, session: Session) -> bool:
+        """See `Arrival`."""
+        if self._needs_check:
+            self._answers.start(self._answer(session))
+        return self._needs_check
+
+    @property
+    def _needs_check(self) -> bool:
+        return self._check is not None and self._check.is_needed and not self.driver.swarm.is_complete
+
+    async def _accepts(self, session: Session) -> bool:
+        is_member = self.manifest.id in session.joins_sent
+        return self._check is None or is_member or not self._needs_check or await self._check.accepts(session)
+
+    async def _answer(self, session: Session) -> None:
+        is_accepted = False
+        try:
+            is_accepted = await self._accepts(session)
+        finally:  # a pull that completes meanwhile cancels this task, and keeps seeding
+            self.driver.answer(session, is_accepted=is_accepted or self.driver.swarm.is_complete)
+
     def _settled(self) -> None:
         self._node.hub.post(self._changed)
 
@@ -384,7 +411,7 @@ class Attempt:
             may_meet_more: whether nodes other than the given ones may be pulling the blob.
         """
         for session in list(self._node.hub.sessions.values()):
-            if session.hello.instance in self._callers:
+            if session.hello.instance in self._callers and not self._needs_check:
                 self.driver.join(session)
         now = self._loop.time()
         for address in (*peers, *self.exchanged):
@@ -471,7 +498,8 @@ class Attempt:
         try:
             session = await self._node.hub.connect(address.host, address.port)
             joined_at = self._loop.time()
-            await self.driver.join(session).wait()
+            if await self._accepts(session):
+                await self.driver.join(session).wait()
             if self._loop.time() - joined_at > dial.pause_s:  # a shorter session keeps the backoff
                 dial.pause_s = RECONNECT_S_MIN
         except MegalfsError as error:
@@ -552,7 +580,7 @@ class Attempt:
             tasks.append(self._flusher)
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*tasks, self._answers.close(), return_exceptions=True)
         if self._local is not None:
             await asyncio.to_thread(self._local.join)
         if self.prover is not None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
+from megalfs.core.node_key import NodeKey
 from megalfs.core.pull import plan
 from megalfs.core.pull.ranking import Candidate, PeerAnswer
 from megalfs.core.tally import Snapshot, Tally
@@ -388,6 +389,7 @@ class Pull:
             patient_until=self._sources.started_at + self.request.wait_peers_s,
             # The client waits and retries, which restarts the swarm. With streams, each node would take a copy.
             may_pause=not (self._is_read and self._manifests.has_starved),
+            restricted=lambda keys: self._node.inherit_readers(map(NodeKey.parse, keys), self.request.oid),
         )
         try:
             await self._run_until_offered(plain, sources)

@@ -15,7 +15,6 @@ import numpy as np
 
 from megalfs.core.bitfield import Bitfield
 from megalfs.core.manifest import Manifest
-from megalfs.core.node_key import NodeKey
 from megalfs.errors import PolicyError
 from megalfs.formats.ids import ManifestId
 from megalfs.node.pull.attempt import Attempt
@@ -124,8 +123,6 @@ class Placement:
     def commit_plain(self, plain: PlainPull) -> None:
         """Renames and records the file of a proven stream."""
         request = self._request
-        if plain.readers:
-            self._node.inherit_readers(map(NodeKey.parse, plain.readers), request.oid)
         self._give_name(plain.partial)
         among_other_pulls(
             request.target,

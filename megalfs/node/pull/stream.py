@@ -106,7 +106,7 @@ class PlainPull(Struct):
     Attributes:
         patient_until: an unavailable source is retried until this `time.monotonic` value.
         may_pause: wait for an origin that limits the rate.
-        readers: the last source's access list for the blob. Empty if the blob is public.
+        restricted: called in a thread with a peer's access list, before that peer's first byte is written.
         differing: the sources whose bytes differ from the manifest. They are not rejected, since it may be false.
     """
 
@@ -120,7 +120,7 @@ class PlainPull(Struct):
     may_pause: bool = True
     stop: threading.Event = field(default_factory=threading.Event)
     verified: int = 0
-    readers: tuple[str, ...] = ()
+    restricted: Callable[[Sequence[str]], None] = lambda _: None
     differing: list[str] = field(default_factory=list)
     _origin: Origin | None = None
     _awaits_answer: bool = False  # the thread checks `stop` before it uses the file again
@@ -219,9 +219,10 @@ class PlainPull(Struct):
             self._awaits_answer = True
             self._go_on()  # an earlier stop had no origin to cut
             for at, block in origin.stream(offset, size):
-                self._awaits_answer = False
-                self.readers = () if source.is_origin else origin.readers
+                is_first, self._awaits_answer = self._awaits_answer, False
                 self._go_on()
+                if is_first and origin.readers and not source.is_origin:
+                    self.restricted(origin.readers)
                 self.limiter.wait(len(block), self.stop)
                 yield at, block
                 paced += len(block)
