@@ -314,7 +314,8 @@ class Announcer:
         for oid in self.found:
             blobs.setdefault(oid, True)
         private = {*blobs, *(each.record.oid for each in names)}
-        private.difference_update(self._readable(None, private))
+        unsure = self.unsure(names)  # first, since a blob gets its readers before it arrives
+        private.difference_update(self._readable(None, private - unsure))
         advertise = self._settings.advertise
 
         def make(*, is_private: bool) -> list[TrackerAnnouncement]:
@@ -338,6 +339,14 @@ class Announcer:
             return parts
 
         return make(is_private=False), make(is_private=True)
+
+    def unsure(self, names: Iterable[SignedName]) -> set[Oid]:
+        """The blobs of followed names that have not begun to arrive, so that they may be private. Blocks."""
+        own = self._hub.key.public
+        oids = [each.record.oid for each in names if each.key != own and not each.record.is_withdrawn]
+        return {
+            oid for oid in self._store.index.unknown(oids) - self.found if not self._swarms.drivers_of(oid)
+        }
 
     async def leave(self) -> None:
         """Notifies the trackers that this node is leaving."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Set
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.core.manifest import Manifest
@@ -56,7 +57,7 @@ class Answers:
         found_for: Callable[[NodeKey], FoundModels | None],
         hashed: Callable[[Oid, float], Awaitable[bool]],
         names_of: Callable[[str, NodeKey, Set[NodeKey], bool], list[SignedName]],
-        meaning_of: Callable[[str], Meant],
+        meaning_of: Callable[[str, NodeKey], Meant],
         may_read: Callable[[NodeKey, Oid], bool],
         readers_of: Callable[[Oid], Set[NodeKey] | None],
     ) -> None:
@@ -129,14 +130,18 @@ class Answers:
         raise absence
 
     async def _manifest(self, asker: Asker, wanted: WantedManifest) -> ManifestPart:
-        manifest = await for_asker(self._find, ManifestId(wanted.manifest), Oid(wanted.oid))
-        await for_asker(self._check, asker, manifest.oid)
+        manifest = await for_asker(self._find, asker, ManifestId(wanted.manifest), Oid(wanted.oid))
         encoded = manifest.encode()
         return ManifestPart(encoded[wanted.offset : wanted.offset + PART_BYTES], len(encoded))
 
-    def _find(self, manifest_id: ManifestId, oid: Oid) -> Manifest:
+    def _find(self, asker: Asker, manifest_id: ManifestId, oid: Oid) -> Manifest:
+        self._check(asker, oid)
         driver = self._swarms.driver(manifest_id)
-        return driver.manifest if driver is not None else self._store.load_manifest(manifest_id, oid)
+        with suppress(NotFoundError):
+            manifest = driver.manifest if driver is not None else self._store.load_manifest(manifest_id, oid)
+            if manifest.oid == oid:
+                return manifest
+        raise self._absence(f"manifest of {oid}", None)
 
     async def _names(self, asker: Asker, wanted: WantedName) -> Records:
         keys = {NodeKey(key) for key in wanted.keys}
@@ -162,6 +167,4 @@ class Answers:
         return news
 
     async def _meaning(self, asker: Asker, wanted: WantedMeaning) -> Meant:
-        meant = await for_asker(self._meaning_of, wanted.digits)
-        await for_asker(self._check, asker, Oid.parse(meant.oid))
-        return meant
+        return await for_asker(self._meaning_of, wanted.digits, asker.key)

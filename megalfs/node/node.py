@@ -308,8 +308,17 @@ class PeerNode:
         self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
 
     def look_after_files(self) -> None:
-        """Starts rehashing files that change. Meant for a long-running node."""
+        """Starts rehashing files that change, and updates their readers. Meant for a long-running node."""
         self._tasks.keep_running(self.watch.run)
+        self.follow_allow_keys()
+
+    def follow_allow_keys(self) -> None:
+        """Gives the gated files that are already here the current `allow_keys`."""
+        try:
+            if self._has_repos:
+                self.repos.access.set_gated_readers(self.settings.allow_keys | {self.key.public})
+        except MegalfsError as error:
+            log.warning("cannot apply allow_keys to gated files: %s", error)
 
     def known(self, oids: Sequence[Oid]) -> tuple[set[Oid], set[Oid]]:
         """Those of the blobs that are recorded, and those that are only found in a cache. Blocks."""
@@ -502,6 +511,9 @@ class PeerNode:
         """
         own = {self.key.public, *self.settings.trusted_keys}
         local = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
+        if not self.cluster.has(asker):
+            unsure = self.announcer.unsure(local)
+            local = [signed for signed in local if signed.record.oid not in unsure]
         announced = (
             self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
         )
@@ -510,13 +522,13 @@ class PeerNode:
         found = {signed.key: signed for signed in local + newer}.values()
         return [signed for signed in found if self.may_read(asker, signed.record.oid)]
 
-    def meaning_of(self, digits: str) -> Meant:
+    def meaning_of(self, digits: str, asker: NodeKey | None) -> Meant:
         """Returns the blob whose oid starts with `digits`, and its local file name. Blocks.
 
         Raises:
-            NotFoundError: no blob matches, or several do.
+            NotFoundError: no blob that `asker` may read matches, or several do.
         """
-        found = self.store.index.oids(digits.lower())
+        found = self.readable(asker, self.store.index.oids(digits.lower()))
         blob = self.store.find(found[0]) if len(found) == 1 else None
         if blob is None:
             raise NotFoundError(f"{len(found) or 'no'} blobs begin with {digits} here")
@@ -565,7 +577,9 @@ class PeerNode:
         driver = self.swarms.driver(join.manifest)
         if driver is None:
             return self.swarms.open(join) if self.may_read(key, join.oid) and not self.is_draining else None
-        may_read = self.may_read(key, driver.manifest.oid)
+        if join.oid != driver.manifest.oid:
+            return None
+        may_read = self.may_read(key, join.oid)
         return driver if driver.admit(key, may_read=may_read, is_complete=join.is_seeder) else None
 
     def _exchanged(self, session: Session, message: Peers) -> None:

@@ -662,7 +662,8 @@ class Store:
         try:
             return Manifest.decode(self.encoded_manifest(manifest_id, oid), oid=oid)
         except NotFoundError:
-            if self.index.small_manifest(manifest_id) is None:  # a small one returns with its file
+            is_small = self.index.small_manifest(manifest_id) is not None  # it returns with its file
+            if not is_small and any(each.id == manifest_id for each in self.index.manifests(oid)):
                 with self._noting(oid):
                     self.index.drop_manifest(manifest_id)
             raise

@@ -45,7 +45,7 @@ from megalfs.git.lfs.setup import MEDIA_TYPE
 from megalfs.git.lfs.transfer import PEERS_HEADER
 from megalfs.git.lfs.users import Users, basic_login
 from megalfs.node.http.callers import host_for
-from megalfs.node.http.requests import read_json
+from megalfs.node.http.requests import read_json, route_of
 from megalfs.node.pull.offers import ask_offers
 from megalfs.node.threads import for_asker
 from megalfs.store.mounts import MountHangError
@@ -192,7 +192,7 @@ class LfsServer:
 
     def _skips_allow_list(self, request: web.Request) -> bool:
         """Whether a request skips the allow-list: LFS routes, which check tokens, and downloads with a token."""
-        if _OURS.fullmatch(request.path):
+        if _OURS.fullmatch(route_of(request)):
             return True
         is_download = request.method in {"GET", "HEAD"} and _DOWNLOAD.fullmatch(request.path)
         return bool(is_download) and self._user(request) is not None
@@ -360,6 +360,10 @@ class LfsServer:
         """
         self._writer(request)
         manifest, signatures, caller = await read_offer(request)
+        if not await for_asker(
+            self._may_read(request), manifest.oid
+        ):  # the pull would run with our own rights
+            raise NotFoundError(f"no blob {manifest.oid} here")
         repo = await for_asker(self._shared.named, request.match_info["repo"])
         async with self._shared.coming(repo, manifest.oid):
             return await respond(request, self._downloads.fetch(manifest, signatures, caller=caller))
@@ -369,13 +373,13 @@ class LfsServer:
         wanted = await read_body(request, _Object)
         oid = Oid.parse(wanted.oid)
         blob = await for_asker(self._node.store.find, oid)
-        is_here = await for_asker(self._objects.keep, oid, may_copy=False)
         may_know = await for_asker(self._may_read(request), oid)
         if not may_know:
             with suppress(LoginNeededError):
                 self._writer(request)  # a writer may verify what it has just uploaded
                 may_know = True
-        if blob is None or not is_here or not may_know or blob.size != wanted.size:
+        is_here = may_know and await for_asker(self._objects.keep, oid, may_copy=False)
+        if blob is None or not is_here or blob.size != wanted.size:
             raise NotFoundError(f"no object {oid} of {wanted.size} bytes here")
         return _json({"oid": str(oid), "size": blob.size})
 

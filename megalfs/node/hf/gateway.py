@@ -57,8 +57,8 @@ from megalfs.node.hf.spoiled import accepted_ranges, keeps_all_bytes
 from megalfs.node.hf.unlisted import describe, has_moved, is_verdict
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.hf.xet import TOKEN_PATH, UNIT_PATH, XetReads
-from megalfs.node.http.callers import is_from_here, may_steer, uid_of
-from megalfs.node.http.requests import status_of
+from megalfs.node.http.callers import hides_its_page, is_from_here, may_steer, uid_of
+from megalfs.node.http.requests import route_of, status_of
 from megalfs.node.http.sending import range_of, send_range
 from megalfs.node.http.signs_of_life import send_sign_of_life, signs_of_life
 from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
@@ -156,7 +156,7 @@ class HubGateway:
 
     def _is_client(self, request: web.Request) -> bool:
         """Whether this is a Hub request from an allowed address. Such a request carries the Hub's token, not ours."""
-        is_ours = request.path.startswith(_PATHS) or "/resolve/" in request.path
+        is_ours = route_of(request).startswith(_PATHS) or "/resolve/" in route_of(request)
         if not is_ours or not request.remote:
             return False
         address = ip_address(request.remote.removeprefix("::ffff:").partition("%")[0])
@@ -178,6 +178,8 @@ class HubGateway:
                     f"this node serves no models to {request.remote}: on its machine, use 127.0.0.1 in HF_ENDPOINT"
                     " and no proxy; otherwise add the address to hub_clients",
                 )
+            if hides_its_page(request):
+                return _refusal(403, "a browser gets models only at localhost or over https")
             try:
                 return await self._outlasting(handler, request)
             except (HubRefusalError, HubFailureError, OriginLimitError) as error:

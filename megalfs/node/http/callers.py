@@ -9,6 +9,7 @@ import pwd
 import socket
 from asyncio import BaseTransport
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 GROUP = "megalfs"  # its members choose what a machine keeps for all its users
+HOSTS_FILE = Path("/etc/hosts")
 # Headers in which proxies describe their clients.
 _PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Real-IP", "Via")
 _asked: WeakKeyDictionary[BaseTransport, int | None] = WeakKeyDictionary()  # the uid of each connection
@@ -45,8 +47,28 @@ def is_from_here(request: web.Request) -> bool:
         return False
     with suppress(ValueError):
         return bool(ipaddress.ip_address(host.partition("%")[0]))
-    own = socket.gethostname().lower().partition(".")[0]
-    return host == "localhost" or host.endswith(".localhost") or host.partition(".")[0] == own
+    return host == "localhost" or host.endswith(".localhost") or _is_own_name(host)
+
+
+def _is_own_name(host: str) -> bool:
+    """Whether a name is this machine's. A longer form of it must be in the hosts file, which DNS cannot overrule."""
+    full = socket.gethostname().lower()
+    short = full.partition(".")[0]
+    if host in {full, short, f"{short}.local"}:
+        return True
+    with suppress(OSError):
+        return host.startswith(f"{short}.") and host in HOSTS_FILE.read_text("latin-1").lower().split()
+    return False
+
+
+def hides_its_page(request: web.Request) -> bool:
+    """Whether a browser sent the request, and any page may have caused it.
+
+    Browsers send `Sec-Fetch-Site` only to localhost and over https, and no `Origin` for an image.
+    """
+    headers = request.headers
+    is_browser = headers.get("User-Agent", "").startswith("Mozilla/") and "Accept-Language" in headers
+    return is_browser and "Sec-Fetch-Site" not in headers
 
 
 def host_for(request: web.Request, host: str) -> str:

@@ -61,6 +61,12 @@ def status_of(error: MegalfsError) -> int:
     return next((code for kind, code in _STATUS.items() if isinstance(error, kind)), 500)
 
 
+def route_of(request: web.Request) -> str:
+    """The pattern of the route that handles a request. Access rules need it, since a path may resemble two routes."""
+    resource = request.match_info.route.resource
+    return request.path if resource is None else resource.canonical
+
+
 def checked(guard: Guard) -> Middleware:
     """Middleware that applies the guard, and answers each MegalfsError with one line and the right status."""
 

@@ -31,7 +31,7 @@ from megalfs.node.events import tell
 from megalfs.node.http import status as node_status
 from megalfs.node.http.callers import host_for
 from megalfs.node.http.control_routes import control_routes
-from megalfs.node.http.requests import Handler, checked, send_blocks
+from megalfs.node.http.requests import Handler, checked, route_of, send_blocks
 from megalfs.node.http.sending import holding_of, range_of, send_range
 from megalfs.node.http.signs_of_life import end_signs_of_life
 from megalfs.node.questions import READERS_MAX
@@ -109,10 +109,11 @@ def for_readers(node: PeerNode) -> Middleware:
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if "oid" in request.match_info and not _SHORT.match(request.match_info["oid"]):
+        if route_of(request).startswith("/v1/file/{oid}") and not _SHORT.match(request.match_info["oid"]):
             oid = Oid.parse(request.match_info["oid"])
             if not await for_asker(_may_read, node, request, oid):
-                raise NotFoundError(f"no blob {oid} here")
+                is_manifest = request.path.endswith(("/chunks", "/manifests"))
+                raise node.absence(f"{'manifest of' if is_manifest else 'blob'} {oid}")
         return await handler(request)
 
     return check
@@ -297,8 +298,9 @@ class Routes:
             raise self._node.absence(f"chunk {digest}")
         blob, offset, length = found
         if not await for_asker(_may_read, self._node, request, blob.oid):
-            raise NotFoundError(f"no chunk {digest} here")
+            raise self._node.absence(f"chunk {digest}")
         headers = {"Content-Type": "application/octet-stream", "ETag": f'"{digest}"'}
+        headers |= await for_asker(readers_header, self._node, blob.oid)
         async with holding_of(self._node, blob.oid) as holding:
             return await send_range(
                 self._node, request, holding.source, offset, offset + length, status_code=200, headers=headers
@@ -337,9 +339,9 @@ class Routes:
     async def manifests(self, request: web.Request) -> web.Response:
         """Which manifests of a blob this node has, with signatures, and whether it holds all of the blob."""
         if _SHORT.match(request.match_info["oid"]):
-            meant = await for_asker(self._node.meaning_of, request.match_info["oid"])
-            if not await for_asker(_may_read, self._node, request, Oid.parse(meant.oid)):
-                raise NotFoundError(f"no blob {request.match_info['oid']} here")
+            meant = await for_asker(
+                self._node.meaning_of, request.match_info["oid"], _asker(self._node, request)
+            )
             return web.json_response(to_builtins(meant))
         oid = Oid.parse(request.match_info["oid"])
         entries = await for_asker(self._node.swarms.offers, oid)
@@ -398,13 +400,13 @@ class Routes:
         ]
         # Use the port that the client has just reached. With https that may be a proxy, which carries no peer calls.
         port = self._node.port if request.scheme == "https" else request.url.port or self._node.port
-        own = await for_asker(self._own_entry, oid, HostPort(request.url.host or "", port))
+        own = await for_asker(self._own_entry, request, oid, HostPort(request.url.host or "", port))
         return web.json_response({"oid": str(oid), "peers": own + others})
 
-    def _own_entry(self, oid: Oid, reached: HostPort) -> list[dict[str, object]]:
-        """This node's entry in a peer list. Empty if it has no part of the blob."""
+    def _own_entry(self, request: web.Request, oid: Oid, reached: HostPort) -> list[dict[str, object]]:
+        """This node's entry in a peer list. Empty if it has no part of the blob for this client."""
         node = self._node
-        offers = node.swarms.offers(oid)
+        offers = node.swarms.offers(oid) if _may_read(node, request, oid) else []
         if not offers:
             return []
         address, labels = node.settings.advertise or reached, node.swarms.labels
