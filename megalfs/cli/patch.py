@@ -212,6 +212,7 @@ def _merge(context: Context) -> int:
                 "switch to the branch that gets the patch", hint=f"git switch {_main_branch(workspace)}"
             )
         tip = _fetch(workspace, item)
+        _check_accepted(workspace, item, tip)
         message = plain(f"Merge patch {item.short}: {readable(item.subject)}")  # git log prints it as it is
         try:
             # branch.NAME.mergeOptions must not leave the merge without a commit.
@@ -229,6 +230,16 @@ def _merge(context: Context) -> int:
             workspace.write(merged(item, commit))
         show_line(context, workspace, item.id)
     return 0
+
+
+def _check_accepted(workspace: Workspace, item: Item, tip: str) -> None:
+    """Refuses a patch that the node has read and given no ref, since it may bring back a removed commit."""
+    from megalfs.git.gitcmd import git_as_user
+
+    if workspace.is_at_home and item.versions[-1].bundle and item.author.node != workspace.repo.creator:
+        shared = ("refs/patches", "refs/heads", "refs/tags")
+        if not git_as_user("for-each-ref", "--count=1", f"--contains={tip}", *shared):
+            raise _absence(workspace, item)
 
 
 def _push() -> None:

@@ -7,20 +7,27 @@ the author's machine.
 from __future__ import annotations
 
 import re
+import zlib
+from base64 import b85decode
 from collections.abc import Sequence
 from contextlib import suppress
 from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from megalfs.core.repos.refs import object_format, object_name
 from megalfs.errors import IntegrityError
 from megalfs.git.gitcmd import run_git
-from megalfs.git.repos.bundles import commit_of, make_bundle, scratch_repository
+from megalfs.git.repos.bundles import PATCH_BYTES_MAX, commit_of, make_bundle, scratch_repository
 
 if TYPE_CHECKING:
     from megalfs.core.repos.notes import Note
 
 _DELTA = re.compile(r"^delta \d+$", re.MULTILINE)  # a tiny delta can exhaust memory
+_BINARY = re.compile(rb"^(?:GIT binary patch|(?:Binary files|Files) .*differ)$", re.MULTILINE)
+_LITERAL = re.compile(
+    rb"^index \w+\.\.([0-9a-f]+)(?: \d+)?\nGIT binary patch\nliteral \d+\n((?:[A-Za-z]\S+\n)+)", re.MULTILINE
+)
 _NO_NAME = re.compile(r"[<>\0\n]")
 
 
@@ -59,9 +66,12 @@ def _commit(desk: Path, mail: Note, parent: str) -> str:
     fields = dict(line.split(": ", 1) for line in said.decode(errors="replace").splitlines() if ": " in line)
     apply = ("apply", "--cached", "--whitespace=nowarn", patch)
     run_git(desk, *apply, error=IntegrityError, is_strangers=True)  # a packed mail may hide a delta
+    _check_binaries(patch.read_bytes())
     tree = run_git(desk, "write-tree").decode().strip()
-    day = parsedate_tz(fields.get("Date", ""))
-    when = (str(mktime_tz(day)), str((day[9] or 0) // 60)) if day else (str(mail.created_at), "0")
+    when = (str(mail.created_at), "0")
+    with suppress(ValueError, OverflowError):
+        if day := parsedate_tz(fields.get("Date", "")):
+            when = (str(mktime_tz(day)), str((day[9] or 0) // 60))
     author = _person(mail.tag("author")) or _person(
         (fields.get("Author", ""), fields.get("Email", ""), *when)
     )
@@ -77,6 +87,27 @@ def _commit(desk: Path, mail: Note, parent: str) -> str:
         desk, "hash-object", "-t", "commit", "-w", "--stdin", stdin=commit.encode(), error=IntegrityError
     )
     return found.decode().strip()
+
+
+def _check_binaries(patch: bytes) -> None:
+    """Raises IntegrityError unless a patch has the bytes of each binary file.
+
+    `git apply` takes the result from the repository if its id exists there, even as a file of a removed commit.
+    """
+    literals = _LITERAL.findall(patch)
+    if len(literals) != len(_BINARY.findall(patch)) or not all(_has_id(*each) for each in literals):
+        raise IntegrityError("it lacks the bytes of a binary file")
+
+
+def _has_id(name: bytes, lines: bytes) -> bool:
+    """Whether the lines of a binary patch give the blob with this id. Each starts with a letter for its length."""
+    try:
+        packed = b"".join(b85decode(line[1:]) for line in lines.splitlines())
+        content = zlib.decompressobj().decompress(packed, PATCH_BYTES_MAX)
+    except (ValueError, zlib.error):
+        return False
+    blob = b"blob %d\0%b" % (len(content), content)
+    return not name.strip(b"0") or object_name(blob, object_format(name.decode())) == name.decode()
 
 
 def _person(tag: Sequence[str]) -> str:
