@@ -36,6 +36,7 @@ ROWS_MAX = 20_000  # in one transaction; requests of peers wait meanwhile
 INVITATIONS_MAX = 256  # open at one time, for one repository
 # An expired invitation is kept this long, so that a late guest learns the reason.
 INVITATION_KEPT_S = 30 * 86400
+NO_INVITATION = "no such invitation; ask the owner for another one"
 _ESCAPED_BYTE = re.compile(r"\\u(dc[89a-f][0-9a-f])")  # see `_name`
 
 # Subjects whose only reader is our own key. Anyone can make a file with such an id, so `_batches` skips them.
@@ -284,7 +285,7 @@ class AccessRules:
             db.execute("INSERT INTO invitations (token, repo_id, expires) VALUES (?, ?, ?)", values)
 
     def use_invitation(self, repo: RepoId, guest: NodeKey, is_proven: Callable[[bytes], bool]) -> bool:
-        """Makes a guest a reader. Returns False when the same guest has used the invitation before.
+        """Makes a guest a reader. Returns False if it has used the invitation before, or the repository is public.
 
         Args:
             is_proven: whether the guest has proven that it knows a token.
@@ -299,9 +300,9 @@ class AccessRules:
             ).fetchall()
             found = next((row for row in rows if is_proven(row[0])), None)
             if found is None:
-                raise NotFoundError("no such invitation; ask the owner for another one")
+                raise NotFoundError(NO_INVITATION)
             token, expires, user = found
-            if user == str(guest):
+            if user == str(guest) or not self.readers(repo):
                 return False
             if user:
                 raise PolicyError("this invitation was used by another key; ask the owner for another one")

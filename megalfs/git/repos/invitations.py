@@ -18,6 +18,7 @@ from megalfs.net.p2p.stream import Stream
 from megalfs.net.sealed import derive
 from megalfs.node.events import tell
 from megalfs.node.threads import for_asker
+from megalfs.store.access import NO_INVITATION
 
 if TYPE_CHECKING:
     from megalfs.core.repos.repoid import RepoUrl
@@ -69,9 +70,10 @@ class Invitations:
 
     def _admit(self, guest: NodeKey, name: str, proof: str) -> Repo | None:
         """Adds the guest as a reader and returns the repository; None if the guest was admitted before."""
-        repo = self._repos.served(name)
-        if repo.is_external:
-            raise NotFoundError(f"no repository {name!r} here")
+        try:
+            repo = self._repos.served(name)
+        except NotFoundError:
+            raise NotFoundError(NO_INVITATION) from None  # as for a private repository
 
         def is_meant(token: bytes) -> bool:
             return hmac.compare_digest(_proof(token, guest, self._own).hex().encode(), proof.encode())
