@@ -35,13 +35,13 @@ from megalfs.formats.ids import Oid
 from megalfs.net.http import shown_url
 from megalfs.net.lanes import LaneUpload, UploadFile, proof_of_run
 from megalfs.net.limiter import Limiter
+from megalfs.net.p2p.stream import ACCESS_CHECK_S
 from megalfs.net.session import Session
 from megalfs.net.sinks import BaseReader, LaneReporter, Sink
 from megalfs.net.webseed import NoRangeError, OriginLimitError, WebSeed, WebSeedReports
 from megalfs.node.bases import SwarmBases
 from megalfs.node.events import tell
 from megalfs.node.hub import PeerHub
-from megalfs.node.questions import ACCESS_CHECK_S
 from megalfs.node.reports import Part
 from megalfs.store.open_blob import OpenBlob
 

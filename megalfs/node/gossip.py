@@ -28,6 +28,7 @@ from megalfs.core.repos.announcements import (
 )
 from megalfs.core.repos.gossip import Drop, Effect, Gossip, GossipParams, Learned, SendFrame
 from megalfs.core.repos.repo_state import SignedState
+from megalfs.core.repos.repoid import RepoId
 from megalfs.core.signing import SigningKey
 from megalfs.errors import BusyError, MegalfsError, NotAuthorisedError
 from megalfs.net.p2p.stream import Stream
@@ -134,6 +135,16 @@ class GossipDriver:
         """Publishes an announcement now, and renews it before it expires."""
         self._own[_subject(body)] = (_now(), body)
         self._publish(announce(self._key, self._time_ms(), body))
+
+    def forget_bundles(self, repo: RepoId) -> None:
+        """Stops renewing a repository's bundles. Peers keep one entry per blob, so a fork's is announced again."""
+        files = {subject: body for subject, (_, body) in self._own.items() if isinstance(body, FileBody)}
+        oids = {body.oid for body in files.values() if body.repo == repo}
+        for subject, body in files.items():
+            if body.repo == repo:
+                del self._own[subject]
+            elif body.oid in oids:
+                self.announce(body)
 
     def announce_state(self, signed: SignedState) -> None:
         """Gossips our own or a stored state. Peers must request private or oversized states instead."""
@@ -298,7 +309,7 @@ class GossipDriver:
 
 
 def _subject(body: RepoBody | FileBody) -> str:
-    return str(body.repo) if isinstance(body, RepoBody) else str(body.oid)
+    return str(body.repo) if isinstance(body, RepoBody) else f"{body.repo} {body.oid}"
 
 
 def _now() -> float:

@@ -16,7 +16,6 @@ MARKS_MAX = 4096
 NEWS_BYTES_MAX = 512 << 10  # a record has some 600 bytes
 AVOIDED_MAX = 256
 READERS_MAX = 1000  # readers listed in a response; further readers must be admitted by the owner
-ACCESS_CHECK_S = 1.0  # a running upload checks this often that its peer is still a reader
 
 
 class WantedBlob(Struct):

@@ -268,6 +268,11 @@ class Repos:
             raise NotFoundError(f"no repository {name!r} here")
         return repo
 
+    def check_reader(self, key: NodeKey, repo: RepoId) -> None:
+        """Raises NotFoundError unless a repository is known here, and a key may read it."""
+        if self.find(repo) is None or not self.access.may_read(key, repo):
+            raise NotFoundError(f"no state of {repo} here")
+
     def at(self, path: Path) -> Repo | None:
         """Our repository in a git directory."""
         rows = self._select("WHERE path = ? AND is_external = 0", str(path))

@@ -20,6 +20,7 @@ from megalfs.core.repos.repo_state import SignedState, Verdict, judge
 from megalfs.core.repos.repoid import RepoId
 
 RETRY_S_MIN, RETRY_S_MAX, BAD_S_MAX = 2.0, 600.0, 86400.0
+GAP_MAX = 63  # no node keeps a longer chain of states, so a newer one counts by its signature alone
 
 
 class Reaction(enum.Enum):
@@ -47,7 +48,14 @@ def react(known: Sequence[SignedState], new: SignedState, own: NodeKey) -> React
     if new.state.creator == own and new.state.seq > _top(known):
         # A higher state that we signed and no longer have: our table was lost.
         return Reaction.ADOPT if known else Reaction.KEEP
-    return _REACTIONS[judge(known, new)]
+    return Reaction.KEEP if new.state.seq > _top(known) + GAP_MAX else _REACTIONS[judge(known, new)]
+
+
+def usable(answer: Sequence[SignedState], top: int) -> Sequence[SignedState]:
+    """The states of a peer's answer, or only its newest if no chain can lead there from our number `top`."""
+    highest = _top(answer)
+    is_far = 0 < top < highest - GAP_MAX
+    return [each for each in answer if each.state.seq == highest] if is_far else answer
 
 
 def is_joined(known: SignedState, chain: Iterable[SignedState], new: SignedState) -> bool:

@@ -22,6 +22,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
+from megalfs.core.node_key import NodeKey
 from megalfs.errors import IntegrityError, MegalfsError, RemoteProtocolError, SpaceError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import SIZE_MAX, Oid
@@ -29,6 +30,7 @@ from megalfs.git.lfs.incoming import receive
 from megalfs.git.lfs.remote import ADDRESSES_MAX, GET, PUT, decode, encode
 from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.repos.pipes import say_while_busy
+from megalfs.node.threads import for_asker
 
 if TYPE_CHECKING:
     from megalfs.git.lfs.downloads import Downloads
@@ -38,7 +40,7 @@ if TYPE_CHECKING:
     from megalfs.git.repos.sync import RepoSync
     from megalfs.net.p2p.stream import Stream
     from megalfs.node.p2p import P2p
-    from megalfs.store.repos import Repos
+    from megalfs.store.repos import Repo, Repos
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +77,7 @@ class LfsLinks:
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(partial(for_asker, self._repos.check_reader, stream.peer, repo.id))
         while frame := await _next(stream):
             oid = Oid.parse(str(decode(frame).get("oid")))
             try:
@@ -93,14 +95,18 @@ class LfsLinks:
             await stream.send(encode(answer))
         await stream.finish()
 
+    def _writable(self, peer: NodeKey, name: str) -> Repo:
+        repo = self._repos.served_to(peer, name)
+        self._serving.check_push(repo, peer)
+        return repo
+
     async def _put(self, stream: Stream) -> None:
         try:
-            repo = await asyncio.to_thread(self._repos.served_to, stream.peer, stream.subject)
-            self._serving.check_push(repo, stream.peer)
+            repo = await asyncio.to_thread(self._writable, stream.peer, stream.subject)
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(partial(for_asker, self._writable, stream.peer, str(repo.id)))
         oid, size, peers = parse_offer(await _next(stream))
         # A client without read access must send the bytes, since it may know only the object's SHA-256.
         may_read = partial(asyncio.to_thread, self._repos.access.may_read, stream.peer, oid)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from megalfs.git.repos.bundles_again import has_header
+from megalfs.git.repos.bundles_again import applied_bundles, has_header
 from megalfs.store.files import real_path
 from megalfs.store.unpublishing import forget_files
 
@@ -29,7 +29,12 @@ def named_bundles(repos: Repos, repo: Repo) -> set[Oid]:
 
 def may_use(repos: Repos, repo: RepoId, oid: Oid) -> bool:
     """Whether a repository may apply a blob, and send it to its readers."""
-    return repos.access.may_read(None, oid) or repos.access.is_restricted_to(repo, oid)
+    access = repos.access
+    return (
+        access.may_read(None, oid)
+        or access.is_restricted_to(repo, oid)
+        or has_header(repos.mirror(repo), oid)
+    )
 
 
 def adopt_bundle(store: Store, repos: Repos, repo: RepoId, oid: Oid) -> None:
@@ -44,7 +49,9 @@ def adopt_bundle(store: Store, repos: Repos, repo: RepoId, oid: Oid) -> None:
 def restrict_bundles(store: Store, repos: Repos, repo: Repo) -> None:
     """Restricts the bundles that a private repository got while it was public, unless a public one has them too."""
     if repos.access.readers(repo.id):
-        public = repos.access.readable(None, list(named_bundles(repos, repo)))
+        public = repos.access.readable(
+            None, list(named_bundles(repos, repo) | applied_bundles(repos.mirror(repo.id)))
+        )
         if files := _sole_files(store, repos, repo.id, public, among_public=True):
             repos.access.restrict(repo.id, files.values())
 
@@ -59,13 +66,12 @@ def delete_bundles(store: Store, repos: Repos, repo: RepoId, oids: Iterable[Oid]
 
 def delete_past_bundles(store: Store, repos: Repos, repo: RepoId) -> None:
     """Deletes the bundles that only older states name, since they may hold retracted commits."""
-    past = (bundle.oid for each in repos.states.all(repo) for bundle in each.state.bundles)
-    delete_bundles(store, repos, repo, past)
+    delete_bundles(store, repos, repo, _past(repos, repo))
 
 
 def withdraw_bundles(store: Store, repos: Repos, repo: Repo) -> None:
     """Stops serving the bundles of a removed repository. Deletes only those that we can make again."""
-    files = _sole_files(store, repos, repo.id, named_bundles(repos, repo))
+    files = _sole_files(store, repos, repo.id, named_bundles(repos, repo) | _past(repos, repo.id))
     forget_files(store, files)
     ours = set() if repo.is_external else _history(repos, repo.id)
     for path in (path for path, oid in files.items() if oid in ours):
@@ -74,6 +80,12 @@ def withdraw_bundles(store: Store, repos: Repos, repo: Repo) -> None:
 
 def _history(repos: Repos, repo: RepoId) -> set[Oid]:
     return {bundle.oid for each in repos.states.newest(repo) for bundle in each.state.bundles}
+
+
+def _past(repos: Repos, repo: RepoId) -> set[Oid]:
+    """The bundles of all states. A copy that has skipped many states has only the headers of its old ones."""
+    named = {bundle.oid for each in repos.states.all(repo) for bundle in each.state.bundles}
+    return named | applied_bundles(repos.mirror(repo))
 
 
 def _sole_files(

@@ -41,6 +41,11 @@ def has_header(mirror: Path, bundle: Oid) -> bool:
     return (mirror / _HEADERS / str(bundle)).is_file()
 
 
+def applied_bundles(mirror: Path) -> set[Oid]:
+    """The bundles that were applied to the copy."""
+    return {Oid.parse(path.name) for path in (mirror / _HEADERS).glob("[0-9a-f]" * 64)}
+
+
 def keep_header(mirror: Path, bundle: BundleRef, header: bytes) -> None:
     """Saves the header of an applied bundle for `remake_bundle`."""
     with map_os_errors("cannot store a bundle"):

@@ -12,7 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Generator
+import math
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from megalfs.core.repos.note_exchange import answer, exchange
@@ -31,7 +34,6 @@ if TYPE_CHECKING:
     from megalfs.net.p2p.stream import Stream
     from megalfs.node.node import PeerNode
     from megalfs.node.p2p import P2p
-    from megalfs.store.notes import RepoNotes
     from megalfs.store.repos import Repo, Repos
 
 log = logging.getLogger(__name__)
@@ -43,6 +45,8 @@ EXCHANGE_S_MAX = 120.0
 EXCHANGES_MAX = 32  # at once; a peer accepts 256 streams of all kinds
 EACH_S_MIN = 0.25  # average per repository: with many repositories, unchanged ones are polled less often
 RETRY_S_MIN = 1.0
+STATE_CHECK_S = 600.0  # a copy asks the owner for its state this often, since gossip may not reach it
+CALL_BACK_S_MAX = 3.0  # the wait for the state of a client, which may be behind NAT
 
 
 class _ExchangeState:
@@ -52,6 +56,7 @@ class _ExchangeState:
         self.count = -1  # the number of notes at the last check
         self.due_s = 0.0  # at once
         self.failures = 0
+        self.checked_at = -math.inf  # when the owner was asked for its state
         self.askers: dict[NodeKey, None] = {}
         self.silent: set[NodeKey] = set()
         self.lock = asyncio.Lock()
@@ -60,7 +65,19 @@ class _ExchangeState:
 class NoteSync:
     """The notes of one node."""
 
-    def __init__(self, node: PeerNode, repos: Repos, p2p: P2p, sources: BundleSources) -> None:
+    def __init__(
+        self,
+        node: PeerNode,
+        repos: Repos,
+        p2p: P2p,
+        sources: BundleSources,
+        catch_up: Callable[[RepoId, NodeKey], Awaitable[None]],
+    ) -> None:
+        """
+        Args:
+            catch_up: takes a peer's newest state. It precedes that peer's notes, since it names their readers.
+        """
+        self._catch_up = catch_up
         self.listener: Callable[[RepoId], None] = lambda _: None  # called when a repository has new notes
         # Called after an exchange, with the bundles of the user's patches whose notes the peer has now,
         # and the number of notes before the exchange.
@@ -165,9 +182,14 @@ class NoteSync:
 
     def _sync_peers(self, repo: Repo, state: _ExchangeState) -> list[NodeKey]:
         others = [key for key in (*self._sources.holders(repo.id), *state.askers) if key != repo.creator]
-        others = [key for key in dict.fromkeys(others) if self._repos.access.may_read(key, repo.id)]
+        others = [key for key in dict.fromkeys(others) if self._may_read(key, repo)]
         self._rng.shuffle(others)
         return [key for key in (repo.creator, *others[:OTHERS_MAX]) if key != self._p2p.key]
+
+    def _may_read(self, peer: NodeKey, repo: Repo) -> bool:
+        """Whether a peer gets notes. A repository that is known only from a clone may be private."""
+        is_known = repo.path or peer == repo.creator or self._repos.states.newest(repo.id)
+        return bool(is_known) and self._repos.access.may_read(peer, repo.id)
 
     def _own_bundles(self, repo: Repo) -> set[Oid]:
         return self._repos.notes(repo).bundles(by=self._p2p.key)
@@ -194,16 +216,28 @@ class NoteSync:
         try:
             steps = exchange(await asyncio.to_thread(self._repos.notes, repo))
             step: bytes | int = await asyncio.to_thread(next, steps)
+            is_first = True
             while isinstance(step, bytes):
                 await remote.stream.send(step)
                 reply = await remote.stream.receive()
                 if not reply:
                     raise TemporaryError(f"{peer.peer_id} broke off")
                 step = await asyncio.to_thread(_next_step, steps, reply)
+                if is_first and repo.is_external:
+                    await self._check_state(peer, repo, has_news=isinstance(step, bytes))
+                is_first = False
             await remote.stream.finish()
             return step
         finally:
             await remote.close()
+
+    async def _check_state(self, peer: NodeKey, repo: Repo, *, has_news: bool) -> None:
+        state, now = self._states[repo.id], self._node.now()
+        is_due = peer == repo.creator and now - state.checked_at > STATE_CHECK_S
+        if has_news or is_due:
+            await self._catch_up(repo.id, peer)
+        if is_due:
+            state.checked_at = now
 
     # --- answering -------------------------------------------------------------------------------------------
 
@@ -212,18 +246,25 @@ class NoteSync:
         subject, _, port = stream.subject.partition("#")
         try:
             repo = RepoId.parse(subject)
-            notes = await for_asker(self._notes_of, repo, stream.peer)
+            row = await for_asker(self._discussed, repo, stream.peer)
+            notes = await for_asker(self._repos.notes, row)
             await for_asker(self._note_address, stream, port)
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(partial(for_asker, self._repos.check_reader, stream.peer, repo))
         askers = self._states.setdefault(repo, _ExchangeState()).askers
         askers.pop(stream.peer, None)
         askers[stream.peer] = None
         if len(askers) > ASKERS_MAX:
             del askers[next(iter(askers))]
+        count = 0
         while request := await stream.receive():
+            count += 1
+            if count == 2 and row.is_external:  # the first request only compares
+                with suppress(MegalfsError, TimeoutError):
+                    async with asyncio.timeout(CALL_BACK_S_MAX):
+                        await self._catch_up(repo, stream.peer)
             reply, received = await for_asker(answer, notes, request)
             if received:
                 self.wake()
@@ -236,11 +277,11 @@ class NoteSync:
             host = f"[{stream.host}]" if ":" in stream.host else stream.host
             self._repos.nodes.put_address(stream.peer, HostPort.parse(f"{host}:{port}"))
 
-    def _notes_of(self, wanted: RepoId, peer: NodeKey) -> RepoNotes:
+    def _discussed(self, wanted: RepoId, peer: NodeKey) -> Repo:
         repo = next((repo for repo, _ in self._repos.discussed() if repo.id == wanted), None)
-        if repo is None or not self._repos.access.may_read(peer, wanted):
+        if repo is None or not self._may_read(peer, repo):
             raise NotFoundError(f"no notes of {wanted} here")
-        return self._repos.notes(repo)
+        return repo
 
 
 def _next_step(steps: Generator[bytes, bytes, int], reply: bytes) -> bytes | int:

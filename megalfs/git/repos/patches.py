@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -246,7 +247,7 @@ class PatchKeeper:
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(partial(for_asker, self._repos.check_reader, stream.peer, repo))
         held = await stream.receive()
         refs = await for_asker(patch_refs, row)
         for item in _newest([item for item in await for_asker(self._patches, row) if item.is_open]):

@@ -140,7 +140,7 @@ class GitServing:
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(partial(for_asker, self._allowed, stream, str(repo.id)))
         self._running[stream] = stream.host
         try:
             await self.serve(repo, stream.service, LinkPipe(stream), peer=stream.peer)
@@ -159,10 +159,14 @@ class GitServing:
             oldest.connection.abort()
 
     def _asked_for(self, stream: Stream) -> Repo:
-        mirrors = Mirrors(self._repos).all() if stream.subject.startswith("did:") else []
-        repo = next((each.as_repo(self._own) for each in mirrors if str(each.id) == stream.subject), None)
-        repo = repo or self._repos.served_to(stream.peer, stream.subject)
+        repo = self._allowed(stream, stream.subject)
         self.check_place(repo)
+        return repo
+
+    def _allowed(self, stream: Stream, name: str) -> Repo:
+        mirrors = Mirrors(self._repos).all() if name.startswith("did:") else []
+        repo = next((each.as_repo(self._own) for each in mirrors if str(each.id) == name), None)
+        repo = repo or self._repos.served_to(stream.peer, name)
         if stream.service == "git-receive-pack":
             self.check_push(repo, stream.peer)
         return repo

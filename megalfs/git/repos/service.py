@@ -62,7 +62,7 @@ class RepoLayer:
         self.repos = Repos(node.store.root, is_ours=node.cluster.has)
         self.p2p = P2p(node, self.repos, options)
         self.sync = RepoSync(node, self.repos, self.p2p)
-        self.notes = NoteSync(node, self.repos, self.p2p, self.sync.sources)
+        self.notes = NoteSync(node, self.repos, self.p2p, self.sync.sources, self.sync.catch_up)
         self.sync.met = self.notes.met
         self.patches = PatchKeeper(
             node, self.repos, self.p2p, self.sync.sources, self.sync.transfer, self.notes.wake

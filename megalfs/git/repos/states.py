@@ -8,14 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.core.node_key import NodeKey
 from megalfs.core.repos.announcements import RepoBody
 from megalfs.core.repos.repo_state import SignedState
 from megalfs.core.repos.repoid import RepoId
-from megalfs.core.repos.sync import Reaction, is_joined, react, who_is_behind, withdrawn_seq
-from megalfs.errors import MegalfsError, PolicyError, RemoteProtocolError
+from megalfs.core.repos.sync import Reaction, is_joined, react, usable, who_is_behind, withdrawn_seq
+from megalfs.errors import MegalfsError, NotFoundError, PolicyError, RemoteProtocolError
+from megalfs.net.tasks import to_the_end
 from megalfs.node.threads import for_asker
 from megalfs.store.repos import Repo
 
@@ -122,7 +124,7 @@ class StateIntake:
                 await for_asker(self._repos.states.put_fork, known[0], signed)
             case Reaction.NONE | Reaction.ASK:
                 pass
-        if reaction not in {Reaction.NONE, Reaction.REFUSE}:
+        if reaction not in {Reaction.NONE, Reaction.REFUSE, Reaction.ASK}:
             self._changed(repo)
 
     async def _keep(self, signed: SignedState) -> None:
@@ -158,8 +160,7 @@ class StateIntake:
 
     async def ask_around(self, repo: RepoId, peers: list[NodeKey]) -> None:
         """Asks a few peers for their newest state and takes the highest. Records the peers that are behind."""
-        states = await for_asker(self._repos.states.newest, repo)
-        top = max((each.state.seq for each in states), default=0)
+        top = await self._top(repo)
         heads: dict[NodeKey, SignedState] = {}
         for peer in peers[:ASKED_MAX]:
             try:
@@ -170,11 +171,25 @@ class StateIntake:
                 log.debug("no state from %s: %s", peer, error)
             else:
                 heads[peer] = answer[-1]
-                for signed in answer:
+                for signed in usable(answer, top):
                     if signed.state.seq >= top or signed is answer[-1]:
                         await self.take(signed, peer)
         for peer in who_is_behind(top, heads):
             await self.blame(peer, repo, "served an older state")
+
+    async def catch_up(self, repo: RepoId, peer: NodeKey) -> None:
+        """Takes a peer's states that are newer than ours. Raises MegalfsError if the peer does not answer."""
+        top = await self._top(repo)
+        with suppress(NotFoundError):
+            for signed in usable(await self._transfer.ask_states(peer, repo, top), top):
+                if signed.state.seq <= top:
+                    continue  # a download may hold the lock
+                async with self._lock(repo):
+                    if signed.state.seq > await self._top(repo):  # gossip may have overtaken it
+                        await to_the_end(self._take(signed, peer))
+
+    async def _top(self, repo: RepoId) -> int:
+        return max((each.state.seq for each in await for_asker(self._repos.states.newest, repo)), default=0)
 
     async def blame(self, peer: NodeKey, repo: RepoId, reason: str) -> None:
         """Logs and records a peer's fault."""

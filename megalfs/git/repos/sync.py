@@ -35,6 +35,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.bundle_access import delete_past_bundles, restrict_bundles
 from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.bundles import apply_bundles, make_mirror
+from megalfs.git.repos.bundles_again import applied_bundles
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.shared import check_present, refs_stamp
 from megalfs.git.repos.states import StateIntake
@@ -72,6 +73,7 @@ class RepoSync:
             trusted=node.settings.trusted_keys, lock=self._lock, changed=self._changed,
         )  # fmt: skip
         self.sources = BundleSources(node, repos, p2p, self.transfer, self._intake.blame)
+        self.catch_up = self._intake.catch_up
         self.met: Callable[[NodeKey], None] = lambda _: None  # called for each `node` announcement
         self.copied: Callable[[RepoId], None] = lambda _: None  # called once per state that a copy reaches
         # Called for each repository that is new here or whose refs moved.
@@ -222,6 +224,8 @@ class RepoSync:
         body = RepoBody(repo.id, repo.name, repo.description, repo.root, newest.state.seq, newest.hash)
         if self._announced.get(repo.id) == body:
             return
+        if repo.id in self._announced:
+            self._p2p.gossip.forget_bundles(repo.id)
         self._announced[repo.id] = body
         if not repo.is_external:
             self._p2p.gossip.announce(body)
@@ -237,8 +241,10 @@ class RepoSync:
 
     def _withdraw(self, repo: RepoId) -> None:
         """Announces that our own repository is no longer public, if it was announced before."""
-        body = self._announced.pop(repo, None)
-        if body is not None and RepoId.of(body.root, self._p2p.key) == repo:
+        if (body := self._announced.pop(repo, None)) is None:
+            return
+        self._p2p.gossip.forget_bundles(repo)
+        if RepoId.of(body.root, self._p2p.key) == repo:
             gone = RepoBody(repo, body.name, "", body.root, body.seq, body.state, is_removed=True)
             self._p2p.gossip.announce(gone)
 
@@ -352,6 +358,7 @@ class RepoSync:
             raise NotFoundError(f"{repo} is not known here", hint="megalfs repo list")
         if states and states[0].state.readers and self._copied.get(repo) != states[0].hash:
             await asyncio.to_thread(self._restrict_copy, row)
+        can_seed = True
         match next_step(states, 0, await asyncio.to_thread(self._copy, row)):
             case Step.WAIT | Step.ASK:
                 raise TemporaryError("its state has not arrived yet")
@@ -365,7 +372,7 @@ class RepoSync:
                 if row is None:
                     raise NotFoundError(f"{repo} was removed during its sync", hint="megalfs repo list")
             case Step.NONE:
-                pass
+                can_seed = await self._replace_bundles(row, states[0].state, is_asked=is_asked)
         self._announce(row, states)
         if self._copied.get(repo) != states[0].hash:
             self._copied[repo] = states[0].hash
@@ -373,11 +380,22 @@ class RepoSync:
             self.moved(repo)
         if states[0].state.readers:
             return row, states[0]  # its owner is asked again in every round
-        if announced_seq(self._p2p.gossip.gossip, repo) <= states[0].state.seq:
+        if can_seed and announced_seq(self._p2p.gossip.gossip, repo) <= states[0].state.seq:
             self._rounds.settled(repo)
         else:
             self._rounds.failed(self._node.now(), repo)
         return row, states[0]
+
+    async def _replace_bundles(self, row: Repo, state: RepoState, *, is_asked: bool) -> bool:
+        """Fetches new bundles of unchanged refs. Returns False if that fails; the copy itself stays usable."""
+        applied = await asyncio.to_thread(applied_bundles, self._repos.mirror(row.id))
+        try:
+            if any(bundle.oid not in applied for bundle in state.bundles):
+                await self._fetch_and_apply(row, state, is_asked=is_asked)
+        except MegalfsError as error:
+            self._troubles.say(f"{row.name}: {error}")
+            return False
+        return True
 
     def _restrict_copy(self, row: Repo) -> None:
         """Restricts the blobs of a private repository that may have been public so far. Blocks."""

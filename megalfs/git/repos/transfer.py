@@ -32,6 +32,7 @@ from megalfs.core.repos.bundle_protocol import (
 )
 from megalfs.core.repos.repo_state import STATE_BYTES_MAX, BundleRef, SignedState
 from megalfs.core.repos.repoid import RepoId
+from megalfs.core.repos.sync import GAP_MAX
 from megalfs.errors import (
     IntegrityError,
     MegalfsError,
@@ -242,8 +243,7 @@ class BundleTransfer:
         if not name.startswith("did:"):
             return self._repos.served_to(stream.peer, name).id, _number(after)
         repo = RepoId.parse(name)
-        if not self._repos.access.may_read(stream.peer, repo):
-            raise NotFoundError(f"no state of {repo} here")
+        self._repos.check_reader(stream.peer, repo)
         return repo, _number(after)
 
     def _states(self, repo: RepoId, after: int) -> list[SignedState]:
@@ -253,7 +253,7 @@ class BundleTransfer:
         top = min(each.state.seq for each in newest)
         before = [
             each
-            for seq in range(max(after + 1, top - STATES_MAX + 3), top)
+            for seq in range(max(after + 1, top - GAP_MAX + 1), top)
             for each in self._repos.states.at(repo, seq)
         ]
         return [*before, *newest][-STATES_MAX:]
@@ -261,13 +261,12 @@ class BundleTransfer:
     async def _answer_bundle(self, stream: Stream) -> None:
         try:
             repo = RepoId.parse(stream.subject)
-            if not await for_asker(self._repos.access.may_read, stream.peer, repo):
-                raise NotFoundError(f"no state of {repo} here")
+            await for_asker(self._repos.check_reader, stream.peer, repo)
             offered = await for_asker(self._offered, repo)
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(lambda: for_asker(self._repos.check_reader, stream.peer, repo))
         await self._send_bundle(stream, repo, offered, await stream.receive())
         await stream.finish()
 

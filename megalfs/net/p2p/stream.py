@@ -51,6 +51,7 @@ FRAME_BYTES_MAX = 256 << 10
 WINDOW_BYTES = 1 << 20  # unread bytes in flight; allows 100 MB/s at a round trip of 10 ms
 CREDIT_BYTES = WINDOW_BYTES // 4
 LINGER_S_MAX = 60.0  # a window takes 8 s at 1 Mbit/s
+ACCESS_CHECK_S = 1.0  # a running transfer checks this often that its peer still has access
 STREAMS_MAX = 256  # one file descriptor and one task each; excess streams are dropped
 
 FIRST_BYTES = 5  # enough to tell the type of a connection
@@ -99,6 +100,8 @@ class Stream:
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self.moved_at = self._loop.time()  # the time of the last send or receive
+        self._check: Callable[[], Awaitable[object]] | None = None
+        self._checked_at = self.moved_at
         connection.attach(self._received, self._lost)
 
     @property
@@ -124,6 +127,7 @@ class Stream:
             if self._error is not None:
                 raise self._error
             await self._wait()
+        await self._check_access()
         frame = self._frames.popleft()
         self._buffered -= len(frame)
         self._consumed += len(frame)
@@ -140,6 +144,7 @@ class Stream:
         """
         if not 0 < len(frame) <= FRAME_BYTES_MAX or self._has_finished:
             raise LocalProtocolError(f"a frame of {len(frame)} bytes cannot be sent now")
+        await self._check_access()
         while self._may_send < len(frame):
             if self._error is not None:
                 raise self._error
@@ -178,9 +183,14 @@ class Stream:
 
     # --- the answer of a server ------------------------------------------------------------------------
 
-    async def accept(self) -> None:
-        """Accepts the request."""
+    async def accept(self, check: Callable[[], Awaitable[object]] | None = None) -> None:
+        """Accepts the request.
+
+        Args:
+            check: raises MegalfsError once the peer has lost its access. Frames pass only after a recent check.
+        """
         await self.send(b"\0")
+        self._check = check
 
     async def refuse(self, error: MegalfsError) -> None:
         """Refuses the request with a reason. The peer raises the same kind of error."""
@@ -189,6 +199,15 @@ class Stream:
         await self.finish()
 
     # --- internals ---------------------------------------------------------------------------------------
+
+    async def _check_access(self) -> None:
+        if self._check is not None and self._loop.time() - self._checked_at >= ACCESS_CHECK_S:
+            try:
+                await self._check()
+            except MegalfsError:
+                await self.close()
+                raise
+            self._checked_at = self._loop.time()
 
     async def _wait(self) -> None:
         self._changed.clear()

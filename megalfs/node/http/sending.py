@@ -18,7 +18,7 @@ from megalfs.core.manifest import Manifest
 from megalfs.errors import MegalfsError, NotFoundError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.net.lanes import DISK_ERRORS
-from megalfs.node.questions import ACCESS_CHECK_S
+from megalfs.net.p2p.stream import ACCESS_CHECK_S
 from megalfs.node.threads import for_asker
 from megalfs.store.mounts import POLL_S
 from megalfs.store.open_blob import OpenBlob

@@ -82,7 +82,7 @@ def test_queued_work_is_repeated_after_an_unexpected_error(monkeypatch):
 def test_only_another_network_makes_all_notes_due(monkeypatch):
     monkeypatch.setattr(note_sync, "RETRY_S_MIN", 0)
     monkeypatch.setattr(note_sync, "watch_network", watch := MagicMock())
-    notes = note_sync.NoteSync(*[MagicMock()] * 4)
+    notes = note_sync.NoteSync(*[MagicMock()] * 5)
     notes._wake, networks = MagicMock(), ["home", "home", "home", "office", "office"]
 
     async def look(_):

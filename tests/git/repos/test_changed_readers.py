@@ -1,0 +1,351 @@
+"""Who gets a repository's refs, notes and bundles after its readers change, or after it is removed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from random import Random
+
+import msgspec
+import pytest
+from helpers_p2p import P2pNode
+from processes import ask, wait_until
+
+from megalfs.core.node_key import NodeKey
+from megalfs.core.repos.note_exchange import DIGEST_BYTES, GROUPS, Differing, GroupDigests, Trade
+from megalfs.core.repos.notes import MAIL, Note
+from megalfs.core.repos.repoid import RepoId
+from megalfs.core.repos.versions import PatchVersion
+from megalfs.errors import MegalfsError, NotFoundError
+from megalfs.formats.hostport import HostPort
+from megalfs.git.repos.mails import bundle_mails
+from megalfs.git.repos.owner import publish_repository
+from megalfs.git.repos.patch_refs import patch_refs, take_patch
+from megalfs.git.repos.transfer import read_states
+from megalfs.net.p2p.dial import open_stream
+from megalfs.net.p2p.stream import ACCESS_CHECK_S
+from megalfs.node import gossip
+from megalfs.store.blobs import Store
+from megalfs.store.repos import Repo, Repos
+from megalfs.store.root import Root
+from megalfs.store.states import STATES_KEPT
+
+
+@pytest.fixture
+def people(tmp_path):
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(closing(P2pNode(tmp_path / name))) for name in ("ann", "bob", "eve")]
+        for node in nodes:
+            node.megalfs.environ = node.git_environ
+        yield nodes
+
+
+def root_of(node):
+    return Root.open(node.megalfs.root, create=False)
+
+
+def shared(node, path, *options):
+    repo = node.share(path, *options)
+    node.megalfs.ok("repo", "sync", repo)
+    with closing(Repos(root_of(node))) as repos:
+        return repos.states.newest(RepoId.parse(repo))[0].state
+
+
+@asynccontextmanager
+async def stream_to(node, user, service, subject):
+    key, places = root_of(user).load_or_create_key(), [HostPort.parse(node.addr)]
+    remote = await open_stream(key, NodeKey.parse(node.key), service, subject, addresses=places)
+    try:
+        yield remote.stream
+    finally:
+        await remote.close()
+
+
+def call(node, user, service, subject, talk):
+    async def run():
+        async with stream_to(node, user, service, subject) as stream:
+            return await talk(stream)
+
+    return asyncio.run(run())
+
+
+async def all_notes(stream):
+    await stream.send(msgspec.msgpack.encode(GroupDigests(b"x" * GROUPS * DIGEST_BYTES, 0)))
+    if not (reply := await stream.receive()):
+        return b""
+    await stream.send(msgspec.msgpack.encode(Trade((), msgspec.msgpack.decode(reply, type=Differing).ids)))
+    return await stream.receive()
+
+
+def notes_at(node, user, repo):
+    with suppress(NotFoundError):
+        return call(node, user, "notes", f"{repo}#0", all_notes)
+    return b""
+
+
+def states_at(node, user, repo):
+    with suppress(NotFoundError):
+        return [
+            each.state for each in call(node, user, "state", f"{repo}#0", lambda it: read_states(it, repo))
+        ]
+    return []
+
+
+def report(owner, reader):
+    owner.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "confidential")
+    wait_until(
+        lambda: "confidential" in reader.megalfs.ok("issue", "--repo", "tiny").out, "the issue arrives"
+    )
+
+
+def is_public(node, bundle):
+    return ask(node.http.removeprefix("http://"), f"/v1/file/{bundle.oid}").status == 200
+
+
+def test_a_reader_who_cloned_without_a_node_keeps_the_notes_private(people):
+    ann, bob, eve = people
+    state = shared(ann.start(), ann.repository(), "--reader", bob.key)
+    bob.git("clone", "-q", ann.url(), "work")
+    bob.megalfs.ok("issue", cwd=bob.directory / "work")
+    report(ann, bob.start())
+    assert b"confidential" not in notes_at(bob, eve, state.repo)
+
+
+@pytest.mark.parametrize("how", ["by url", "offline"])
+def test_a_copy_learns_without_gossip_that_it_became_private(people, how):
+    ann, bob, eve = people
+    state = shared(ann.start(), path := ann.repository())
+    bob.start(*(["--bootstrap-node", ann.bootstrap] if how == "offline" else []))
+    bob.git("clone", "-q", ann.url(), "work")
+    bob.until("tiny", here=True)
+    if how == "offline":
+        bob.stop()
+    shared(ann, path, "--reader", bob.key)
+    if how == "offline":
+        ann.stop()
+        bob.start("--bootstrap-node", ann.start().bootstrap)
+    report(ann, bob)
+    assert b"confidential" not in notes_at(bob, eve, state.repo)
+
+
+def test_a_copy_that_missed_many_states_catches_up(people):
+    ann, bob, eve = people
+    state = shared(ann.start(), path := ann.repository(), "--reader", bob.key, "--reader", eve.key)
+    bob.start().git("clone", "-q", ann.url(), "work")
+    bob.until("tiny", here=True)
+    for node in (ann, bob):
+        node.stop()
+    with Store(root_of(ann)) as store, closing(Repos(store.root)) as repos:
+        for number in range(STATES_KEPT + 2):
+            ann.git("tag", f"t{number}", cwd=path)
+            publish_repository(store, repos, repos.find(state.repo))
+    ann.megalfs.ok("repo", "forbid", "tiny", eve.key)
+    newest = shared(ann.start(), path)
+    bob.start("--bootstrap-node", ann.bootstrap).megalfs.ok("repo", "sync", "tiny")
+    report(ann, bob)
+    assert (bob.repos()["tiny"]["seq"], b"confidential" in notes_at(bob, eve, state.repo)) == (
+        newest.seq,
+        False,
+    )
+
+
+def packet(text):
+    return f"{len(text) + 4:04x}{text}".encode()
+
+
+async def until_flush(stream):
+    said = b""
+    while not said.endswith(b"0000") and (frame := await stream.receive()):
+        said += frame
+    return said
+
+
+@pytest.mark.parametrize(
+    ("service", "verb"), [("git-upload-pack", "remove"), ("git-receive-pack", "forbid"), ("notes", "forbid")]
+)
+def test_an_open_stream_ends_with_its_rights(people, service, verb):
+    ann, _, eve = people
+    state = shared(ann.start(), path := ann.repository(), "--reader", eve.key, "--allow", eve.key)
+
+    def revoke():
+        if verb == "forbid":
+            ann.megalfs.ok("repo", "forbid", "tiny", eve.key)
+        ann.megalfs.ok("issue", "new", "-m", "confidential", cwd=path)
+        ann.megalfs.ok("repo", "sync" if verb == "forbid" else "remove", "tiny")
+        return ann.commit(path, "new.txt", "confidential")
+
+    async def has_rights(stream):
+        await (all_notes if service == "notes" else until_flush)(stream)
+        tip = await asyncio.to_thread(revoke)
+        await asyncio.sleep(ACCESS_CHECK_S)
+        with suppress(MegalfsError):
+            if service == "notes":
+                return b"confidential" in await all_notes(stream)
+            if service == "git-upload-pack":
+                await stream.send(
+                    packet("command=fetch\n") + b"0001" + packet(f"want {tip}\n") + b"0009done\n0000"
+                )
+                return b"PACK" in await until_flush(stream)
+            await stream.send(
+                packet(f"{ann.head(path, 'v1')} {'0' * 40} refs/tags/v1\0 report-status") + b"0000"
+            )
+            await until_flush(stream)
+        return not ann.git("tag", cwd=path).out
+
+    assert not call(ann, eve, service, f"{state.repo}#0" if service == "notes" else "tiny", has_rights)
+
+
+def test_an_old_invitation_leaves_a_public_repository_public(people):
+    ann, bob, eve = people
+    url = ann.start().megalfs.ok("repo", "invite", "--json", cwd=(path := ann.repository())).records[0]["url"]
+    shared(ann, path, "--reader", "all")
+    bob.start().git("clone", "-q", f"{ann.url()}&invite={url.rpartition('=')[2]}", "work")
+    eve.git("clone", "-q", ann.url(), "work")
+
+
+def test_a_wrong_invitation_does_not_reveal_a_private_name(people):
+    ann, _, eve = people
+    shared(ann.start(), ann.repository(), "--reader", ann.key)
+    there, missing = (
+        eve.git("ls-remote", ann.url(f"{name}.git", invite="0" * 64), ok=False).err.replace(name, "NAME")
+        for name in ("tiny", "huge")
+    )
+    assert there == missing
+
+
+def test_a_removed_repository_has_no_states_for_peers(people):
+    ann, _, eve = people
+    state = shared(ann.start(), ann.repository())
+    ann.megalfs.ok("repo", "remove", "tiny")
+    assert not states_at(ann, eve, state.repo)
+
+
+def test_a_removed_copy_is_no_longer_announced(people, monkeypatch):
+    ann, bob, _ = people
+    monkeypatch.setattr(gossip, "RENEW_S", 0.0)
+    said, announce = [], gossip.announce
+    monkeypatch.setattr(gossip, "announce", lambda *words: said.append(made := announce(*words)) or made)
+    shared(ann.start(), ann.repository())
+    with bob.in_process():
+        bob.git("clone", "-q", ann.url(), "work")
+        bob.until("tiny", here=True)
+        bob.megalfs.ok("repo", "remove", "tiny")
+        for _ in range(2):
+            said.clear()
+            wait_until(lambda: sum(each.kind == "node" for each in said) > 4, "some ticks")
+    assert {each.kind for each in said} == {"node"}
+
+
+def added_again(ann, bob):
+    """Bob has a copy of two bundles. Then Ann removes the repository, and shares it again."""
+    shared(ann.start(), path := ann.repository())
+    tip = ann.commit(path, "more.txt", "more")
+    before = shared(ann, path)
+    bob.start("--bootstrap-node", ann.bootstrap).until_commit("tiny", tip)
+    ann.megalfs.ok("repo", "remove", "tiny")
+    shared(ann, path)
+    bob.megalfs.ok("repo", "sync", "tiny")
+    return path, before
+
+
+def test_a_copy_serves_a_repository_that_was_added_again(people):
+    ann, bob, carol = people
+    added_again(ann, bob)
+    ann.stop()
+    carol.start("--bootstrap-node", bob.bootstrap).until("tiny", seq=bob.repos()["tiny"]["seq"])
+    carol.megalfs.ok("repo", "clone", "tiny")
+
+
+@pytest.mark.parametrize("how", ["private", "removed"])
+def test_a_copy_withdraws_the_bundles_of_earlier_states(people, how):
+    ann, bob, _ = people
+    path, before = added_again(ann, bob)
+    if how == "private":
+        shared(ann, path, "--reader", bob.key)
+    bob.megalfs.ok("repo", "sync" if how == "private" else "remove", "tiny")
+    assert [is_public(bob, each) for each in before.bundles] == [False, False]
+
+
+@pytest.mark.parametrize("how", ["private", "removed"])
+def test_a_fork_leaves_the_public_copy_served(people, how):
+    ann, bob, carol = people
+    theirs = shared(ann.start(), ann.repository())
+    bob.start("--bootstrap-node", ann.bootstrap).until("tiny", here=True)
+    bob.git("clone", "-q", ann.url(), "fork")
+    ours = shared(bob, bob.directory / "fork", *(["--reader", bob.key] if how == "private" else []))
+    assert ours.bundles == theirs.bundles
+    if how == "removed":
+        bob.megalfs.ok("repo", "remove", "fork")
+    ann.stop()
+    carol.start("--bootstrap-node", bob.bootstrap).until("tiny", seq=1)
+    carol.megalfs.ok("repo", "clone", "tiny")
+
+
+def test_patch_merge_does_not_bring_back_a_removed_commit(people):
+    ann, bob, _ = people
+    removed = ann.commit(path := ann.repository(), "password", "password")
+    shared(ann.start(), path)
+    bob.git("clone", "-q", ann.url(), work := bob.directory / "work")
+    tip = bob.commit(work, "fix.txt", "fix")
+    short = bob.megalfs.ok("patch", "open", cwd=work).out.strip()
+    ann.git("reset", "-q", "--hard", "HEAD^", cwd=path)
+    shared(ann, path)
+    bob.start()
+    wait_until(lambda: ann.git("cat-file", "-e", tip, cwd=path, ok=False).code == 0, "Ann has read the patch")
+    ann.megalfs.run("patch", "merge", short, cwd=path)
+    assert not ann.git("for-each-ref", "refs/patches", cwd=path).out
+    assert removed not in ann.git("rev-list", "main", cwd=path).out
+
+
+def mail_of(diff, head=""):
+    return Note(
+        "0" * 64, "0" * 64, 1, MAIL, (), f"From: a <a@b>\n{head}Subject: x\n\nx\n---\n\n{diff}", "0" * 128
+    )
+
+
+NEW_FILE = "diff --git a/copy b/copy\nnew file mode 100644\n"
+
+
+@pytest.mark.parametrize(
+    "body",
+    ["Binary files /dev/null and b/copy differ\n", "GIT binary patch\nliteral 0\nHcmV?d00001\n\n"],
+    ids=["no bytes", "other bytes"],
+)
+def test_a_mail_cannot_bring_back_a_removed_file(people, tmp_path, body):
+    ann = people[0]
+    base = ann.head(path := ann.repository())
+    ann.commit(path, "password", "hunter2")
+    blob = ann.head(path, "HEAD:password")
+    ann.git("reset", "-q", "--hard", base, cwd=path)
+    mail = mail_of(f"{NEW_FILE}index {'0' * 40}..{blob}\n{body}")
+    key, ref = NodeKey.parse(ann.key), "refs/patches/1234567"
+    row = Repo(id=RepoId.of(base, key), name="tiny", creator=key, path=str(path / ".git"))
+    with suppress(MegalfsError):
+        ends = bundle_mails(path / ".git", [mail], base, tmp_path / "bundle")
+        take_patch(row, tmp_path / "bundle", PatchVersion(*ends), ref)
+    assert patch_refs(row) == {}, ann.git("show", f"{ref}:copy", cwd=path).out
+
+
+def test_a_mail_with_an_impossible_date_gets_the_date_of_its_note(people, tmp_path):
+    path = people[0].repository()
+    mail = mail_of(
+        f"{NEW_FILE}--- /dev/null\n+++ b/copy\n@@ -0,0 +1 @@\n+x\n", "Date: 1 Jan 99999 00:00 +0000\n"
+    )
+    tip, _ = bundle_mails(path / ".git", [mail], people[0].head(path), tmp_path / "bundle")
+    people[0].git("fetch", tmp_path / "bundle", cwd=path)
+    assert people[0].git("log", "-1", "--format=%at", tip, cwd=path).out == "1\n"
+
+
+def test_mails_add_change_and_delete_binary_files(people, tmp_path):
+    ann, mails = people[0], []
+    base = ann.head(path := ann.repository())
+    for number, sizes in enumerate([(1, 50, 999), (3, 70)]):
+        ann.git("rm", "-q", "--ignore-unmatch", "*.bin", cwd=path)
+        for name, size in enumerate(sizes):
+            (path / f"{name}.bin").write_bytes(b"\0" + Random(size).randbytes(size))
+        ann.git("add", ".", cwd=path)
+        ann.commit(path, "notes.txt", f"GIT binary patch\n{number}\n")
+        mails.append(mail_of(ann.git("diff", "--binary", "HEAD^", cwd=path).out))
+    tip, _ = bundle_mails(path / ".git", mails, base, tmp_path / "bundle")
+    ann.git("fetch", tmp_path / "bundle", cwd=path)
+    assert not ann.git("diff", "--stat", tip, cwd=path).out
