@@ -292,7 +292,7 @@ class FoundModels:
 
     def sweep(self) -> None:
         """Removes the links that killed nodes left. A file that has no other name gets its own back."""
-        for place in self._places:
+        for place in self._places[:1]:  # the others are only read
             for path, blob in _kept_in(place):
                 with suppress(OSError):
                     with suppress(FileExistsError):

@@ -26,7 +26,7 @@ from megalfs.store.ignore import exclude_rules, is_ignored
 from megalfs.store.ingest import Published, publish
 from megalfs.store.moves import follow_move
 from megalfs.store.nfs import refreshed
-from megalfs.store.path_marks import clear_unpublished, spellings, unpublished_paths
+from megalfs.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
 from megalfs.store.root import is_root
 from megalfs.store.scan import EXCLUDED, Scan, scan
 from megalfs.store.stamp import ChangedError, Stamp
@@ -155,6 +155,7 @@ def publish_path(
     found = _settled_files(path, exclude, unpublished)
     if found is not None:  # for each of many single files, a search of the index would cost too much
         follow_move(store, path)
+    _note_cached(store, path, found)
     with closing(Audience.of(store, path, readers)) as audience, _obeying_unpublish(store, unpublished):
         try:
             if found is not None:
@@ -172,6 +173,17 @@ def publish_path(
             clear_unpublished(store.root, path)
         notes = (*entry.notes, *_audience_notes(audience, entry, is_new=readers is not None))
         return replace(entry, notes=notes, readers=audience.readers)
+
+
+def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
+    """Notes new files of the Hub's caches as found. Once they are in the index, they would count as ours."""
+    top = os.path.realpath(path)
+    files = [top] if found is None else (f"{top}/{file.name}" for file in found.files)
+    for file in (each for each in files if "s--" in each or "/blobs/" in each):  # a quick first test
+        from megalfs.store.hf_found import is_of_client
+
+        if is_of_client(real := Path(file).resolve()) and store.index.place_at(real) is None:
+            note_found(store.root, real)
 
 
 def excluded_file_notes(path: Path, exclude: Sequence[str]) -> tuple[str, ...]:

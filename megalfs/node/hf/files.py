@@ -47,7 +47,7 @@ from megalfs.store.hf_found import is_foreign, is_in_cache
 from megalfs.store.hf_links import drop_broken_links
 from megalfs.store.link_file import link_file
 from megalfs.store.nfs import WriteCheck
-from megalfs.store.path_marks import note_writing
+from megalfs.store.path_marks import is_found, note_writing
 from megalfs.store.stamp import Stamp
 
 if TYPE_CHECKING:
@@ -490,11 +490,12 @@ class HubFiles:
         Args:
             fd: the proven file that is sent.
         """
-        if not is_last:
+        blob = self._cache.blob(wanted.repo, wanted.file) if is_last else None
+        if blob is None or await asyncio.to_thread(is_found, self._node.store.root, blob):
             yield
             return
         shown = self._cache.snapshot(wanted.repo, wanted.commit.id) / wanted.file.path
-        kept = KeptCopy(self._cache.blob(wanted.repo, wanted.file), shown)
+        kept = KeptCopy(blob, shown)
         if is_held := await asyncio.to_thread(kept.hold, fd):
             # While a download is open, other clients read its descriptor and need no name.
             if (download := self._coming.get(wanted.oid)) is not None:

@@ -67,7 +67,8 @@ class HfShare:
                 chosen[shard.file.path] = tensors
             else:
                 shard.ranges.close()
-                self._drop(self._directory / shard.file.path)
+                if shard.file.fault() is None:
+                    self._drop(self._directory / shard.file.path)
         main = {shard.file for shard in weights.shards}
         if weights.index is not None:
             jobs.append(self._index_job(weights.index, chosen))
