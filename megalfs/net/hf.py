@@ -168,6 +168,15 @@ class Hub(Struct, frozen=True):
         """All files of a commit; `HfFile.fault` says which of them cannot be on a disk."""
         return [file for page in self.pages(list_path(repo, commit)) for file in files_in(page)]
 
+    def listing(self, repo: HfRepo, commit: Commit) -> tuple[Commit, list[HfFile]]:
+        """As `files`. The commit counts as a cached one if its list does, since a cache may have other files."""
+        files = []
+        for page in self.pages(list_path(repo, commit.id)):
+            files += files_in(page)
+            if page.url == FROM_CACHE:
+                commit = Commit(commit.id, is_restricted=True, is_current=False)
+        return commit, files
+
     def url_of(self, repo: HfRepo, commit: str, path: str) -> str:
         """The URL of a file. With `headers`, it is an origin for a pull."""
         return self.url + repo.file_path(commit, path)
@@ -193,11 +202,16 @@ class Hub(Struct, frozen=True):
 
     def head(self, path: str) -> Reply:
         """The headers of a file, asked once. As for the Hub's clients, a redirect to the storage is the answer."""
+        if (reply := self._timed(partial(self._head, path))).status >= 400:
+            raise _refusal(reply, shown_url(reply.url), has_token=bool(self.token))
+        return reply
+
+    def _head(self, path: str) -> Reply:
         url, headers, commit = self.url + path, self.headers, ""
         for _ in range(REDIRECTS_MAX + 1):
-            reply = self._timed(partial(self._client.head, url, headers=headers))
+            reply = self._client.head(url, headers=headers)
             if reply.status >= 400:
-                raise _refusal(reply, shown_url(url), has_token=bool(self.token))
+                return reply
             commit = commit or reply.header("X-Repo-Commit")
             if reply.status < 300 or (commit and (reply.header("X-Linked-ETag") or _leaves_host(reply))):
                 named = {name.lower(): value for name, value in reply.headers.items()}
@@ -224,8 +238,8 @@ class Hub(Struct, frozen=True):
         return True
 
     def check_access(self, repo: HfRepo, commit: str, path: str) -> None:
-        """Raises unless the token may read the file. Access to the list does not imply that."""
-        self._asked(lambda: self._client.head(self.url_of(repo, commit, path), headers=self.headers))
+        """Raises unless the token may read the file. Access to the list does not imply that, nor does a redirect."""
+        self._asked(partial(self._head, repo.file_path(commit, path)))
 
     @property
     def _client(self) -> HttpClient:
@@ -272,6 +286,8 @@ def next_page(hub_url: str, reply: Reply) -> str:
     if (found := _NEXT.search(reply.header("Link"))) is None:
         return ""
     path, prefix = urlunsplit(("", "", *urlsplit(found[1])[2:])), urlsplit(hub_url).path
+    if not path.startswith("/"):  # it would extend the host name
+        raise RemoteProtocolError(f"{hub_url} sends an invalid link to the next page")
     # A mirror may put its own prefix into the link, or pass the Hub's link on.
     return path.removeprefix(prefix) if path.startswith(f"{prefix}/api/") else path
 

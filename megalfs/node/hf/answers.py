@@ -203,8 +203,9 @@ class HubAnswers:
             raise
         except HubRefusalError as error:
             answer = error
-        if not hub.token and _is_closed(path, answer) and (asked := revision_of(path)) is not None:
-            self._withdraw(asked[0])
+        if (place := _OF_REPOSITORY.match(path)) is not None and _is_closed(path, answer):
+            with suppress(UsageError):
+                self._note_closed(HfRepo.parse(f"{place[1]}/{place[2]}"), key[0], answer)
         recent = self._remember(hub, path, key, answer)
         self.failure = None
         self.outage.end(took_s=recent.at - began)
@@ -232,6 +233,29 @@ class HubAnswers:
                 self._keep(place, msgspec.msgpack.encode(reply))
         return recent
 
+    def checked(self, hub: Hub, repo: HfRepo, commit: Commit) -> Commit:
+        """Restricts a public commit if its answer is older than the news that the repository is closed."""
+        if commit.is_restricted or self._others is None or not self._others.is_closed(repo):
+            return commit
+        self._others.note(hub, repo, commit)
+        return replace(commit, is_restricted=self._others.is_closed(repo))
+
+    def _note_closed(self, repo: HfRepo, login: str, answer: Reply | HubRefusalError) -> None:
+        """Handles an answer that shows a private or gated repository. `login` is the hash of the token, if any."""
+        if not login:
+            self._withdraw(repo)
+        elif isinstance(answer, HubRefusalError):
+            self._forget(repo, login)
+        if isinstance(answer, Reply) and self._others is not None:
+            self._others.mark(repo, is_restricted=True)
+
+    def _forget(self, repo: HfRepo, login: str | None = None) -> None:
+        """Drops the recent answers about a repository: those for one token, or all."""
+        with self._lock:
+            for key in [key for key in self._recent if login in {None, key[0]}]:
+                if (about := self._place(key[1])) is not None and about.parent.name == repo.folder:
+                    del self._recent[key]
+
     def _withdraw(self, repo: HfRepo) -> None:
         """Makes the large files of a repository private, if kept answers still call it public.
 
@@ -249,10 +273,7 @@ class HubAnswers:
         if not public:
             return
         self._others.close(repo, {file.oid for each in kept.values() for file in _files_of(each) if file.oid})
-        with self._lock:
-            for key in list(self._recent):
-                if (about := self._place(key[1])) is not None and about.parent.name == repo.folder:
-                    del self._recent[key]
+        self._forget(repo)
         for place in public:
             body = msgspec.json.encode(kept[place].read(dict[str, object]) | {"private": True})
             self._keep(place, msgspec.msgpack.encode(Reply(200, {}, body, FROM_CACHE)))
@@ -351,7 +372,7 @@ def _files_of(reply: Reply) -> list[HfFile]:
 
 
 def _is_closed(path: str, answer: Reply | HubRefusalError) -> bool:
-    """Whether an answer to a request without a token shows that a repository is private or gated."""
+    """Whether an answer shows that a repository is private or gated."""
     if isinstance(answer, HubRefusalError):
         return answer.reply.status == 401 or answer.reply.header("X-Error-Code") == "RepoNotFound"
     if _LIST.match(path):
@@ -363,7 +384,8 @@ def _from_cache(found: CachedCommit, repo: HfRepo, path: str, url: str) -> Reply
     """The Hub's answer about a revision or its files, rebuilt from a cache. The repository counts as private."""
     if listed := _LIST.match(path):
         entries, folder = list(map(_entry_of, found.files)), unquote(listed[4]).strip("/")
-        return _listed(entries, folder, is_deep="recursive=true" in path.lower(), url=url)
+        reply = _listed(entries, folder, is_deep="recursive=true" in path.lower(), url=url)
+        return replace(reply, url=FROM_CACHE) if reply.status == 200 else reply
     siblings = [{"rfilename": file.path, "size": file.size} for file in found.files]
     info = {"id": repo.name, "sha": found.id, "private": True, "siblings": siblings}
     return Reply(200, {}, msgspec.json.encode(info), FROM_CACHE)
@@ -421,7 +443,9 @@ def _followed(hub: KnownHub, path: str) -> Reply | None:
     with suppress(MegalfsError):
         if found := _LIST.match(path):
             repo, folder = HfRepo.parse(f"{found[1]}/{found[2]}"), unquote(found[4]).strip("/")
-            whole = list_path(repo, hub.commit(repo, unquote(found[3])).id)
+            whole = list_path(
+                repo, Hub.commit(hub, repo, unquote(found[3])).id
+            )  # `checked` may be the caller
             if path != whole:
                 entries = [entry for page in hub.pages(whole) for entry in page.read(list[dict[str, object]])]
                 return _listed(entries, folder, is_deep="recursive=true" in path.lower(), url=hub.url + path)
@@ -528,7 +552,7 @@ class KnownHub(Hub, frozen=True, kw_only=True):
 
     def commit(self, repo: HfRepo, revision: str) -> Commit:
         """As `Hub.commit`. During a rate limit, the public answer may be older than the one for the token."""
-        commit = super().commit(repo, revision)
+        commit = self.answers.checked(self, repo, super().commit(repo, revision))
         if self.token and not commit.is_restricted and (own := self._commit(repo, revision)) != commit:
             return replace(own, is_restricted=True)
         return commit

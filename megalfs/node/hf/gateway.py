@@ -36,6 +36,7 @@ from megalfs.net import reach
 from megalfs.net.hf import (
     AWAY,
     HubAbsentError,
+    HubClosedError,
     HubFailureError,
     HubHangError,
     HubLimitError,
@@ -109,7 +110,7 @@ class HubGateway:
         self._data_sets = DataSetFiles(node, cache, found)
         self._lists = FileLists(found)
         self._recalled: dict[object, tuple[float, _Listing]] = {}  # by commit and client, with its expiry
-        self._xet = XetReads(self._files, self._check_access, node.now)
+        self._xet = XetReads(self._files, self._check_access, self._others.is_closed, node.now)
         anonymous = KnownHub(self._url, proxies=proxies, answers=self._answers)
         self._loaded = LoadedModels(node, found, self._others, anonymous)
         # by token's SHA-256, repository and path
@@ -442,7 +443,7 @@ class HubGateway:
         self._others.note(hub, repo, commit)
         files = self._lists.available(hub, repo, commit, path)
         if files is None:
-            files = self._lists.read(hub, repo, commit.id)
+            commit, files = self._lists.read(hub, repo, commit)
             if is_provisional(files.values()):
                 has_just_failed = self._outage.is_brief and isinstance(self._outage.cause, HubFailureError)
                 if path not in files and has_just_failed:
@@ -468,17 +469,22 @@ class HubGateway:
         access_key = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
         if access_key in self._admitted_at and self._node.now() - self._admitted_at[access_key] < ADMITTED_S:
             return
+        needs_hub = wanted.commit.is_current or self._others.is_closed(wanted.repo)
         try:
             if not wanted.commit.is_current:
                 wanted.hub.check_here()  # a Hub that limits its API may still answer for files
             await in_daemon_thread(wanted.hub.check_access, wanted.repo, wanted.commit.id, wanted.file.path)
         except TemporaryError:
-            if wanted.commit.is_current and access_key not in self._admitted_at:
+            if needs_hub and access_key not in self._admitted_at:
                 raise
             return
         except HubRefusalError as error:
             self._admitted_at.pop(access_key, None)
-            if wanted.commit.is_current or not isinstance(error, HubLimitError):
+            if isinstance(error, HubClosedError):  # its other files must not load in the next outage
+                self._admitted_at = {
+                    key: at for key, at in self._admitted_at.items() if key[:2] != access_key[:2]
+                }
+            if needs_hub or not isinstance(error, HubLimitError):
                 raise
             return
         self._admitted_at[access_key] = self._node.now()

@@ -43,21 +43,22 @@ class FileLists:
         if (repo, commit.id) not in self._lists and commit.is_current:
             with suppress(MegalfsError):
                 hub.check_here()
-                if hub.file_count(repo, commit.id) >= LONG_FILES_MIN and self._is_late(hub, repo, commit.id):
+                if hub.file_count(repo, commit.id) >= LONG_FILES_MIN and self._is_late(hub, repo, commit):
                     return _entry(hub, repo, commit.id, path)
         return self._lists.get((repo, commit.id))
 
-    def read(self, hub: Hub, repo: HfRepo, commit: str) -> dict[str, HfFile]:
-        """Reads a list, and remembers it unless it is provisional."""
-        files = {file.path: file for file in hub.files(repo, commit)}
-        if not is_provisional(files.values()):
-            self._found.note_list(repo, commit, files.values())
-            self._lists[repo, commit] = files
+    def read(self, hub: Hub, repo: HfRepo, commit: Commit) -> tuple[Commit, dict[str, HfFile]]:
+        """As `Hub.listing`. Remembers the list, unless it is provisional or comes from a cache."""
+        commit, listed = hub.listing(repo, commit)
+        files = {file.path: file for file in listed}
+        if commit.is_current and not is_provisional(listed):
+            self._found.note_list(repo, commit.id, listed)
+            self._lists[repo, commit.id] = files
             if len(self._lists) > LISTS_MAX:
                 self._lists.popitem(last=False)
-        return files
+        return commit, files
 
-    def _is_late(self, hub: Hub, repo: HfRepo, commit: str) -> bool:
+    def _is_late(self, hub: Hub, repo: HfRepo, commit: Commit) -> bool:
         """Reads a list in the background. Returns whether that takes longer than `WAIT_S`."""
 
         def read() -> None:
@@ -66,14 +67,14 @@ class FileLists:
                     self.read(hub, repo, commit)
             finally:
                 with self._lock:
-                    del self._reading[repo, commit]
+                    del self._reading[repo, commit.id]
 
         with self._lock:
-            if (repo, commit) not in self._reading:
+            if (repo, commit.id) not in self._reading:
                 thread = threading.Thread(target=read, name="megalfs-list", daemon=True)
                 thread.start()
-                self._reading[repo, commit] = thread, time.monotonic() + WAIT_S
-            thread, until = self._reading[repo, commit]
+                self._reading[repo, commit.id] = thread, time.monotonic() + WAIT_S
+            thread, until = self._reading[repo, commit.id]
         thread.join(until - time.monotonic())
         return thread.is_alive()
 

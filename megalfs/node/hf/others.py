@@ -136,8 +136,9 @@ class Others:
             if not commit.is_restricted and self.is_closed(repo):
                 hub.check_here()
                 commit = Hub(hub.url, proxies=hub.proxies).commit(repo, commit.id)
-                files = () if commit.is_restricted else hub.files(repo, commit.id)
-                self._node.open_up(*(file.oid for file in files if file.oid is not None))
+                commit, files = (commit, []) if commit.is_restricted else hub.listing(repo, commit)
+                if not commit.is_restricted:
+                    self._node.open_up(*(file.oid for file in files if file.oid is not None))
             self.mark(repo, is_restricted=commit.is_restricted)
 
     def close(self, repo: HfRepo, oids: Iterable[Oid]) -> None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 from msgspec import Struct
+from msgspec.structs import replace
 
 from megalfs.core.hf import MASK, HfRepo
 from megalfs.errors import MegalfsError
@@ -57,14 +58,20 @@ class XetReads:
     """One for each node."""
 
     def __init__(
-        self, files: HubFiles, admit: Callable[[WantedFile], Awaitable[None]], now: Callable[[], float]
+        self,
+        files: HubFiles,
+        admit: Callable[[WantedFile], Awaitable[None]],
+        is_closed: Callable[[HfRepo], bool],
+        now: Callable[[], float],
     ) -> None:
         """
         Args:
             admit: raises if the client may not read a file.
+            is_closed: whether a repository is known to be gated or private by now.
         """
         self._files = files
         self._admit = admit
+        self._is_closed = is_closed
         self._now = now
         self._grants: OrderedDict[str, _Grant] = OrderedDict()
 
@@ -77,10 +84,10 @@ class XetReads:
         return {"X-Xet-Hash": xet_name(file), "Link": f'<{place}>; rel="xet-auth"'}
 
     async def token(self, request: web.Request, hub: Hub) -> web.Response:
-        """Issues a token for the files of a commit. It lasts an hour, and works at this node only."""
+        """Issues a token for the files of a commit. It works at this node only, while the client has access."""
         repo = HfRepo.parse(f"{request.match_info['kind']}/{request.match_info['repo']}")
         commit = await in_daemon_thread(hub.commit, repo, request.match_info["revision"])
-        files = await in_daemon_thread(hub.files, repo, commit.id)
+        commit, files = await in_daemon_thread(hub.listing, repo, commit)
         if files:
             await self._admit(WantedFile(hub, repo, commit, max(files, key=lambda file: file.size)))
         named = {xet_name(file): file for file in files if file.oid is not None}
@@ -163,7 +170,8 @@ class XetReads:
         found = self._grants[grant]
         if name not in found.files:
             raise web.HTTPNotFound
-        wanted = WantedFile(found.hub, found.repo, found.commit, found.files[name])
+        commit = replace(found.commit, is_restricted=True) if self._is_closed(found.repo) else found.commit
+        wanted = WantedFile(found.hub, found.repo, commit, found.files[name])
         await self._admit(wanted)
         if self._files.is_spoiled(wanted.oid, since=found.at):
             raise web.HTTPConflict(text="a source sent wrong bytes of this file; download it again")

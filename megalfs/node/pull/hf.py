@@ -251,9 +251,10 @@ class HfPull:
             return
         if commit.is_restricted:
             private = {oid for oid in oids if not found.is_shared(oid)}
-        else:  # another endpoint cannot make a found file public
+        else:  # another endpoint cannot make a found or private file public
             private = {oid for oid in oids if oid in self._small_found or found.is_unshared(oid)}
-            node.open_up(*oids - private)
+            if self._may_give_out:
+                node.open_up(*oids - private)
         node.restrict(*(oid for oid in private if node.store.find(oid) is None))
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:

@@ -190,8 +190,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
                     f"{repo.path} is not on this disk at {target.revision!r}",
                     hint="HF_HUB_OFFLINE is set, so only this disk is used",
                 )
-            commit = self.hub.commit(repo, target.revision)
-            files = self.hub.files(repo, commit.id)
+            commit, files = self.hub.listing(repo, self.hub.commit(repo, target.revision))
             if is_provisional(files) and (stored := self.cache.files(repo, commit.id)):
                 return commit, stored
             return commit, files

@@ -1,0 +1,351 @@
+"""Who gets gated, private and found models, and whose lists count."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from contextlib import suppress
+from random import Random
+
+import numpy as np
+import pytest
+import safetensors.numpy
+import stand_in_hub
+from hub_nodes import fill_cache, get, has, hub_node, oid_of
+from nodes import until
+from stand_in_hub import OWNER, READER, StandInHub
+
+from megalfs.config import Settings
+from megalfs.core.excerpt import Numbers, Share
+from megalfs.core.hf import HfFile, HfRepo
+from megalfs.errors import MegalfsError
+from megalfs.formats.hostport import HostPort
+from megalfs.net.hf import next_page
+from megalfs.net.http import Reply
+from megalfs.node.api import run_pull
+from megalfs.node.hf import answers, gateway
+from megalfs.node.pull.hf_target import HfAccess
+from megalfs.node.pull.request import PullOptions
+from megalfs.store.blobs import Store
+from megalfs.store.hf_cache import HfCache
+from megalfs.store.publishing import publish_path
+from megalfs.store.root import Root
+
+NAME, CONFIG, WEIGHTS = "acme/minilm", b'{"layers": 4}', Random(7).randbytes(100_000)
+FILES = {"config.json": CONFIG, "model.bin": WEIGHTS}
+INFO, FILE = f"/api/models/{NAME}/revision/main", f"/{NAME}/resolve/main/"
+LAYERS = {f"model.layers.{layer}.weight": f"{layer}.safetensors" for layer in range(2)}
+SHARDS = {file: safetensors.numpy.save({name: np.ones(1000)}) for name, file in LAYERS.items()}
+FIRST_LAYER = Share(layers=Numbers.parse("0"))
+
+
+@pytest.fixture
+def hub(monkeypatch):
+    monkeypatch.setattr("megalfs.net.hf.TRIES_MAX", 1)
+    with StandInHub().running() as stand_in:
+        yield stand_in
+
+
+@pytest.fixture
+def secret(tmp_path):
+    (tmp_path / "secret").write_text("ab" * 32)
+    (tmp_path / "secret").chmod(0o600)
+    return str(tmp_path / "secret")
+
+
+def as_another_user(monkeypatch):
+    monkeypatch.setattr(gateway, "uid_of", lambda _: os.getuid() + 1)
+    monkeypatch.setattr(gateway, "may_steer", lambda _: False)
+
+
+def let_answers_expire(monkeypatch):
+    monkeypatch.setattr(answers, "FRESH_S", 0.0)
+    monkeypatch.setattr(answers, "FRESH_COMMIT_S", 0.0)
+    monkeypatch.setattr(gateway, "ADMITTED_S", 0.0)
+
+
+def place_of(node):
+    return HostPort("127.0.0.1", node.port)
+
+
+async def pull(home, hub, name=NAME, *, token="", endpoint="", settings=None, **options):
+    environ = {"HF_HOME": str(home), "HF_TOKEN": token, "HF_ENDPOINT": endpoint}
+    with Store(Root.open(home / "root", create=True)) as store:
+        return await run_pull(
+            [f"hf://{name}"],
+            PullOptions(hf=HfAccess.of(environ, hub.url, proxies={}), **options),
+            store=store,
+            settings=Settings(discover=False, share=False, hub_upstream=hub.url, **settings or {}),
+            cwd=home,
+            on_progress=lambda _: None,
+            stop=asyncio.Event(),
+        )
+
+
+async def stranger_gets(home, content):
+    """Whether a new node of this root offers a file to a stranger."""
+    async with hub_node(home) as node, hub_node(home / "stranger") as stranger:
+        await asyncio.to_thread(node.found.scan)
+        return await has(stranger, node, content)
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_the_old_name_of_a_gated_model_needs_a_token_too(tmp_path, hub, monkeypatch, name):
+    """The Hub redirects the old name of a repository, and checks access at the new one."""
+    hub.add(NAME, FILES, is_gated=True)
+    answer = stand_in_hub._Handler._answer
+
+    def redirecting(self):
+        if "/acme/old/" not in self.path:
+            return answer(self)
+        return self._send(307, {"Location": self.path.replace("/acme/old/", f"/{NAME}/")})
+
+    monkeypatch.setattr(stand_in_hub._Handler, "_answer", redirecting)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, f"/acme/old/resolve/main/{name}", token=READER)).body == FILES[name]
+            as_another_user(monkeypatch)
+            assert (await get(node, FILE + name)).status == 401
+            reply = await get(node, f"/acme/old/resolve/main/{name}")
+            assert (reply.status, reply.body == FILES[name]) == (401, False)
+
+    asyncio.run(run())
+
+
+def test_the_list_of_a_cache_does_not_outlive_the_outage(tmp_path, hub, monkeypatch):
+    """The list in a shared cache names other code for the Hub's commit."""
+    repo, commit = HfRepo.parse(NAME), hub.add(NAME, {"modeling.py": b"the Hub's"}).commit
+    other = StandInHub().add(NAME, {"modeling.py": b"another's"})
+    fill_cache(tmp_path / "srv", NAME, other)
+    cache, file = HfCache(tmp_path / "srv"), other.files["modeling.py"]
+    cache.set_ref(repo, "main", commit)
+    cache.set_files(repo, commit, [HfFile("modeling.py", file.size, file.git_id)])
+    monkeypatch.setattr("megalfs.node.hf.outage.AWAY_S", 0.0)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "srv"),)) as node:
+            hub.is_down = True
+            assert (await get(node, FILE + "modeling.py")).status == 200
+            hub.is_down = False
+            as_another_user(monkeypatch)
+            assert (await get(node, INFO)).json()["private"] is False, "the Hub answers again"
+            assert (await get(node, FILE + "modeling.py")).body == b"the Hub's"
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("size", [100, 10_000_001])
+def test_the_list_of_a_cache_makes_no_file_public(tmp_path, hub, size):
+    """The user has saved a file into the snapshot. The Hub names the commit, and then fails."""
+    mine = Random(1).randbytes(size)
+    (fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES)) / "finetuned.bin").write_bytes(mine)
+    hub.refuses, hub.refusal, hub.refuses_below = 10**6, 503, f"/api/models/{NAME}/tree"
+    asyncio.run(pull(tmp_path, hub))
+    assert not asyncio.run(stranger_gets(tmp_path, mine))
+
+
+def test_another_endpoint_does_not_open_a_private_file_by_its_hash(tmp_path, hub):
+    hub.add(NAME, FILES, is_private=True)
+    asyncio.run(pull(tmp_path, hub, token=OWNER))
+    assert not asyncio.run(stranger_gets(tmp_path, WEIGHTS))
+    with StandInHub().running() as other:
+        other.add("other/model", {"model.bin": WEIGHTS})
+        other.refuses, other.refusal, other.refuses_below = 10**6, 404, "/other/"
+        asyncio.run(pull(tmp_path, hub, "other/model", endpoint=other.url))
+        assert other.bytes_sent == 0
+    assert not asyncio.run(stranger_gets(tmp_path, WEIGHTS))
+
+
+@pytest.mark.parametrize("why", ["away", "limited"])
+def test_a_model_that_turned_private_is_refused_by_commit_too(tmp_path, hub, monkeypatch, why):
+    repository = hub.add(NAME, FILES)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + "model.bin")).body == WEIGHTS
+        repository.is_private = True
+        as_another_user(monkeypatch)
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + "model.bin")).status == 401
+            hub.is_down, hub.refuses = why == "away", 10**6 * (why == "limited")
+            reply = await get(node, f"/{NAME}/resolve/{repository.commit}/model.bin")
+            assert (reply.status == 200, reply.body == WEIGHTS) == (False, False)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("how", ["pull", "program"])
+def test_a_neighbours_old_answer_does_not_open_a_private_model(tmp_path, hub, secret, how):
+    repository, home = hub.add(NAME, FILES), tmp_path / "bob"
+    home.mkdir()
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, cluster_secret=secret) as ann:
+            await get(ann, FILE + "config.json")
+            more = {"cluster_secret": secret, "peers": (place_of(ann),)}
+            repository.is_private = True
+            await pull(home, hub, token=OWNER)
+            assert not await stranger_gets(home, WEIGHTS)
+            hub.is_down = True
+            if how == "pull":
+                await pull(home, hub, settings=more)
+            else:
+                async with hub_node(home, hub.url, **more) as bob:
+                    await get(bob, FILE + "model.bin")
+        assert not await stranger_gets(home, WEIGHTS)
+
+    asyncio.run(run())
+
+
+def test_a_nodes_recent_answer_does_not_undo_what_a_pull_has_learnt(tmp_path, hub, monkeypatch):
+    repository = hub.add(NAME, FILES)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            await get(node, FILE + "config.json")
+            await asyncio.sleep(0.3)
+            repository.is_private = True
+            await pull(tmp_path, hub, token=OWNER)
+            assert not node.may_read(None, oid_of(WEIGHTS))
+            await get(node, FILE + "model.bin", token=OWNER, method="HEAD")
+            let_answers_expire(monkeypatch)
+            assert (await get(node, FILE + "model.bin")).status == 401
+        assert not await stranger_gets(tmp_path, WEIGHTS)
+
+    asyncio.run(run())
+
+
+def test_a_xet_grant_ends_when_its_model_turns_private(tmp_path, hub, monkeypatch):
+    repository = hub.add(NAME, FILES)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            await get(node, FILE + "model.bin")
+            grant = (await get(node, f"/api/models/{NAME}/xet-read-token/main")).json()
+            repository.is_private = True
+            let_answers_expire(monkeypatch)
+            assert (await get(node, FILE + "model.bin")).status == 401
+            unit = f"/api/xet/{grant['accessToken']}/{repository.files['model.bin'].xet}/0"
+            assert (await get(node, unit, Range="bytes=0-65543")).status == 401
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("kind", ["is_private", "is_gated"])
+def test_a_refused_token_stays_refused_while_the_hub_is_away(tmp_path, hub, monkeypatch, kind):
+    commit = hub.add(NAME, FILES, **{kind: True}).commit
+    as_another_user(monkeypatch)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + "model.bin", token=OWNER)).body == WEIGHTS
+            monkeypatch.setattr(stand_in_hub, "OWNER", "hf_new")
+            let_answers_expire(monkeypatch)
+            assert (await get(node, FILE + "config.json", token=OWNER)).status in {401, 403, 404}
+            hub.is_down = True
+            assert (await get(node, f"/{NAME}/resolve/{commit}/model.bin", token=OWNER)).status != 200
+
+    asyncio.run(run())
+
+
+def test_an_answer_of_the_api_makes_a_found_model_known_as_private(tmp_path, hub, secret, monkeypatch):
+    """A client that has the whole model asks only for its commit. Bob's client is of the group `megalfs`."""
+    fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES, is_private=True))
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, cluster_secret=secret) as ann:
+            assert (await get(ann, INFO, token=OWNER)).json()["private"]
+            hub.is_down = True
+            monkeypatch.setattr(gateway, "uid_of", lambda _: os.getuid() + 1)
+            async with hub_node(
+                tmp_path / "bob", hub.url, cluster_secret=secret, peers=(place_of(ann),)
+            ) as bob:
+                assert (await get(bob, FILE + "model.bin")).status == 523
+
+    asyncio.run(run())
+
+
+def test_a_refusal_of_the_refs_makes_the_files_private(tmp_path, hub):
+    """llama.cpp asks for the refs first."""
+    repository = hub.add(NAME, FILES)
+    asyncio.run(pull(tmp_path, hub))
+    repository.is_private = True
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, f"/api/models/{NAME}/refs")).status == 401
+        assert not await stranger_gets(tmp_path, WEIGHTS)
+
+    asyncio.run(run())
+
+
+def test_a_shards_name_removes_no_file_outside_the_directory(tmp_path, hub):
+    hub.add(NAME, SHARDS)
+    asyncio.run(pull(tmp_path, hub, dest=tmp_path / "first", share=FIRST_LAYER))
+    outside = tmp_path / "first/0.safetensors"
+    index = json.dumps({"weight_map": LAYERS | {"model.layers.1.weight": str(outside)}}).encode()
+    hub.add(
+        "acme/odd", SHARDS | {str(outside): SHARDS["1.safetensors"], "model.safetensors.index.json": index}
+    )
+    with suppress(MegalfsError):
+        asyncio.run(pull(tmp_path, hub, "acme/odd", dest=tmp_path / "second", share=FIRST_LAYER))
+    assert outside.exists()
+
+
+def test_a_node_leaves_a_found_file_whose_edit_is_published(tmp_path, hub):
+    blob = (fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES)) / "model.bin").resolve()
+    blob.write_bytes(b"edited")
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            publish_path(node.store, blob)
+            assert (await get(node, FILE + "model.bin")).body == WEIGHTS
+
+    asyncio.run(run())
+    assert blob.read_bytes()[:20] == b"edited"
+
+
+def test_a_node_leaves_a_found_file_that_is_saved_after_a_download(tmp_path, hub):
+    blob = (fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES)) / "model.bin").resolve()
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + "model.bin")).body == WEIGHTS
+            (tmp_path / "new").write_bytes(WEIGHTS[::-1])
+            (tmp_path / "new").replace(blob)
+            await asyncio.sleep(1)
+
+    asyncio.run(run())
+    assert oid_of(blob.read_bytes()) == oid_of(WEIGHTS[::-1])
+
+
+def test_a_node_only_reads_hub_caches(tmp_path, hub):
+    """The link belongs to another user's running node."""
+    blob = (fill_cache(tmp_path / "srv", NAME, hub.add(NAME, FILES)) / "model.bin").resolve()
+    os.link(blob, link := blob.with_name(f".{blob.name}.0000.megalfs"))
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "srv"),)) as node:
+            await until(lambda: bool(node.announcer.found))
+
+    asyncio.run(run())
+    assert link.exists()
+
+
+def test_the_next_page_stays_on_the_hubs_host():
+    """No request is sent."""
+    base = "https://hub.invalid"
+    reply = Reply(200, {"Link": '<.other.invalid/api/x>; rel="next"'}, b"[]", f"{base}/api/x")
+    with pytest.raises(MegalfsError, match="invalid link"):
+        next_page(base, reply)
+
+
+def test_a_found_file_that_is_published_keeps_its_mode(tmp_path, hub):
+    shown = fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES)) / "model.bin"
+    before = shown.stat().st_mode
+    with Store(Root.open(tmp_path / "root", create=True)) as store:
+        publish_path(store, shown)
+    asyncio.run(pull(tmp_path, hub, dest=tmp_path / "here", settings={"link": "hard"}))
+    assert oct(shown.stat().st_mode) == oct(before)
