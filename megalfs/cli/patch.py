@@ -236,10 +236,13 @@ def _check_accepted(workspace: Workspace, item: Item, tip: str) -> None:
     """Refuses a patch that the node has read and given no ref, since it may bring back a removed commit."""
     from megalfs.git.gitcmd import git_as_user
 
-    if workspace.is_at_home and item.versions[-1].bundle and item.author.node != workspace.repo.creator:
+    gets_ref = item.versions[-1].bundle or item.versions[-1].mails
+    if workspace.is_at_home and gets_ref and item.author.node != workspace.repo.creator:
         shared = ("refs/patches", "refs/heads", "refs/tags")
         if not git_as_user("for-each-ref", "--count=1", f"--contains={tip}", *shared):
-            raise _absence(workspace, item)
+            error = _absence(workspace, item)
+            error.hint = f"{error.hint}; or review `git log HEAD..{tip[:12]}`, and use git merge"
+            raise error
 
 
 def _push() -> None:
@@ -261,7 +264,7 @@ def _fetch(workspace: Workspace, item: Item) -> str:
     from megalfs.git.gitcmd import git_as_user
 
     version, ref = item.versions[-1], f"refs/patches/{item.short}"
-    for known in filter(None, [version.tip, ref if workspace.is_at_home and version.mails else ""]):
+    for known in filter(None, [ref if workspace.is_at_home and version.mails else "", version.tip]):
         with suppress(StoreError):
             return git_as_user("rev-parse", "--verify", "--quiet", f"{known}^{{commit}}").decode().strip()
     if version.urls:

@@ -71,11 +71,11 @@ class NoteSync:
         repos: Repos,
         p2p: P2p,
         sources: BundleSources,
-        catch_up: Callable[[RepoId, NodeKey], Awaitable[None]],
+        catch_up: Callable[[RepoId, NodeKey, float | None], Awaitable[bool]],
     ) -> None:
         """
         Args:
-            catch_up: takes a peer's newest state. It precedes that peer's notes, since it names their readers.
+            catch_up: see `StateIntake`. A peer's state precedes its notes, since it names their readers.
         """
         self._catch_up = catch_up
         self.listener: Callable[[RepoId], None] = lambda _: None  # called when a repository has new notes
@@ -218,6 +218,8 @@ class NoteSync:
             step: bytes | int = await asyncio.to_thread(next, steps)
             is_first = True
             while isinstance(step, bytes):
+                if peer != repo.creator:
+                    await asyncio.to_thread(self._repos.check_reader, peer, repo.id)
                 await remote.stream.send(step)
                 reply = await remote.stream.receive()
                 if not reply:
@@ -234,8 +236,8 @@ class NoteSync:
     async def _check_state(self, peer: NodeKey, repo: Repo, *, has_news: bool) -> None:
         state, now = self._states[repo.id], self._node.now()
         is_due = peer == repo.creator and now - state.checked_at > STATE_CHECK_S
-        if has_news or is_due:
-            await self._catch_up(repo.id, peer)
+        if (has_news or is_due) and not await self._catch_up(repo.id, peer, None):
+            raise TemporaryError("its readers have changed, and that state has not arrived yet")
         if is_due:
             state.checked_at = now
 
@@ -263,8 +265,8 @@ class NoteSync:
             count += 1
             if count == 2 and row.is_external:  # the first request only compares
                 with suppress(MegalfsError, TimeoutError):
-                    async with asyncio.timeout(CALL_BACK_S_MAX):
-                        await self._catch_up(repo, stream.peer)
+                    if not await self._catch_up(repo, stream.peer, CALL_BACK_S_MAX):
+                        break
             reply, received = await for_asker(answer, notes, request)
             if received:
                 self.wake()

@@ -123,16 +123,19 @@ class SharedObjects:
             UsageError: `name` is not an object name.
             NotFoundError: no shared ref of any repository here reaches such an object.
         """
+        return (await self._search(name, key))[1]
+
+    async def _search(self, name: str, key: NodeKey | None) -> tuple[Repo, bytes]:
         parse_commit(name)
         async with self._searches.turn():
             return await for_asker(self._find, name, key)
 
-    def _find(self, name: str, key: NodeKey | None) -> bytes:
+    def _find(self, name: str, key: NodeKey | None) -> tuple[Repo, bytes]:
         for repo in self._repos.all():
             if not self._repos.access.may_read(key, repo.id):
                 continue
             if repo.path and self._shows(repo, name):
-                return _read(Path(repo.path), name)
+                return repo, _read(Path(repo.path), name)
         raise NotFoundError(f"no shared repository here has the object {name}")
 
     def _shows(self, repo: Repo, name: str) -> bool:
@@ -145,11 +148,11 @@ class SharedObjects:
     async def handle(self, stream: Stream) -> None:
         """The service `object` of a link; the subject is the object's name."""
         try:
-            content = await self.read(stream.subject, stream.peer)
+            repo, content = await self._search(stream.subject, stream.peer)
         except MegalfsError as error:
             await stream.refuse(error)
             return
-        await stream.accept()
+        await stream.accept(lambda: for_asker(self._repos.check_reader, stream.peer, repo.id))
         for start in range(0, len(content), FRAME_BYTES_MAX):
             await stream.send(content[start : start + FRAME_BYTES_MAX])
         await stream.finish()

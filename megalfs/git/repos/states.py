@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from megalfs.core.node_key import NodeKey
@@ -17,7 +16,6 @@ from megalfs.core.repos.repo_state import SignedState
 from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.sync import Reaction, is_joined, react, usable, who_is_behind, withdrawn_seq
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, RemoteProtocolError
-from megalfs.net.tasks import to_the_end
 from megalfs.node.threads import for_asker
 from megalfs.store.repos import Repo
 
@@ -160,7 +158,7 @@ class StateIntake:
 
     async def ask_around(self, repo: RepoId, peers: list[NodeKey]) -> None:
         """Asks a few peers for their newest state and takes the highest. Records the peers that are behind."""
-        top = await self._top(repo)
+        top = await self.top(repo)
         heads: dict[NodeKey, SignedState] = {}
         for peer in peers[:ASKED_MAX]:
             try:
@@ -177,18 +175,30 @@ class StateIntake:
         for peer in who_is_behind(top, heads):
             await self.blame(peer, repo, "served an older state")
 
-    async def catch_up(self, repo: RepoId, peer: NodeKey) -> None:
-        """Takes a peer's states that are newer than ours. Raises MegalfsError if the peer does not answer."""
-        top = await self._top(repo)
-        with suppress(NotFoundError):
-            for signed in usable(await self._transfer.ask_states(peer, repo, top), top):
-                if signed.state.seq <= top:
-                    continue  # a download may hold the lock
-                async with self._lock(repo):
-                    if signed.state.seq > await self._top(repo):  # gossip may have overtaken it
-                        await to_the_end(self._take(signed, peer))
+    async def catch_up(self, repo: RepoId, peer: NodeKey, within_s: float | None) -> bool:
+        """Takes a peer's newer states. Returns False if they name other readers, and cannot be taken yet.
 
-    async def _top(self, repo: RepoId) -> int:
+        Raises:
+            MegalfsError, TimeoutError: the peer has not answered within `within_s`.
+        """
+        top, lock = await self.top(repo), self._lock(repo)
+        try:
+            async with asyncio.timeout(within_s):
+                answer = await self._transfer.ask_states(peer, repo, top)
+        except NotFoundError:
+            return True
+        newest = answer[-1].state
+        if newest.seq > top and not lock.locked():  # a download may hold the lock for hours
+            async with lock:
+                top = await self.top(repo)
+                for signed in (each for each in usable(answer, top) if each.state.seq > top):
+                    await self._take(signed, peer)
+        if not newest.readers or newest.seq <= await self.top(repo):
+            return True
+        return {newest.creator, *newest.readers} == set(await for_asker(self._repos.access.readers, repo))
+
+    async def top(self, repo: RepoId) -> int:
+        """The number of our newest state, or 0."""
         return max((each.state.seq for each in await for_asker(self._repos.states.newest, repo)), default=0)
 
     async def blame(self, peer: NodeKey, repo: RepoId, reason: str) -> None:

@@ -294,12 +294,14 @@ class RepoSync:
         known = self._repos.copy_named(creator, name)
         if known is not None and known.is_followed:
             return
-        for signed in await self.transfer.ask_states(creator, name, 0):
+        for signed in (answer := await self.transfer.ask_states(creator, name, 0)):
             if signed.state.creator != creator:
                 raise PolicyError(
                     f"{creator.peer_id} sent a repository that belongs to {signed.state.creator}"
                 )
             repo = signed.state.repo
+            if signed is not answer[-1] and signed.state.seq < await self._intake.top(repo):
+                continue  # we asked for all states, so this is no rollback
             await asyncio.to_thread(self._repos.set_gone, repo, is_gone=False)
             await self._intake.take(signed, creator)
             if await asyncio.to_thread(self._repos.find, repo) is None:

@@ -18,9 +18,11 @@ from megalfs.core.repos.repoid import RepoId
 from megalfs.core.repos.versions import PatchVersion
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats.hostport import HostPort
+from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.mails import bundle_mails
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.patch_refs import patch_refs, take_patch
+from megalfs.git.repos.states import StateIntake
 from megalfs.git.repos.transfer import read_states
 from megalfs.net.p2p.dial import open_stream
 from megalfs.net.p2p.stream import ACCESS_CHECK_S
@@ -349,3 +351,69 @@ def test_mails_add_change_and_delete_binary_files(people, tmp_path):
     tip, _ = bundle_mails(path / ".git", mails, base, tmp_path / "bundle")
     ann.git("fetch", tmp_path / "bundle", cwd=path)
     assert not ann.git("diff", "--stat", tip, cwd=path).out
+
+
+def faults(node, repo):
+    with closing(Repos(root_of(node))) as repos:
+        return repos.nodes.faults(repo)
+
+
+def test_fetch_after_discussing_blames_nobody(people):
+    ann, bob, _ = people
+    state = shared(ann.start(), path := ann.repository())
+    for n in range(3):
+        ann.commit(path, "x", str(n))
+        shared(ann, path)
+    bob.git("clone", "-q", ann.url(), "work")
+    bob.megalfs.ok("issue", cwd=bob.directory / "work")
+    report(ann, bob.start())
+    bob.git("clone", "-q", ann.url(), "work2")
+    bob.until("tiny", here=True)
+    assert not faults(bob, state.repo)
+
+
+def test_an_object_stream_ends_with_its_rights(people):
+    ann, _, eve = people
+    ann.commit(path := ann.repository(), "big", "x" * (8 << 20))
+    shared(ann.start(), path, "--reader", eve.key)
+
+    async def talk(stream):
+        await asyncio.to_thread(ann.megalfs.ok, "repo", "forbid", "tiny", eve.key)
+        await asyncio.sleep(ACCESS_CHECK_S)
+        n = 0
+        with suppress(MegalfsError):
+            while f := await stream.receive():
+                n += len(f)
+        return n
+
+    assert call(ann, eve, "object", ann.head(path, "HEAD:big"), talk) < 8 << 20
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_only_private_notes_wait_for_a_download(people, monkeypatch, is_private):
+    """Bob cannot take Ann's new state while he downloads a bundle."""
+    ann, bob, eve = people
+    state = shared(ann.start(), path := ann.repository())
+    held, verdicts, catch_up = [], [], StateIntake.catch_up
+
+    async def endless(*_):
+        held.append(True)
+        await asyncio.Event().wait()
+
+    async def recording(*args):
+        verdicts.append(verdict := await catch_up(*args))
+        return verdict
+
+    monkeypatch.setattr(BundleSources, "fetch", endless)
+    monkeypatch.setattr(StateIntake, "catch_up", recording)
+    with bob.in_process():
+        bob.git("clone", "-q", ann.url(), "work")
+        wait_until(lambda: held, "the download")
+        ann.commit(path, "x", "x")
+        shared(ann, path, *["--reader", bob.key] * is_private)
+        if is_private:
+            ann.megalfs.ok("issue", "new", "--repo", "tiny", "-m", "confidential")
+            wait_until(lambda: verdicts.count(False) > 2, "some exchanges")
+        else:
+            report(ann, bob)
+        assert (b"confidential" in notes_at(bob, eve, state.repo)) != is_private
