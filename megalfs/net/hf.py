@@ -52,6 +52,7 @@ PAGES_MAX = 1000  # a page lists a thousand files
 INFO_BYTES_MAX = 64 << 20  # the answer about a revision names all its files
 SMALL_BYTES_MAX = 64 << 20  # huggingface.co limits files outside LFS to 10 MB
 FROM_CACHE = "cache"  # the `url` of a reply that was rebuilt from a cache
+FROM_CACHE_HEADER = "Megalfs-From-Cache"  # marks such a reply when a node sends it
 _NEXT = re.compile(r'<([^>]+)>; *rel="next"')
 
 
@@ -173,7 +174,7 @@ class Hub(Struct, frozen=True):
         files = []
         for page in self.pages(list_path(repo, commit.id)):
             files += files_in(page)
-            if page.url == FROM_CACHE:
+            if is_from_cache(page):
                 commit = Commit(commit.id, is_restricted=True, is_current=False)
         return commit, files
 
@@ -239,7 +240,12 @@ class Hub(Struct, frozen=True):
 
     def check_access(self, repo: HfRepo, commit: str, path: str) -> None:
         """Raises unless the token may read the file. Access to the list does not imply that, nor does a redirect."""
-        self._asked(partial(self._head, repo.file_path(commit, path)))
+        try:
+            self._asked(partial(self._head, repo.file_path(commit, path)))
+        except HubClosedError as error:
+            reply = error.reply  # a mirror's storage may have URLs that are signed only for GET
+            if reply.status != 403 or reply.header("X-Error-Code") or "/resolve/" in urlsplit(reply.url).path:
+                raise
 
     @property
     def _client(self) -> HttpClient:
@@ -279,6 +285,11 @@ class Hub(Struct, frozen=True):
             if not (path := next_page(self.url, reply)):
                 return
         raise RemoteProtocolError(f"{self.url} sends a list with too many pages")
+
+
+def is_from_cache(reply: Reply) -> bool:
+    """Whether this node or the answering one has rebuilt a reply from a cache."""
+    return reply.url == FROM_CACHE or bool(reply.header(FROM_CACHE_HEADER))
 
 
 def next_page(hub_url: str, reply: Reply) -> str:

@@ -301,7 +301,7 @@ class Announcer:
         held = {oid for oid, state in states if state in {FileState.WHOLE, FileState.SUSPECT}}
         # Include followed names, so that a name stays known while any machine with its blob is up.
         keys = self._settings.trusted_keys | {self._hub.key.public}
-        names = [signed for signed in self._store.names() if signed.key in keys]
+        names = self.shareable([signed for signed in self._store.names() if signed.key in keys])
         names.sort(key=lambda each: (each.key != self._hub.key.public, -each.record.seq))
         # Start with the blobs that peers request first. The files of directories follow.
         blobs = dict.fromkeys(self.also, True)
@@ -314,8 +314,7 @@ class Announcer:
         for oid in self.found:
             blobs.setdefault(oid, True)
         private = {*blobs, *(each.record.oid for each in names)}
-        unsure = self.unsure(names)  # first, since a blob gets its readers before it arrives
-        private.difference_update(self._readable(None, private - unsure))
+        private.difference_update(self._readable(None, private))
         advertise = self._settings.advertise
 
         def make(*, is_private: bool) -> list[TrackerAnnouncement]:
@@ -340,13 +339,16 @@ class Announcer:
 
         return make(is_private=False), make(is_private=True)
 
-    def unsure(self, names: Iterable[SignedName]) -> set[Oid]:
-        """The blobs of followed names that have not begun to arrive, so that they may be private. Blocks."""
+    def shareable(self, names: Sequence[SignedName]) -> list[SignedName]:
+        """Leaves out followed names whose blobs have not begun to arrive, since they may be private. Blocks."""
+        unknown = self._store.index.unknown([each.record.oid for each in names]) - self.found
+        unknown -= {driver.manifest.oid for driver in self._swarms.drivers()}
         own = self._hub.key.public
-        oids = [each.record.oid for each in names if each.key != own and not each.record.is_withdrawn]
-        return {
-            oid for oid in self._store.index.unknown(oids) - self.found if not self._swarms.drivers_of(oid)
-        }
+        return [
+            each
+            for each in names
+            if each.key == own or each.record.is_withdrawn or each.record.oid not in unknown
+        ]
 
     async def leave(self) -> None:
         """Notifies the trackers that this node is leaving."""

@@ -264,6 +264,7 @@ async def run_node(
         on_start(node)
         if not tracker_only:
             _write_node(node)
+            node.follow_allow_keys()
             node.reached.listeners.append(partial(_write_node, node))
         elif not store.root.is_read_only:
             record = store.root.write_tracker(listen=str(HostPort(node.host, node.port)), http_port=node.port)

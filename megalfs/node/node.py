@@ -308,12 +308,11 @@ class PeerNode:
         self.reached.start(after_s=0.0 if answers_at_once else PULL_S)
 
     def look_after_files(self) -> None:
-        """Starts rehashing files that change, and updates their readers. Meant for a long-running node."""
+        """Starts rehashing files that change. Meant for a long-running node."""
         self._tasks.keep_running(self.watch.run)
-        self.follow_allow_keys()
 
     def follow_allow_keys(self) -> None:
-        """Gives the gated files that are already here the current `allow_keys`."""
+        """Gives the gated files that are already here the current `allow_keys`. Only for a root's own node."""
         try:
             if self._has_repos:
                 self.repos.access.set_gated_readers(self.settings.allow_keys | {self.key.public})
@@ -512,13 +511,13 @@ class PeerNode:
         own = {self.key.public, *self.settings.trusted_keys}
         local = [signed for key in sorted(own) if (signed := self.store.name(key, name)) is not None]
         if not self.cluster.has(asker):
-            unsure = self.announcer.unsure(local)
-            local = [signed for signed in local if signed.record.oid not in unsure]
+            local = self.announcer.shareable(local)
         announced = (
             self.announcer.names(name, keys=keys, is_any=is_any, asker=asker) if keys or is_any else []
         )
         stored = {signed.key: signed.record.seq for signed in local}
         newer = [signed for signed in announced if signed.record.seq > stored.get(signed.key, -1)]
+        newer.sort(key=lambda signed: signed.record.seq)  # a name may be in the public and the private table
         found = {signed.key: signed for signed in local + newer}.values()
         return [signed for signed in found if self.may_read(asker, signed.record.oid)]
 

@@ -176,12 +176,13 @@ def publish_path(
 
 
 def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
-    """Notes new files of the Hub's caches as found. Once they are in the index, they would count as ours."""
+    """Notes the new files of a cached model as found. Once they are in the index, they would count as ours."""
     top = os.path.realpath(path)
-    files = [top] if found is None else (f"{top}/{file.name}" for file in found.files)
-    for file in (each for each in files if "s--" in each or "/blobs/" in each):  # a quick first test
-        from megalfs.store.hf_found import is_of_client
+    if "s--" not in top and "/blobs/" not in top:  # spares other paths the import
+        return
+    from megalfs.store.hf_found import is_of_client
 
+    for file in [top] if found is None else (f"{top}/{file.name}" for file in found.files):
         if is_of_client(real := Path(file).resolve()) and store.index.place_at(real) is None:
             note_found(store.root, real)
 

@@ -38,7 +38,7 @@ def test_a_link_works_for_its_readers_alone(new_node: New, size: int) -> None:
         for path in (f"file/{oid}", f"file/{oid}/chunks", f"file/{oid[:12]}/manifests", f"file/{oid}/have"):
             assert ask(holder.address, f"/v1/{path}").status == 404
         assert ask(holder.address, "/v1/names?name=plan&key=any").json() == []
-        assert ask(holder.address, f"/v1/peers/{oid}").status == 404
+        assert ask(holder.address, f"/v1/peers/{oid}").json()["peers"] == []
     assert "private" in owner.ok("ls").out
 
     # Later publications there have the same readers, until the user changes them.

@@ -17,7 +17,6 @@ from contextlib import suppress
 from copy import copy
 from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote
 from weakref import WeakValueDictionary
 
@@ -48,19 +47,16 @@ from megalfs.net.hf import (
     list_path,
 )
 from megalfs.net.http import Reply, shown_url
+from megalfs.node.hf.others import UNCONFIRMED, Others
 from megalfs.node.hf.outage import Outage
 from megalfs.store.files import write_atomic
 from megalfs.store.hf_found import repo_of
-
-if TYPE_CHECKING:
-    from megalfs.node.hf.others import Others
 
 FRESH_S = 60.0
 FRESH_COMMIT_S = 600.0  # a commit never changes, but access to it may
 NEWER_S = 0.5  # the wait for neighbours that may have a newer commit; one of them may hang
 REMEMBERED_MAX = 512
 KEPT_MAX = 4096  # answers kept on disk for one repository
-_UNCONFIRMED = "unconfirmed"  # a folder beside those of the repositories
 _OF_COMMIT = re.compile(r"/[0-9a-f]{40}(?:[/?]|\Z)")
 _OF_BRANCH = re.compile(r"(/api/[^?]+/revision/)(?![0-9a-f]{40}\Z)[^/?]+\Z")
 _KIND = "models|datasets|spaces|kernels"
@@ -203,9 +199,13 @@ class HubAnswers:
             raise
         except HubRefusalError as error:
             answer = error
-        if (place := _OF_REPOSITORY.match(path)) is not None and _is_closed(path, answer):
-            with suppress(UsageError):
-                self._note_closed(HfRepo.parse(f"{place[1]}/{place[2]}"), key[0], answer)
+        if (about := _OF_REPOSITORY.match(path)) is not None and _is_closed(path, answer):
+            if (asked := revision_of(path)) is not None:
+                self._note_closed(asked[0], key[0], answer)
+            elif (main := f"/api/{about[1]}/{about[2]}/revision/main") != path:
+                self._renew_late(
+                    hub, main, (key[0], main), hub.patience_s
+                )  # a mirror may guard only this route
         recent = self._remember(hub, path, key, answer)
         self.failure = None
         self.outage.end(took_s=recent.at - began)
@@ -242,9 +242,9 @@ class HubAnswers:
 
     def _note_closed(self, repo: HfRepo, login: str, answer: Reply | HubRefusalError) -> None:
         """Handles an answer that shows a private or gated repository. `login` is the hash of the token, if any."""
-        if not login:
+        if not login or isinstance(answer, Reply):
             self._withdraw(repo)
-        elif isinstance(answer, HubRefusalError):
+        else:
             self._forget(repo, login)
         if isinstance(answer, Reply) and self._others is not None:
             self._others.mark(repo, is_restricted=True)
@@ -287,20 +287,23 @@ class HubAnswers:
         """
         assert self._others is not None
         with suppress(OSError):
-            for mark in sorted((self._others.directory / _UNCONFIRMED).iterdir()):
+            for mark in sorted((self._others.directory / UNCONFIRMED).iterdir()):
                 folder, _, commit = mark.name.rpartition("@")
                 if (repo := repo_of(folder)) is not None and is_commit(commit):
                     yield repo, commit, mark
 
     def _note_unconfirmed(self, path: str, own: _CachedAnswer) -> None:
-        """The mark is on disk, so that a node also finds those of commands and of its earlier runs."""
-        if self._others is None:
-            return
-        with suppress(MegalfsError, OSError):
+        with suppress(MegalfsError):
             if (asked := revision_of(path)) and is_commit(commit := own.reply().read(_Revision).sha):
-                marks = self._others.directory / _UNCONFIRMED
-                marks.mkdir(mode=0o700, parents=True, exist_ok=True)
-                (marks / f"{asked[0].folder}@{commit}").touch()
+                self.confirm_later(asked[0], commit)
+
+    def confirm_later(self, repo: HfRepo, commit: str) -> None:
+        """Marks a commit on disk, so that a node also finds those of commands and of its earlier runs."""
+        if self._others is not None:
+            with suppress(OSError):
+                mark = self._others.unconfirmed_mark(repo, commit)
+                mark.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                mark.touch()
 
     def _place(self, path: str) -> Path | None:
         """The file for an answer about a repository."""
@@ -556,6 +559,13 @@ class KnownHub(Hub, frozen=True, kw_only=True):
         if self.token and not commit.is_restricted and (own := self._commit(repo, revision)) != commit:
             return replace(own, is_restricted=True)
         return commit
+
+    def listing(self, repo: HfRepo, commit: Commit) -> tuple[Commit, list[HfFile]]:
+        """As `Hub.listing`. A node shares a public commit later, when the Hub lists it."""
+        listed, files = super().listing(repo, commit)
+        if listed.is_restricted and not commit.is_restricted:
+            self.answers.confirm_later(repo, commit.id)
+        return listed, files
 
     def post(self, path: str, body: bytes, kind: str) -> Reply:
         """As `Hub.post`. While the Hub is away or limits the rate, the commit's list answers a question about paths."""

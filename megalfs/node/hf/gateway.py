@@ -35,12 +35,14 @@ from megalfs.errors import (
 from megalfs.net import reach
 from megalfs.net.hf import (
     AWAY,
+    FROM_CACHE_HEADER,
     HubAbsentError,
     HubClosedError,
     HubFailureError,
     HubHangError,
     HubLimitError,
     HubRefusalError,
+    is_from_cache,
     next_page,
 )
 from megalfs.net.webseed import OriginLimitError
@@ -426,14 +428,15 @@ class HubGateway:
     def _recall_or_look_up(self, request: web.Request, repo: HfRepo) -> _Listing:
         """As `_look_up`. Without the Hub, that walks through caches, so a data set's result is reused. Blocks."""
         hub, revision, path = self._hub(request), request.match_info["revision"], request.match_info["path"]
-        if not (self._outage.is_away and is_commit(revision)) or self._others.is_closed(repo):
+        if not (self._outage.is_away or self._answers.failure) or self._others.is_closed(repo):
             return self._look_up(hub, repo, revision, path)
         key, now = (repo, revision, hub.token, uid_of(request), may_steer(request)), self._node.now()
         self._recalled = {other: each for other, each in self._recalled.copy().items() if now < each[0]}
         if (recent := self._recalled.get(key)) is not None and path in recent[1][1]:
             return recent[1]
-        _, files = listing = self._look_up(hub, repo, revision, path)
-        if len(files) >= FILES_MIN and path in files:
+        commit, files = listing = self._look_up(hub, repo, revision, path)
+        is_costly = not commit.is_current and len(files) >= FILES_MIN and path in files
+        if is_costly and (is_commit(revision) or not is_provisional(files.values())):
             self._recalled[key] = self._node.now() + RECALLED_S, listing
         return listing
 
@@ -469,7 +472,8 @@ class HubGateway:
         access_key = hashlib.sha256(wanted.hub.token.encode()).digest(), wanted.repo, wanted.file.path
         if access_key in self._admitted_at and self._node.now() - self._admitted_at[access_key] < ADMITTED_S:
             return
-        needs_hub = wanted.commit.is_current or self._others.is_closed(wanted.repo)
+        is_owner = isinstance(wanted.hub, KnownHub) and wanted.hub.is_owner()
+        needs_hub = wanted.commit.is_current or (self._others.is_closed(wanted.repo) and not is_owner)
         try:
             if not wanted.commit.is_current:
                 wanted.hub.check_here()  # a Hub that limits its API may still answer for files
@@ -682,6 +686,8 @@ def _answer(request: web.Request, hub_url: str, reply: Reply) -> web.Response:
     headers, body = _forwarded_headers(reply), reply.body
     if b'"xetHash"' in body:
         body = json.dumps(json.loads(body, object_hook=_without_xet)).encode()
+    if is_from_cache(reply):
+        headers[FROM_CACHE_HEADER] = "1"
     if path := next_page(hub_url, reply):
         headers["Link"] = f'<{request.scheme}://{request.host}{path}>; rel="next"'
     return web.Response(body=body, headers=headers, content_type="application/json")

@@ -148,7 +148,9 @@ class LoadedModels:
 
     def _share(self, hub: KnownHub, repo: HfRepo, commit: Commit) -> list[Oid]:
         """Shares the found files of a public commit. Returns the oids of all its large files. Blocks."""
-        files = hub.files(repo, commit.id)
+        commit, files = hub.listing(repo, commit)
+        if commit.is_restricted:
+            raise TemporaryError(f"only a cache lists {repo.path}")
         self._found.note_list(repo, commit.id, files)
         for file in files:
             self._found.look_for(repo, commit.id, file)

@@ -66,6 +66,7 @@ MISSES_MAX = 32  # small files in a row that no node had; then only one of this 
 _OIDS_LOG = "oids-1.log"  # beside the kept answers: the oid for the git id of each pulled or kept small file
 # Empty files beside the kept answers. They record whether the Hub shows the repository without a token.
 _OPEN, _CLOSED = "open", "closed"
+UNCONFIRMED = "unconfirmed"  # a folder beside those of the repositories
 _NO_NAME = "0" * 64
 
 
@@ -130,7 +131,7 @@ class Others:
 
     def note(self, hub: Hub, repo: HfRepo, commit: Commit) -> None:
         """As `mark`, for an answer that may be a kept one. Only a new answer makes a closed repository public again."""
-        if not commit.is_current:
+        if not commit.is_current or (commit.is_restricted and exists(self.unconfirmed_mark(repo, commit.id))):
             return
         with suppress(MegalfsError):
             if not commit.is_restricted and self.is_closed(repo):
@@ -140,6 +141,10 @@ class Others:
                 if not commit.is_restricted:
                     self._node.open_up(*(file.oid for file in files if file.oid is not None))
             self.mark(repo, is_restricted=commit.is_restricted)
+
+    def unconfirmed_mark(self, repo: HfRepo, commit: str) -> Path:
+        """The file that marks a commit which counts as private only because the Hub has not answered."""
+        return self.directory / UNCONFIRMED / f"{repo.folder}@{commit}"
 
     def close(self, repo: HfRepo, oids: Iterable[Oid]) -> None:
         """Stops sharing a repository that was public, and these large files of it, with other nodes than our own."""

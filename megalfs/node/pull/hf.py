@@ -7,6 +7,7 @@ cache already stay untouched, also behind symlinks.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 from collections.abc import Iterable
@@ -37,6 +38,7 @@ from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory
 from megalfs.store.hf_found import is_folder, is_foreign, is_in_cache, is_local_download
 from megalfs.store.ingest import publish_many, take_up
+from megalfs.store.key_log import key_log
 from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
 from megalfs.store.stamp import ChangedError
@@ -81,6 +83,8 @@ class HfPull:
         self._jobs: list[tuple[HfFile, Job]] = []
         self._made: list[Job] = []  # the files that `--layers` and `--experts` make
         self._may_give_out = self._is_upstream or self._is_own_node()
+        self._endpoint = hashlib.sha256(self._access.hub.url.encode()).hexdigest()[:32]
+        self._closed_by = key_log(node.store.root.host, "closed-by-1.log")  # the endpoint, by oid
         self._small_found: set[Oid] = set()  # small files from caches, if the Hub is another endpoint
         self._stray_links: dict[str, Path] = {}  # the user's symlinks that `--force` replaces, by file
         self._blob_links: dict[Path, Path] = {}  # blobs that are symlinks, and where they lead
@@ -247,15 +251,24 @@ class HfPull:
         """Sets the readers of files as the Hub says. While the Hub is away, a public file stays public."""
         node, found = self._node, self._found
         if commit.is_restricted and commit.is_current:
-            node.restrict(*oids)
+            self._restrict(oids)
             return
         if commit.is_restricted:
             private = {oid for oid in oids if not found.is_shared(oid)}
         else:  # another endpoint cannot make a found or private file public
             private = {oid for oid in oids if oid in self._small_found or found.is_unshared(oid)}
-            if self._may_give_out:
-                node.open_up(*oids - private)
-        node.restrict(*(oid for oid in private if node.store.find(oid) is None))
+            closed_by = self._closed_by.read()
+            own = {oid for oid in oids if self._may_give_out or closed_by.get(str(oid)) == self._endpoint}
+            node.open_up(*own - private)
+        self._restrict({oid for oid in private if node.store.find(oid) is None})
+
+    def _restrict(self, oids: set[Oid]) -> None:
+        """Makes files private. Another endpoint may later open only those that it has closed itself."""
+        if not self._may_give_out:
+            with suppress(OSError):
+                for oid in self._node.readable(None, oids):
+                    self._closed_by.put(str(oid), self._endpoint)
+        self._node.restrict(*oids)
 
     def _allowed(self, files: Iterable[HfFile]) -> Iterable[HfFile]:
         """Leaves out files that would configure git, if the directory is in a work tree."""

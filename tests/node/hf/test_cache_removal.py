@@ -117,7 +117,7 @@ def test_a_model_that_was_published_from_the_cache_stays(tmp_path, store, layout
         (snapshot / each).resolve().replace(snapshot / each)
     before = state_of(tmp_path / "hub")
     for what in (publish_path(store, snapshot / name).oid, snapshot / name):
-        with pytest.raises(PolicyError, match="Hugging Face cache") as refused:
+        with pytest.raises(PolicyError, match="here before megalfs") as refused:
             remove(store, what, is_forced=True)
         assert "hf cache rm" in refused.value.hint
     assert state_of(tmp_path / "hub") == before

@@ -25,6 +25,7 @@ from megalfs.net.hf import next_page
 from megalfs.net.http import Reply
 from megalfs.node.api import run_pull
 from megalfs.node.hf import answers, gateway
+from megalfs.node.pull.hf import HfPull
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import PullOptions
 from megalfs.store.blobs import Store
@@ -349,3 +350,179 @@ def test_a_found_file_that_is_published_keeps_its_mode(tmp_path, hub):
         publish_path(store, shown)
     asyncio.run(pull(tmp_path, hub, dest=tmp_path / "here", settings={"link": "hard"}))
     assert oct(shown.stat().st_mode) == oct(before)
+
+
+def limit_anonymous(hub, below="/"):
+    hub.refuses, hub.spares_tokens, hub.refuses_below = 10**6, True, below
+
+
+def listed_cache(place, repository):
+    snapshot = fill_cache(place, NAME, repository)
+    HfCache(place).set_files(
+        HfRepo.parse(NAME),
+        repository.commit,
+        [
+            HfFile(p, f.size, f.git_id, oid_of(f.content) if f.is_large else None)
+            for p, f in repository.files.items()
+        ],
+    )
+    return snapshot
+
+
+@pytest.mark.parametrize("why", ["429", "no_api", "equal_file"])
+def test_a_mirrors_public_model_is_shared_after_the_next_pull(tmp_path, hub, why):
+    with StandInHub().running() as mirror:
+        mirror.add(NAME, FILES)
+
+        def go(name=NAME, **more):
+            asyncio.run(pull(tmp_path, hub, name, endpoint=mirror.url, **more))
+
+        if why == "no_api":
+            mirror.refuses, mirror.refusal, mirror.refuses_below = 10**6, 503, "/api/models"
+            go(f"{NAME}/model.bin")
+        else:
+            go()
+            assert asyncio.run(stranger_gets(tmp_path, WEIGHTS))
+            if why == "429":
+                limit_anonymous(mirror, "/api/models")
+                go(token=READER)
+            else:
+                mirror.add("acme/gated", FILES, is_gated=True)
+                go("acme/gated", token=READER)
+        mirror.refuses = 0
+        go()
+    assert asyncio.run(stranger_gets(tmp_path, WEIGHTS))
+
+
+def test_download_under_a_cached_list_is_shared_later(tmp_path, hub, monkeypatch):
+    monkeypatch.setattr("megalfs.node.hf.loaded.CONFIRM_S", 0.1)
+    shown = listed_cache(tmp_path / "hub", hub.add(NAME, FILES)) / "model.bin"
+    shown.resolve().unlink()
+    shown.unlink()
+    hub.refuses, hub.refuses_below = 10**6, f"/api/models/{NAME}/tree"
+
+    async def run():
+        await pull(tmp_path, hub)
+        assert shown.read_bytes() == WEIGHTS
+        hub.refuses = 0
+        async with hub_node(tmp_path, hub.url) as node:
+            await until(lambda: node.may_read(None, oid_of(WEIGHTS)))
+        assert await stranger_gets(tmp_path, WEIGHTS)
+
+    asyncio.run(run())
+
+
+def test_gated_model_at_a_mirror_with_signed_storage(tmp_path, hub, monkeypatch):
+    hub.add(NAME, FILES, is_gated=True)
+    handler = stand_in_hub._Handler
+    send, signed = handler._send, handler._send_signed
+    monkeypatch.setattr(
+        handler,
+        "_send",
+        lambda s, st, h, b=b"": send(s, st, {"Location": h["Location"]} if st == 302 else h, b),
+    )
+    monkeypatch.setattr(
+        handler,
+        "_send_signed",
+        lambda s, *a: s._fail(403, "", "signed for GET") if s.command == "HEAD" else signed(s, *a),
+    )
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, FILE + "model.bin", token=READER)).status == 200
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("route", ["refs", "commits/main"])
+def test_a_mirror_that_wants_a_login_for_one_route(tmp_path, hub, route):
+    hub.add(NAME, FILES)
+    asyncio.run(pull(tmp_path, hub))
+    limit_anonymous(hub, f"/api/models/{NAME}/{route}")
+    hub.refusal = 401
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            await get(node, f"/api/models/{NAME}/{route}", token=READER)
+        assert await stranger_gets(tmp_path, WEIGHTS)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("via", ["own_node", "hub"])
+def test_cached_list_through_own_node_makes_no_file_public(tmp_path, hub, monkeypatch, via):
+    monkeypatch.setattr(HfPull, "_is_own_node", lambda _: True)  # hub_node writes no node file
+    repository, mine = hub.add(NAME, FILES), Random(1).randbytes(100)
+    (fill_cache(tmp_path / "srv", NAME, repository) / "notes.json").write_bytes(mine)
+    hub.refuses, hub.refusal, hub.refuses_below = 10**6, 503, f"/api/models/{NAME}/tree"
+    more = {"hub_caches": (str(tmp_path / "srv"),)}
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, **more) as node:
+            await pull(
+                tmp_path,
+                hub,
+                endpoint=f"http://127.0.0.1:{node.port}" if via == "own_node" else "",
+                settings=more,
+            )
+        assert not await stranger_gets(tmp_path, mine)
+
+    asyncio.run(run())
+
+
+def test_a_tokens_answer_private_withdraws_the_files(tmp_path, hub):
+    repository = hub.add(NAME, FILES)
+    asyncio.run(pull(tmp_path, hub))
+    repository.is_private = True
+    limit_anonymous(hub)
+
+    async def run():
+        async with hub_node(tmp_path, hub.url) as node:
+            assert (await get(node, INFO, token=OWNER)).json()["private"]
+        assert not await stranger_gets(tmp_path, WEIGHTS)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("below", ["/api/models", f"/api/models/{NAME}/tree"])
+def test_cached_list_in_a_429_is_not_asked_for_each_file(tmp_path, hub, below):
+    repository = hub.add(NAME, {f"{n}.txt": b"%d" % n for n in range(120)})
+    listed_cache(tmp_path / "srv", repository)
+    hub.refuses, hub.refuses_below, hub.limit_headers = 10**6, below, {}
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, hub_caches=(str(tmp_path / "srv"),)) as node:
+            for n in range(20):
+                assert (await get(node, f"/{NAME}/resolve/{repository.commit}/{n}.txt")).status == 200
+            lists = sum("/tree/" in p for _, p, _ in hub.requests)
+            assert lists <= 9
+
+    asyncio.run(run())
+
+
+def test_a_lingering_pull_leaves_the_nodes_gated_readers(tmp_path, hub):
+    hub.add(NAME, FILES, is_gated=True)
+    hub.add("acme/other", {"a.json": b"{}"})
+    friend = Root.open(tmp_path / "friend", create=True).load_or_create_key().public
+
+    async def run():
+        async with hub_node(tmp_path, hub.url, allow_keys=frozenset({friend})) as node:
+            await get(node, FILE + "model.bin", token=READER)
+            assert node.may_read(friend, oid_of(WEIGHTS))
+            with Store(Root.open(tmp_path / "root", create=True)) as store:
+                await run_pull(
+                    ["hf://acme/other"],
+                    PullOptions(
+                        hf=HfAccess.of({"HF_HOME": str(tmp_path)}, hub.url, proxies={}),
+                        linger_s=0.1,
+                        listen=HostPort("127.0.0.1", 0),
+                    ),
+                    store=store,
+                    settings=Settings(discover=False, hub_upstream=hub.url),
+                    cwd=tmp_path,
+                    on_progress=lambda _: None,
+                    stop=asyncio.Event(),
+                )
+            assert node.may_read(friend, oid_of(WEIGHTS)), "after the pull"
+
+    asyncio.run(run())

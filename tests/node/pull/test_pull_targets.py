@@ -19,8 +19,8 @@ from proxy import proxy
 from megalfs.core.link import Link
 from megalfs.core.names import NameRecord, SignedName
 from megalfs.core.signing import SigningKey
-from megalfs.formats.ids import Oid
 from megalfs.store.blobs import Store
+from megalfs.store.ingest import publish_bytes
 from megalfs.store.partial_state import read_state
 from megalfs.store.root import Root
 
@@ -479,21 +479,24 @@ def test_a_trusted_key_does_not_forbid_others(scene: Scene, names: Names) -> Non
     assert got(leecher) == b"secon"
 
 
-def serve_name(node: Megalfs, key: SigningKey, oid: str, *, seq: int, expires: int = 1 << 40) -> Running:
+def serve_name(
+    node: Megalfs, key: SigningKey, content: bytes, *, seq: int, expires: int = 1 << 40
+) -> Running:
     """A node that answers a name with this record, whose key it trusts."""
     node.environ["MEGALFS_TRUSTED_KEYS"] = str(key.public)
-    record = NameRecord(
-        name="moving", oid=Oid.parse(oid), size=0, manifest=None, kind="blob", seq=seq, expires=expires
-    )
     with Store(Root.open(node.root, create=True)) as store:
+        oid = publish_bytes(store, content).oid
+        record = NameRecord(
+            name="moving", oid=oid, size=0, manifest=None, kind="blob", seq=seq, expires=expires
+        )
         store.put_name(SignedName.sign(key, record))
     return node.serve("node", "start")
 
 
 def test_a_name_does_not_go_back(scene: Scene) -> None:
     key = SigningKey(bytes(range(32)))
-    new = serve_name(scene.stage.node("new"), key, EMPTY, seq=2)
-    old = serve_name(scene.stage.node("old"), key, scene.oid("tiny.json"), seq=1)
+    new = serve_name(scene.stage.node("new"), key, b"", seq=2)
+    old = serve_name(scene.stage.node("old"), key, scene.contents["tiny.json"], seq=1)
     leecher = scene.stage.node("moving")
     assert pull(leecher, "moving", "--peer", new.address, *scene.peer).code == 0
     error = error_of(pull(leecher, "moving", "--peer", old.address, *scene.peer, "--force"), 10)
@@ -502,7 +505,7 @@ def test_a_name_does_not_go_back(scene: Scene) -> None:
 
 
 def test_an_expired_name(scene: Scene) -> None:
-    old = serve_name(scene.stage.node("expired"), SigningKey(bytes(32)), EMPTY, seq=1, expires=1_000_000)
+    old = serve_name(scene.stage.node("expired"), SigningKey(bytes(32)), b"", seq=1, expires=1_000_000)
     error = error_of(pull(scene.stage.node("late"), "moving", "--peer", old.address), 10)
     assert "expired" in error["message"]
 
