@@ -29,7 +29,7 @@ from megalfs.core.swarm.peer import PeerKind
 from megalfs.core.swarm.swarm import Swarm
 from megalfs.core.tally import Tally
 from megalfs.core.topology import Labels, Tier, tier_between
-from megalfs.errors import MegalfsError, StoreError
+from megalfs.errors import MegalfsError, RemoteProtocolError, StoreError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.net.http import shown_url
@@ -52,6 +52,7 @@ EXCHANGED_PEERS_MAX = 50
 # New peers are announced in batches. Otherwise 16 nodes that start together would each get 200 messages with one
 # address each.
 NEWCOMERS_S = 0.02
+DEFERRED_MESSAGES_MAX = 8  # per peer; then it must join again
 RELAYS_MAX = 2  # per peer
 
 
@@ -132,7 +133,8 @@ class SwarmDriver:
         self._sessions: dict[PeerId, Session] = {}
         self._invited: set[NodeKey] = set()
         self._unlisted: set[NodeKey] = set()  # seeders that may not read our copy
-        self._deferred: set[Session] = set()  # their Join awaits our answer
+        # Peers whose Join awaits our answer, and their later messages. One whose Leave crossed our Join sends some.
+        self._deferred: dict[Session, list[SwarmMessage]] = {}
         self._newcomers: list[Session] = []  # not yet announced to the other peers
         self._web_seeds: dict[PeerId, WebSeed] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -197,9 +199,17 @@ class SwarmDriver:
             end = session.joins_sent[manifest.id] = asyncio.Event()
             session.send(Join(manifest.id, manifest.oid, self.parts.count, self.swarm.is_complete))
             if session in self._deferred:
-                self._deferred.remove(session)
-                self.joined(session, self.parts.count)
+                self._accept_deferred(session)
         return end
+
+    def _accept_deferred(self, session: Session) -> None:
+        messages = self._deferred.pop(session)
+        self.joined(session, self.parts.count)
+        try:
+            for message in messages:
+                self.received(session, message)
+        except RemoteProtocolError as error:
+            self._hub.ban(session, f"broke the protocol: {error}")
 
     def answer(self, session: Session, *, is_accepted: bool) -> None:
         """Answers a deferred Join, if it still waits."""
@@ -232,7 +242,7 @@ class SwarmDriver:
         if session in self._deferred:
             return
         if self.manifest.id not in session.joins_sent and self._arrival and self._arrival.defers(session):
-            self._deferred.add(session)
+            self._deferred[session] = []
             return
         self.join(session)
         peer = PeerId(session.id)
@@ -326,7 +336,7 @@ class SwarmDriver:
     def left(self, session: Session) -> None:
         """Removes a peer whose session ended or that left the swarm."""
         peer = PeerId(session.id)
-        self._deferred.discard(session)
+        self._deferred.pop(session, None)
         if (end := session.joins_sent.pop(self.manifest.id, None)) is not None:
             end.set()
         if self._sessions.pop(peer, None) is None:
@@ -357,6 +367,10 @@ class SwarmDriver:
         """Handles a control message of this swarm; raises RemoteProtocolError."""
         peer = PeerId(session.id)
         if peer not in self._sessions:
+            if (messages := self._deferred.get(session)) is not None:
+                messages.append(message)
+                if len(messages) > DEFERRED_MESSAGES_MAX:
+                    self._dismiss(session)
             return
         self.swarm.received(peer, message, now=self._loop.time())
         self._step()

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 from random import Random
 
 import pytest
+from aiohttp import web
 from hub_nodes import hub_node, oid_of
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.git.lfs.service import LfsService
 from megalfs.node.hf.gateway import HubGateway
+from megalfs.node.http.routes import Routes
 from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.questions import Held, HeldManifest, WantedBlob, WantedManifest, WantedMeaning
@@ -296,5 +298,86 @@ def test_a_full_name_in_the_hosts_file_is_local(play, tmp_path, monkeypatch):
 
     async def story(start):
         assert (await get(await start("ann"), "/metrics", headers={"Host": name})).status == 200
+
+    play(story)
+
+
+def test_a_join_that_crosses_a_leave(play, tmp_path, secret):
+    async def story(start):
+        ann, bob, eve = await start("ann"), await start("bob"), await start("eve")
+        publish_link(ann.store, secret)
+        offer_growing(eve)
+        growing = Growing.of(OID, SIZE, bob.key)
+        pull = Pull(
+            bob,
+            PullRequest(oid=OID, target=tmp_path / "copy", name="copy", sources=Sources(peers=(place(eve),))),
+        )
+        task = asyncio.create_task(pull.run())
+        await until(lambda: bob.swarms.driver(growing.id))
+        real, joins = ann.hub._received, []
+
+        def received(session, message):
+            if isinstance(message, Join):
+                if not joins:
+                    ann.swarms.remove(growing.id)  # closed while Bob's Join was on its way
+                joins.append(message)
+            real(session, message)
+
+        ann.hub._received = received
+        ann.swarms.open(Join(growing.id, OID, growing.parts.count, True)).join(
+            await ann.hub.connect("127.0.0.1", bob.port)
+        )
+        await asyncio.wait([task], timeout=10)
+        got = pull.tally().bytes_fetched, pull.snapshot().peer_count
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        assert got[0] == SIZE, got
+
+    play(story)
+
+
+def test_a_failed_stream_restricts_nothing(play, tmp_path, monkeypatch):
+    small = CONTENT[:1000]
+    oid = oid_of(small)
+    real = Routes.file
+    bad = []
+    hits = []
+
+    async def file(self, request):
+        if self._node in bad:
+            hits.append(1)
+            return web.Response(body=bytes(1000), headers={"Megalfs-Readers": str(FRIEND)})
+        return await real(self, request)
+
+    monkeypatch.setattr(Routes, "file", file)
+
+    async def story(start):
+        ann, bob, eve = await start("ann"), await start("bob"), await start("eve")
+        bad.append(eve)
+        (path := tmp_path / "p").write_bytes(small)
+        pull = Pull(bob, PullRequest(oid=oid, target=tmp_path / "copy", name="copy", size=1000))
+        for count, peer in enumerate((eve, ann), 1):
+            publish_link(peer.store, path)
+            pull._sources.offers.add([place(peer)])
+            await until(lambda count=count: len(pull._sources.offers.offers()) == count)
+        await pull.run()
+        assert hits
+        assert bob.may_read(None, oid)
+
+    play(story)
+
+
+def test_a_private_version_does_not_hide_a_newer_public_one(play, tmp_path, secret):
+    (key := tmp_path / "cluster").write_text("ab" * 32)
+
+    async def story(start):
+        ann, head = [await start(name, cluster_secret=str(key), is_tracker=True) for name in ("ann", "head")]
+        for readers, content in (([FRIEND], b"old"), ([], b"new")):
+            secret.write_bytes(content)
+            publish_link(ann.store, secret, name="m", readers=readers)
+            for parts in ann.announcer._announcements():
+                await ann.announcer._announce(url(head), parts)
+        [found] = head.names_of("m", asker=ann.key.public, is_any=True)
+        assert found.record.oid == oid_of(b"new")
 
     play(story)

@@ -177,6 +177,7 @@ class Attempt:
         self.exchanged: list[HostPort] = []  # peers of this swarm, from peer exchange
         self._dials: dict[HostPort, _Dial] = {}
         self._check: SourceCheck | None = None
+        self._hopeful: set[int] = set()  # sessions whose check is running or has passed
         self._answers = Tasks()  # to uninvited peers
         self._origins: set[str] = set()
         self._link: PausingLink | None = None  # of a growing blob's only origin
@@ -351,7 +352,12 @@ class Attempt:
 
     async def _accepts(self, session: Session) -> bool:
         is_member = self.manifest.id in session.joins_sent
-        return self._check is None or is_member or not self._needs_check or await self._check.accepts(session)
+        if self._check is None or is_member or not self._needs_check:
+            return True
+        self._hopeful.add(session.id)
+        if not (is_accepted := await self._check.accepts(session)):
+            self._hopeful.discard(session.id)
+        return is_accepted
 
     async def _answer(self, session: Session) -> None:
         is_accepted = False
@@ -488,7 +494,9 @@ class Attempt:
         """
         dialling = sum(dial.task is not None for dial in self._dials.values())
         is_met = bool(self.driver.session_count) and dialling <= self.driver.session_count
-        if is_met or now - self._started_at >= self._find_s:
+        # With a check at both ends, a join takes three round trips instead of one.
+        find_s = min(3 * self._find_s, ORIGIN_PATIENCE_S) if self._hopeful else self._find_s
+        if is_met or now - self._started_at >= find_s:
             return True
         return not may_meet_more({address for address, dial in self._dials.items() if dial.failures})
 

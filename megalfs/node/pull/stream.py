@@ -106,7 +106,7 @@ class PlainPull(Struct):
     Attributes:
         patient_until: an unavailable source is retried until this `time.monotonic` value.
         may_pause: wait for an origin that limits the rate.
-        restricted: called in a thread with a peer's access list, before that peer's first byte is written.
+        restricted: called in a thread with a peer's access list, before that peer's bytes can be served.
         differing: the sources whose bytes differ from the manifest. They are not rejected, since it may be false.
     """
 
@@ -122,6 +122,7 @@ class PlainPull(Struct):
     verified: int = 0
     restricted: Callable[[Sequence[str]], None] = lambda _: None
     differing: list[str] = field(default_factory=list)
+    _lists: set[tuple[str, ...]] = field(default_factory=set)  # of the peers whose unproven bytes are kept
     _origin: Origin | None = None
     _awaits_answer: bool = False  # the thread checks `stop` before it uses the file again
 
@@ -162,6 +163,8 @@ class PlainPull(Struct):
                     if not error.is_retryable or (is_limit and not self.may_pause):
                         hopeful.remove(source)
                 else:
+                    for readers in self._lists:
+                        await asyncio.to_thread(self.restricted, readers)
                     return
             fruitless = 0 if self.tally.bytes_fetched > before else fruitless + 1
             is_garbled = hopeful and all(isinstance(errors[each.url], GarbledError) for each in hopeful)
@@ -222,7 +225,7 @@ class PlainPull(Struct):
                 is_first, self._awaits_answer = self._awaits_answer, False
                 self._go_on()
                 if is_first and origin.readers and not source.is_origin:
-                    self.restricted(origin.readers)
+                    (self._lists.add if self.partial.manifest is None else self.restricted)(origin.readers)
                 self.limiter.wait(len(block), self.stop)
                 yield at, block
                 paced += len(block)
@@ -325,6 +328,7 @@ class PlainPull(Struct):
 
     def _start_over(self) -> None:
         os.ftruncate(self.partial.fd, 0)
+        self._lists.clear()
         self.verified = 0
 
 
