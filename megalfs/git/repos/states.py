@@ -169,9 +169,11 @@ class StateIntake:
                 log.debug("no state from %s: %s", peer, error)
             else:
                 heads[peer] = answer[-1]
-                for signed in usable(answer, top):
-                    if signed.state.seq >= top or signed is answer[-1]:
-                        await self.take(signed, peer)
+                async with self._lock(repo):
+                    known = await self.top(repo)  # `catch_up` may have run meanwhile
+                    for signed in usable(answer, known):
+                        if signed.state.seq >= known or signed is answer[-1]:
+                            await self._take(signed, peer)
         for peer in who_is_behind(top, heads):
             await self.blame(peer, repo, "served an older state")
 

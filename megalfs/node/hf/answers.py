@@ -203,9 +203,8 @@ class HubAnswers:
             if (asked := revision_of(path)) is not None:
                 self._note_closed(asked[0], key[0], answer)
             elif (main := f"/api/{about[1]}/{about[2]}/revision/main") != path:
-                self._renew_late(
-                    hub, main, (key[0], main), hub.patience_s
-                )  # a mirror may guard only this route
+                # A mirror may want a login for this route alone.
+                self._renew_late(hub, main, (key[0], main), hub.patience_s)
         recent = self._remember(hub, path, key, answer)
         self.failure = None
         self.outage.end(took_s=recent.at - began)
