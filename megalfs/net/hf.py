@@ -243,8 +243,10 @@ class Hub(Struct, frozen=True):
         try:
             self._asked(partial(self._head, repo.file_path(commit, path)))
         except HubClosedError as error:
-            reply = error.reply  # a mirror's storage may have URLs that are signed only for GET
-            if reply.status != 403 or reply.header("X-Error-Code") or "/resolve/" in urlsplit(reply.url).path:
+            reply, url = error.reply, urlsplit(error.reply.url)
+            is_storage = url.netloc != urlsplit(self.url).netloc and "/resolve/" not in url.path
+            # A mirror's storage refuses HEAD if its URL is signed only for GET.
+            if not is_storage or reply.status != 403 or reply.header("X-Error-Code"):
                 raise
 
     @property

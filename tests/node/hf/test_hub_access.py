@@ -21,7 +21,8 @@ from megalfs.core.excerpt import Numbers, Share
 from megalfs.core.hf import HfFile, HfRepo
 from megalfs.errors import MegalfsError
 from megalfs.formats.hostport import HostPort
-from megalfs.net.hf import next_page
+from megalfs.net import reach
+from megalfs.net.hf import Hub, HubClosedError, next_page
 from megalfs.net.http import Reply
 from megalfs.node.api import run_pull
 from megalfs.node.hf import answers, gateway
@@ -526,3 +527,13 @@ def test_a_lingering_pull_leaves_the_nodes_gated_readers(tmp_path, hub):
             assert node.may_read(friend, oid_of(WEIGHTS)), "after the pull"
 
     asyncio.run(run())
+
+
+def test_a_redirect_to_the_hubs_own_refusal_admits_nobody(hub, monkeypatch):
+    def answer(self):
+        return self._send(403, {}) if self.path == "/denied" else self._send(302, {"Location": "/denied"})
+
+    monkeypatch.setattr(stand_in_hub._Handler, "_answer", answer)
+    reach.guide(hub.url)
+    with pytest.raises(HubClosedError):
+        Hub(hub.url).check_access(HfRepo.parse(NAME), "main", "model.bin")
