@@ -88,6 +88,15 @@ async def get(node: PeerNode, path: str, **more: Any) -> Reply:
     return await in_daemon_thread(ask, str(place(node)), path, **more)
 
 
+async def download(node: PeerNode, oid: object) -> bytes:
+    """The bytes of a file that arrive over HTTP, even if the node breaks off."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(f"GET /v1/file/{oid} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode())
+    body = (await reader.read()).partition(b"\r\n\r\n")[2]
+    writer.close()
+    return body
+
+
 async def until(check: Callable[[], bool], *, within_s: float = 60.0) -> None:
     """Waits until something holds; raises TimeoutError."""
     async with asyncio.timeout(within_s):

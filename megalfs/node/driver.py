@@ -133,7 +133,7 @@ class SwarmDriver:
         self._sessions: dict[PeerId, Session] = {}
         self._invited: set[NodeKey] = set()
         self._unlisted: set[NodeKey] = set()  # seeders that may not read our copy
-        # Peers whose Join awaits our answer, and their later messages. One whose Leave crossed our Join sends some.
+        # Peers whose Join awaits our answer, with the messages that they have sent meanwhile.
         self._deferred: dict[Session, list[SwarmMessage]] = {}
         self._newcomers: list[Session] = []  # not yet announced to the other peers
         self._web_seeds: dict[PeerId, WebSeed] = {}

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from nodes import place, publish, running, until
+from nodes import download, place, publish, running, until
 
 from megalfs.core.signing import SigningKey
 from megalfs.core.sources import Sources
@@ -72,10 +72,7 @@ def test_an_http_client(tmp_path, monkeypatch, change, size):
                 return await sendfile(*args)
 
             monkeypatch.setattr(loop, "sendfile", change_and_send)
-            reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-            writer.write(f"GET /v1/file/{oid} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode())
-            body = (await reader.read()).partition(b"\r\n\r\n")[2]
-            writer.close()
+            body = await download(node, oid)
             assert len(body) == size
 
     asyncio.run(main())

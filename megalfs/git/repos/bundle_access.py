@@ -49,9 +49,8 @@ def adopt_bundle(store: Store, repos: Repos, repo: RepoId, oid: Oid) -> None:
 def restrict_bundles(store: Store, repos: Repos, repo: Repo) -> None:
     """Restricts the bundles that a private repository got while it was public, unless a public one has them too."""
     if repos.access.readers(repo.id):
-        public = repos.access.readable(
-            None, list(named_bundles(repos, repo) | applied_bundles(repos.mirror(repo.id)))
-        )
+        applied = applied_bundles(repos.mirror(repo.id))
+        public = repos.access.readable(None, list(named_bundles(repos, repo) | applied))
         if files := _sole_files(store, repos, repo.id, public, among_public=True):
             repos.access.restrict(repo.id, files.values())
 

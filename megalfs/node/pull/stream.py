@@ -225,7 +225,10 @@ class PlainPull(Struct):
                 is_first, self._awaits_answer = self._awaits_answer, False
                 self._go_on()
                 if is_first and origin.readers and not source.is_origin:
-                    (self._lists.add if self.partial.manifest is None else self.restricted)(origin.readers)
+                    if self.partial.manifest is None:
+                        self._lists.add(origin.readers)
+                    else:
+                        self.restricted(origin.readers)
                 self.limiter.wait(len(block), self.stop)
                 yield at, block
                 paced += len(block)

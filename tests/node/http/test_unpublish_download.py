@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from nodes import publish, running
+from nodes import download, publish, running
 
 from megalfs.node.control import close_unpublished
 from megalfs.node.http import sending
@@ -34,10 +34,7 @@ def test_a_running_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nam
                 return await sendfile(*args)
 
             monkeypatch.setattr(loop, "sendfile", unpublish_and_send)
-            reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-            writer.write(f"GET /v1/file/{oid} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode())
-            body = (await reader.read()).partition(b"\r\n\r\n")[2]
-            writer.close()
+            body = await download(node, oid)
             node.store.root.clear_node()
             assert len(body) == size
 
