@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+import time
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from random import Random
 
@@ -12,6 +14,7 @@ from helpers_p2p import P2pNode
 from processes import ask, wait_until
 
 from megalfs.core.node_key import NodeKey
+from megalfs.core.repos.drafts import Draft
 from megalfs.core.repos.note_exchange import DIGEST_BYTES, GROUPS, Differing, GroupDigests, Trade
 from megalfs.core.repos.notes import MAIL, Note
 from megalfs.core.repos.repoid import RepoId
@@ -20,6 +23,7 @@ from megalfs.errors import MegalfsError, NotFoundError
 from megalfs.formats.hostport import HostPort
 from megalfs.git.repos.bundle_sources import BundleSources
 from megalfs.git.repos.mails import bundle_mails
+from megalfs.git.repos.note_sync import NoteSync
 from megalfs.git.repos.owner import publish_repository
 from megalfs.git.repos.patch_refs import patch_refs, take_patch
 from megalfs.git.repos.states import StateIntake
@@ -28,6 +32,7 @@ from megalfs.net.p2p.dial import open_stream
 from megalfs.net.p2p.stream import ACCESS_CHECK_S
 from megalfs.node import gossip
 from megalfs.store.blobs import Store
+from megalfs.store.note_authors import load_note_author
 from megalfs.store.repos import Repo, Repos
 from megalfs.store.root import Root
 from megalfs.store.states import STATES_KEPT
@@ -130,6 +135,65 @@ def test_a_copy_learns_without_gossip_that_it_became_private(people, how):
     assert b"confidential" not in notes_at(bob, eve, state.repo)
 
 
+def add_states(owner, path, repo, count):
+    with Store(root_of(owner)) as store, closing(Repos(store.root)) as repos:
+        for number in range(count):
+            owner.git("tag", f"t{number}", cwd=path)
+            publish_repository(store, repos, repos.find(repo))
+
+
+def recorded_verdicts(monkeypatch):
+    """Whether the node of this process was ready for a peer's notes, for each exchange."""
+    verdicts, catch_up = [], StateIntake.catch_up
+
+    async def recording(*args):
+        verdicts.append(verdict := await catch_up(*args))
+        return verdict
+
+    monkeypatch.setattr(StateIntake, "catch_up", recording)
+    return verdicts
+
+
+def test_notes_from_a_copy_without_the_older_states_stay_private(people, tmp_path, monkeypatch):
+    ann, bob, carol = people
+    state = shared(ann.start(), path := ann.repository())
+    bob.start().git("clone", "-q", ann.url(), "work")
+    bob.until("tiny", here=True)
+    for node in (ann, bob):
+        node.stop()
+    add_states(ann, path, state.repo, 3)
+    carol.start("--bootstrap-node", ann.start().bootstrap).until("tiny", here=True)
+    shared(ann, path, "--reader", bob.key, "--reader", carol.key)
+    report(ann, carol)
+    ann.stop()
+    verdicts = recorded_verdicts(monkeypatch)
+    with bob.in_process(), closing(P2pNode(tmp_path / "stranger")) as stranger:
+        carol.stop()
+        carol.start("--bootstrap-node", bob.bootstrap)
+        wait_until(
+            lambda: False in verdicts or "confidential" in bob.megalfs.ok("issue", "--repo", "tiny").out,
+            "an exchange",
+        )
+        assert b"confidential" not in notes_at(bob, stranger, state.repo)
+
+
+def test_a_removed_reader_gets_no_notes_by_answering_late(people, monkeypatch):
+    ann, _, eve = people
+    shared(ann.start(), path := ann.repository(), "--reader", eve.key)
+    is_asked, may_answer = threading.Event(), threading.Event()
+    with eve.in_process():
+        eve.git("clone", "-q", ann.url(), "work")
+        eve.until("tiny", here=True)
+        monkeypatch.setattr(NoteSync, "_note_address", lambda *_: is_asked.set() or may_answer.wait(20))
+        assert is_asked.wait(20)
+        ann.megalfs.ok("repo", "forbid", "tiny", eve.key)
+        time.sleep(ACCESS_CHECK_S)
+        ann.megalfs.ok("issue", "new", "-m", "confidential", cwd=path)
+        may_answer.set()
+        time.sleep(1)
+        assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
+
+
 def test_a_copy_that_missed_many_states_catches_up(people):
     ann, bob, eve = people
     state = shared(ann.start(), path := ann.repository(), "--reader", bob.key, "--reader", eve.key)
@@ -137,10 +201,7 @@ def test_a_copy_that_missed_many_states_catches_up(people):
     bob.until("tiny", here=True)
     for node in (ann, bob):
         node.stop()
-    with Store(root_of(ann)) as store, closing(Repos(store.root)) as repos:
-        for number in range(STATES_KEPT + 2):
-            ann.git("tag", f"t{number}", cwd=path)
-            publish_repository(store, repos, repos.find(state.repo))
+    add_states(ann, path, state.repo, STATES_KEPT + 2)
     ann.megalfs.ok("repo", "forbid", "tiny", eve.key)
     newest = shared(ann.start(), path)
     bob.start("--bootstrap-node", ann.bootstrap).megalfs.ok("repo", "sync", "tiny")
@@ -328,6 +389,21 @@ def test_a_mail_cannot_bring_back_a_removed_file(people, tmp_path, body):
     assert patch_refs(row) == {}, ann.git("show", f"{ref}:copy", cwd=path).out
 
 
+def test_merging_a_mail_does_not_bring_back_the_commit_that_it_names(people):
+    ann, bob, _ = people
+    base = ann.head(path := ann.repository())
+    removed = ann.commit(path, "password", "password")
+    ann.git("reset", "-q", "--hard", base, cwd=path)
+    state = shared(ann.start(), path)
+    mail = mail_of(f"{NEW_FILE}--- /dev/null\n+++ b/copy\n@@ -0,0 +1 @@\n+x\n")
+    draft = Draft(MAIL, mail.content, (("t", "root"), ("commit", removed), ("parent-commit", base)))
+    author = load_note_author(root_of(bob), root_of(bob).load_or_create_key())
+    with closing(Repos(root_of(ann))) as repos:
+        note = repos.notes(repos.find(state.repo)).write(author, draft)
+    ann.megalfs.run("patch", "merge", note.id[:8], cwd=path)
+    assert removed not in ann.git("rev-list", "main", cwd=path).out
+
+
 def test_a_mail_with_an_impossible_date_gets_the_date_of_its_note(people, tmp_path):
     path = people[0].repository()
     mail = mail_of(
@@ -394,18 +470,13 @@ def test_only_private_notes_wait_for_a_download(people, monkeypatch, is_private)
     """Bob cannot take Ann's new state while he downloads a bundle."""
     ann, bob, eve = people
     state = shared(ann.start(), path := ann.repository())
-    held, verdicts, catch_up = [], [], StateIntake.catch_up
+    held, verdicts = [], recorded_verdicts(monkeypatch)
 
     async def endless(*_):
         held.append(True)
         await asyncio.Event().wait()
 
-    async def recording(*args):
-        verdicts.append(verdict := await catch_up(*args))
-        return verdict
-
     monkeypatch.setattr(BundleSources, "fetch", endless)
-    monkeypatch.setattr(StateIntake, "catch_up", recording)
     with bob.in_process():
         bob.git("clone", "-q", ann.url(), "work")
         wait_until(lambda: held, "the download")
