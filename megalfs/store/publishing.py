@@ -28,7 +28,7 @@ from megalfs.store.moves import follow_move
 from megalfs.store.nfs import refreshed
 from megalfs.store.path_marks import clear_unpublished, note_found, spellings, unpublished_paths
 from megalfs.store.root import is_root
-from megalfs.store.scan import EXCLUDED, Scan, scan
+from megalfs.store.scan import EXCLUDED, HUB_NOTES, Scan, scan
 from megalfs.store.stamp import ChangedError, Stamp
 from megalfs.store.writers import StillWrittenError, check_not_written
 
@@ -47,6 +47,7 @@ SHOWN_MAX = 3
 NAMES_SHOWN_MAX = 8
 # Matches a path up to its first component that starts with a dot. Common, harmless dot files are exempt.
 _HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
+_IN_CACHE = re.compile(r"s--|\bblobs\b")  # a quick test of a path, with false hits
 
 
 class PublishedPath(Struct, frozen=True):
@@ -176,13 +177,24 @@ def publish_path(
 
 
 def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
-    """Notes the new files of a cached model as found. Once they are in the index, they would count as ours."""
+    """Notes new files of the Hub's clients as found. Once they are in the index, they would count as ours."""
     top = os.path.realpath(path)
-    if "s--" not in top and "/blobs/" not in top:  # spares other paths the import
+    above = (top[:at] for at, letter in enumerate(top) if letter == "/")
+    has_notes = any(os.access(f"{each}{HUB_NOTES}/download", os.F_OK) for each in above)
+    is_likely = has_notes or _IN_CACHE.search(top) or (found is not None and found.hub_notes)
+    if found is None:
+        files = [top] if is_likely else []
+    else:
+        files = [
+            f"{top}/{file.name}"
+            for file in found.files
+            if is_likely or file.is_link or _IN_CACHE.search(file.name)
+        ]
+    if not files:  # spares other paths the import
         return
     from megalfs.store.hf_found import is_of_client
 
-    for file in [top] if found is None else (f"{top}/{file.name}" for file in found.files):
+    for file in files:
         if is_of_client(real := Path(file).resolve()) and store.index.place_at(real) is None:
             note_found(store.root, real)
 

@@ -27,7 +27,7 @@ from megalfs.store.stamp import Stamp
 DEPTH_MAX = 64
 FAULTS_SHOWN_MAX = 20
 EXCLUDED = "excluded"
-_HUB_NOTES = "/.cache/huggingface"
+HUB_NOTES = "/.cache/huggingface"
 _LEADS_NOWHERE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE})
 
 
@@ -56,6 +56,7 @@ class Scan(Struct, frozen=True):
     left_out: dict[str, str] = field(default_factory=dict)
     # Maps the warning of each mistyped rule to a file name that the rule misses.
     missed: dict[str, str] = field(default_factory=dict)
+    hub_notes: list[str] = field(default_factory=list)  # the skipped directories of `--local-dir` downloads
 
     def warnings(self) -> list[str]:
         """One line for each rule that does not leave out what it was meant for."""
@@ -126,9 +127,11 @@ class _Scanner(Struct):
         rules = inherited + self.exclude
         for last, entry in sorted(entries.items()):
             name, is_directory = prefix + last, entry.is_dir(follow_symlinks=False)
-            if last == ".git" or is_temporary(last) or f"/{name}".endswith(_HUB_NOTES):
+            if last == ".git" or is_temporary(last):
                 continue
-            if rules and is_ignored(rules, name, is_directory=is_directory):
+            if f"/{name}".endswith(HUB_NOTES):
+                self.result.hub_notes.append(name)
+            elif rules and is_ignored(rules, name, is_directory=is_directory):
                 self.result.left_out[name + "/" * is_directory] = EXCLUDED
             elif self.unpublished and self._is_unpublished(entry):
                 self.result.left_out[name + "/" * is_directory] = "unpublished"

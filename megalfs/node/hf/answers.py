@@ -318,8 +318,9 @@ class HubAnswers:
             return None
         with suppress(OSError, msgspec.MsgspecError):
             return msgspec.msgpack.decode(place.read_bytes(), type=Reply)
+        _, revision = revision_of(path) or (None, "main")
         with suppress(msgspec.MsgspecError):
-            if (content := self._others.answer(place.parent.name, place.name)) is not None:
+            if (content := self._others.answer(place.parent.name, place.name, revision)) is not None:
                 reply = msgspec.msgpack.decode(content, type=Reply)
                 self._keep(place, content)
                 return reply

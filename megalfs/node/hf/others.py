@@ -175,19 +175,25 @@ class Others:
         """Whether the Hub has told this machine that a repository is gated or private."""
         return exists(self.directory / repo.folder / _CLOSED)
 
-    def answer(self, folder: str, name: str) -> bytes | None:
+    def answer(self, folder: str, name: str, revision: str = "main") -> bytes | None:
         """An answer of the Hub that a trusted node has kept."""
         trusted, cluster = self._node.settings.trusted_keys, self._node.cluster
         if cluster.is_alone and not trusted:
             return None
-        is_found = (repo := repo_of(folder)) is not None and self._found.has_model(repo)
-        is_only_found = is_found and not (self.directory / folder).exists()
         fetched = self._fetch(
             _HubQuery(folder, name, 0),
             asks=lambda key: key in trusted or cluster.has(key),
-            is_secret=is_only_found or exists(self.directory / folder / _CLOSED),
+            is_secret=bool(self._node.settings.trackers) and self._is_secret(folder, revision),
         )
         return None if fetched is None else fetched.content
+
+    def _is_secret(self, folder: str, revision: str) -> bool:
+        """Whether a repository is closed, or is known only from a cache here or in the cluster."""
+        if (repo := repo_of(folder)) is None or self.is_closed(repo):
+            return True
+        if exists(self.directory / folder / _OPEN) or any((self.directory / folder).glob("?" * 64)):
+            return False
+        return self._found.has_model(repo) or self.cached(repo, revision, SOON_S) is not None
 
     def cached(self, repo: HfRepo, revision: str, within_s: float | None = None) -> CachedCommit | None:
         """A revision, as the caches in the cluster list it. All nodes are asked: any may know that it is gated.

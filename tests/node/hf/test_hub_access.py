@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import time
 from contextlib import suppress
 from random import Random
 
@@ -13,7 +14,7 @@ import pytest
 import safetensors.numpy
 import stand_in_hub
 from hub_nodes import fill_cache, get, has, hub_node, oid_of
-from nodes import until
+from nodes import until, url
 from stand_in_hub import OWNER, READER, StandInHub
 
 from megalfs.config import Settings
@@ -344,13 +345,48 @@ def test_the_next_page_stays_on_the_hubs_host():
         next_page(base, reply)
 
 
-def test_a_found_file_that_is_published_keeps_its_mode(tmp_path, hub):
-    shown = fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES)) / "model.bin"
+@pytest.mark.parametrize("level", ["file", "model", "above", "link"])
+@pytest.mark.parametrize("layout", ["cache", "local dir"])
+def test_a_found_file_that_is_published_keeps_its_mode(tmp_path, hub, layout, level):
+    repository, top = hub.add(NAME, FILES), tmp_path / "hub"
+    if layout == "cache":
+        shown = fill_cache(top, NAME, repository) / "model.bin"
+    else:
+        (notes := top / "mine/.cache/huggingface/download").mkdir(parents=True)
+        (shown := top / "mine/model.bin").write_bytes(WEIGHTS)
+        (notes / "model.bin.metadata").write_text(f"{repository.commit}\n{oid_of(WEIGHTS)}\n{time.time()}\n")
+    (links := tmp_path / "links").mkdir()
+    (links / "best.bin").symlink_to(shown)
     before = shown.stat().st_mode
     with Store(Root.open(tmp_path / "root", create=True)) as store:
-        publish_path(store, shown)
+        publish_path(store, {"file": shown, "model": shown.parent, "above": top, "link": links}[level])
     asyncio.run(pull(tmp_path, hub, dest=tmp_path / "here", settings={"link": "hard"}))
     assert oct(shown.stat().st_mode) == oct(before)
+
+
+@pytest.mark.parametrize("how", ["branch", "commit", "pull"])
+def test_a_foreign_tracker_is_not_asked_about_a_neighbours_cache(tmp_path, hub, secret, monkeypatch, how):
+    snapshot = fill_cache(tmp_path / "hub", NAME, hub.add(NAME, FILES, is_private=True))
+    hub.is_down, asked = True, []
+    if how == "commit":
+        (snapshot.parents[1] / "refs/main").unlink()
+
+    async def run():
+        async with (
+            hub_node(tmp_path, hub.url, cluster_secret=secret) as ann,
+            hub_node(tmp_path / "head") as head,
+        ):
+            monkeypatch.setattr(head.announcer, "peers_of", lambda oid, _=None: asked.append(oid) or [])
+            more = {"cluster_secret": secret, "peers": (place_of(ann),), "trackers": (url(head),)}
+            if how == "pull":
+                await pull(tmp_path / "bob", hub, settings=more, dest=tmp_path / "here")
+            async with hub_node(tmp_path / "bob", hub.url, **more) as bob:
+                folder = FILE.replace("main", snapshot.name) if how == "commit" else FILE
+                for name, content in FILES.items():
+                    assert (await get(bob, folder + name, token=OWNER)).body == content
+
+    asyncio.run(run())
+    assert not asked
 
 
 def limit_anonymous(hub, below="/"):
