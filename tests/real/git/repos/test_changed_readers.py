@@ -187,10 +187,11 @@ def test_a_removed_reader_gets_no_notes_by_answering_late(people, monkeypatch):
         monkeypatch.setattr(NoteSync, "_note_address", lambda *_: is_asked.set() or may_answer.wait(20))
         assert is_asked.wait(20)
         ann.megalfs.ok("repo", "forbid", "tiny", eve.key)
-        time.sleep(ACCESS_CHECK_S)
+        due = time.monotonic() + ACCESS_CHECK_S
+        wait_until(lambda: time.monotonic() > due, "the next access check is due")
         ann.megalfs.ok("issue", "new", "-m", "confidential", cwd=path)
         may_answer.set()
-        time.sleep(1)
+        ann.megalfs.ok("repo", "sync", "tiny")
         assert "confidential" not in eve.megalfs.ok("issue", "--repo", "tiny").out
 
 
