@@ -291,7 +291,9 @@ class Store:
         except (OSError, ChangedError):
             return None  # moved or unmounted: not withdrawn, since it may return unchanged
         stamp = Stamp.of_fd(fd)
-        is_small = stamp.size == place.stamp.size <= SMALL_FILE_BYTES_MAX
+        is_small = (
+            stamp != place.stamp and stamp.size == place.stamp.size and self._is_quick(place.path, stamp)
+        )
         if stamp != place.stamp and not ((is_small or place.stamp.is_untouched(stamp)) and is_same(stamp)):
             os.close(fd)
             changed.append((oid, place.path))
@@ -303,6 +305,12 @@ class Store:
                     self.index.put_place(oid, Place(place.path, stamp))
         return OpenBlob(fd, oid, place.path, stamp, withdraw, is_same)
 
+    def _is_quick(self, path: Path, found: Stamp) -> bool:
+        """Whether a touched file is hashed at once. Commands need the root's trees, also after a restore."""
+        return found.size <= SMALL_FILE_BYTES_MAX or (
+            found.size <= LOGGED_BYTES_MAX and self.root.has_blob_at(path)
+        )
+
     def _is_same(self, oid: Oid, path: Path, fd: int, found: Stamp) -> bool:
         """Whether a file that was touched still holds the blob. Of a large file, only a few chunks are checked."""
         if self._sampled.get(path) == found:
@@ -310,7 +318,7 @@ class Store:
         from megalfs.store.verify import ChunkReader, sample_runs, sha256_of_fd
 
         try:
-            if found.size <= SMALL_FILE_BYTES_MAX:
+            if self._is_quick(path, found):
                 settle(os.fstat(fd))
                 is_same = sha256_of_fd(fd)[0] == oid.raw
             elif manifests := self.manifests(oid):

@@ -163,6 +163,7 @@ class Index:
         self._writes = 0
         self._turns = Turns()
         self._depth = 0
+        self._has_dropped = False  # this transaction forgets a file
         self._lock_fd: int | None = None  # `index.lock`, during a transaction
         self._connection: sqlite3.Connection | None = None
         self._ino = 0
@@ -422,25 +423,26 @@ class Index:
     def change(self, *oids: Oid) -> Iterator[None]:
         """One IMMEDIATE transaction; nested calls join it. The records of `oids` are written before its commit."""
         with self._lock:
-            if self._depth == 0:
-                self._begin()
-                self._turns.begin()
-                self._writes += 1
-                self._changed, self._new = set(), None
-            self._depth += 1
+            depth = self._depth
             try:
+                if depth == 0:
+                    self._begin()
+                    self._turns.begin()
+                    self._writes += 1
+                    self._changed, self._new, self._has_dropped = set(), None, False
+                self._depth = depth + 1
                 self._changed.update(oid.raw for oid in oids)
                 yield
-                if self._depth == 1 and not self._filling and not self._root.is_read_only:
-                    self._write_records()
+                if depth == 0:
+                    if not self._filling and not self._root.is_read_only:
+                        self._write_records()
+                    self._commit()
             except BaseException:
-                self._depth -= 1
-                if self._depth == 0:
+                if depth == 0:
                     self._roll_back()
                 raise
-            if self._depth == 1:
-                self._commit()
-            self._depth -= 1
+            finally:
+                self._depth = depth
             must_pause = self._depth == 0 and not self._filling and self._turns.end()
         if must_pause:
             self._turns.pause()
@@ -452,15 +454,11 @@ class Index:
                 self._execute("BEGIN IMMEDIATE", ())
             if self._filling or self.directory is None:
                 return
-            try:
-                with map_os_errors(f"cannot use the index {str(self._path)!r}"):
-                    self._lock_fd = self._open_lock()
-                    _wait_for_rebuild(self._lock_fd, self._path)
-                    if self._current_ino() == self._ino:
-                        return
-            except BaseException:
-                self._roll_back()
-                raise
+            with map_os_errors(f"cannot use the index {str(self._path)!r}"):
+                self._lock_fd = self._open_lock()
+                _wait_for_rebuild(self._lock_fd, self._path)
+                if self._current_ino() == self._ino:
+                    return
             self._roll_back()
 
     def _unlock(self) -> None:
@@ -473,7 +471,8 @@ class Index:
         unfinished = self._note_changed()
         records = self._guarded(lambda connection: take_records(connection, self._changed, self._new))
         records = dict.fromkeys(unfinished) | records
-        if records and self.log.append(records):
+        # If a power cut took such a line, a rebuild would bring back an unpublished file.
+        if records and self.log.append(records, durable=self._has_dropped or None in records.values()):
             self.compact()
         for oid in self._changed:
             self._on_changed(Oid(oid), records.get(oid) is not None)
@@ -514,7 +513,6 @@ class Index:
         try:
             self._execute("COMMIT", ())
         except MegalfsError as error:
-            self._depth -= 1
             self._roll_back()
             cause = error.__cause__
             if self._filling or not isinstance(cause, sqlite3.Error) or not self._is_refused(cause):
@@ -522,7 +520,6 @@ class Index:
             with suppress(OSError):
                 self._path.unlink()  # the database is now behind the sidecars
             self._move_on(cause)
-            self._depth += 1
         if self._lock_fd is not None:
             with suppress(OSError):
                 os.ftruncate(self._lock_fd, 0)
@@ -596,6 +593,7 @@ class Index:
         """Forgets that a file holds anything. Its blob counts as changed, since the caller may not know it."""
         for (oid,) in self._ask("SELECT oid FROM places WHERE path = ?", (os.fsencode(path),)):
             self._changed.add(oid)
+            self._has_dropped = True
             self._execute("DELETE FROM places WHERE path = ?", (os.fsencode(path),))
 
     def drop_blob(self, oid: Oid) -> None:
@@ -627,7 +625,7 @@ class Index:
         while True:
             try:
                 return work(self._current())
-            except sqlite3.Error as error:
+            except (sqlite3.Error, UnicodeDecodeError) as error:
                 tries += 1
                 if self._depth or tries > TRIES_MAX or not (_is_corrupt(error) or self._is_refused(error)):
                     raise _mapped(error, self._path) from error
@@ -666,9 +664,23 @@ class Index:
             self._check_locks()
             if not ino:
                 self._build(replaces=None)
+            if self.directory != self._root.host:
+                self._follow_restore()
             self._open()
         assert self._connection is not None
         return self._connection
+
+    def _follow_restore(self) -> None:
+        """Rebuilds an index outside a root that was restored from a backup. Its later files have no access lists."""
+        made = f"root-{(self._root.path / 'root.json').stat().st_ctime_ns}"
+        marks = list(self._path.parent.glob("root-*"))
+        if [mark.name for mark in marks] != [made]:
+            if marks:
+                self._build(replaces=self._generation())
+            with suppress(OSError):
+                self._path.with_name(made).touch()
+                for mark in (each for each in marks if each.name != made):
+                    mark.unlink()
 
     def _open_lock(self) -> int:
         return os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -684,6 +696,8 @@ class Index:
     def _is_refused(self, error: Exception) -> bool:
         """Whether the root exists, but its file system lacks the locks, links or sync that SQLite needs."""
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if _is_failed_write(error) and self._generation() is not None:
+            return False  # other processes go on using this index, so a second one would miss their changes
         is_refusal = code in _REFUSED if code else getattr(error, "errno", None) in _REFUSALS
         return is_refusal and self.directory is not None and self._root.path.is_dir()
 
@@ -709,11 +723,12 @@ class Index:
                 ":memory:", factory=Connection, isolation_level=None, check_same_thread=False
             )
             connection.executescript(_SCHEMA)
-            self._connection, self._seen, self._ino = connection, seen, self._ino + 1
+            self._connection, self._seen, self._ino = connection, (), self._ino + 1
             self._filling = True
             try:
                 self._rebuild(self)
                 add_small_tables(connection, self.log)
+                self._seen = seen
             finally:
                 self._filling = False
         return self._connection
@@ -857,11 +872,17 @@ def _wait_for_rebuild(lock: int, path: Path) -> None:
         time.sleep(POLL_S)
 
 
-def _is_corrupt(error: sqlite3.Error) -> bool:
-    return (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _CORRUPT
+def _is_failed_write(error: Exception) -> bool:
+    """SQLite reports a full quota in this way."""
+    return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_WRITE
 
 
-def _mapped(error: sqlite3.Error, path: Path) -> MegalfsError:
+def _is_corrupt(error: Exception) -> bool:
+    """Python cannot decode SQLite's message if it quotes a damaged schema."""
+    return isinstance(error, UnicodeDecodeError) or (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _CORRUPT
+
+
+def _mapped(error: Exception, path: Path) -> MegalfsError:
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
         return BusyError(
@@ -869,6 +890,8 @@ def _mapped(error: sqlite3.Error, path: Path) -> MegalfsError:
         )
     if code == sqlite3.SQLITE_FULL:
         return SpaceError(f"no space for the index: {str(path)!r}")
+    if _is_failed_write(error):
+        return StoreError(f"cannot write the index {str(path)!r}", hint="check your quota and the disk")
     return StoreError(f"the index failed: {str(path)!r}: {error}", hint="megalfs repair rebuilds it")
 
 

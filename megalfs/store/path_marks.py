@@ -101,6 +101,12 @@ def versions_note(root: Root, directory: Path) -> Path:
     return root.host / "trees" / f"{_mark_name(directory)[:16]}.json"
 
 
+def begun_versions(root: Root, directory: Path) -> list[Oid]:
+    """The trees in a directory's `versions_note`."""
+    oids = (read_json(versions_note(root, directory)) or {}).get("trees")
+    return [Oid.parse(str(oid)) for oid in oids] if isinstance(oids, list) else []
+
+
 def move_marks(root: Root, old: Path, new: Path) -> None:
     """Gives the marks of a pulled or found path to the real path that it leads to."""
     if (oid := pulled_at(root, old)) is not None and pulled_at(root, new) is None:

@@ -21,6 +21,8 @@ from megalfs.store.hf_links import is_cached, links_to, repo_folder
 from megalfs.store.holdings import is_published_here
 from megalfs.store.mounts import real_unless_hanging
 from megalfs.store.moves import moved_files, trees_around, trees_at
+from megalfs.store.path_marks import begun_versions
+from megalfs.store.stamp import ChangedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -59,10 +61,7 @@ def remove(store: Store, what: Oid | Path, *, is_forced: bool = False, is_dry: b
     ]
     chosen = _removable(store, what, targets, partials, is_forced=is_forced)
     with map_os_errors("cannot remove everything"):
-        for batch in batches(_remove_cache_links(chosen, set(targets), report), lambda file: file[1]):
-            with nullcontext() if is_dry else store.index.change():
-                for path, oid in batch:
-                    _remove_file(store, path, oid, report)
+        _remove_files(store, _remove_cache_links(chosen, set(targets), report), report)
         for directory, name in () if is_dry else _noted_files(store, report.places).values():
             directory.forget(name)
         for each in partials:
@@ -86,6 +85,8 @@ def _removable(
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
     is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
     is_loose = is_directory and not _is_in_tree(store, targets[0])
+    if (is_directory and not is_loose) or (isinstance(what, Oid) and any(map(is_folder, targets))):
+        chosen = _of_trees(store, targets, chosen)
     # Only the download that is or contains the target counts. Those further down stay.
     is_around = cache(lambda directory: _is_below(real_path(targets[0]), directory.path))
     noted = _noted_files(store, dict(chosen)) if is_loose else {}
@@ -111,6 +112,24 @@ def _removable(
     return chosen
 
 
+def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) -> list[tuple[Path, Oid]]:
+    """Leaves out the files that were published or pulled apart from the trees that are or contain the targets."""
+    resolved = cache(os.path.realpath)
+
+    def spelled(path: str) -> tuple[str, str]:
+        folder, name = os.path.split(path)
+        return resolved(folder), name
+
+    listed: set[tuple[str, str]] = set()
+    for target in targets:
+        above = {each: tree for each in (target, *target.parents) if (tree := store.index.directory_at(each))}
+        for directory, tree in (trees_around(store, target) | above).items():
+            for version in {tree, *begun_versions(store.root, real_path(directory))}:
+                with suppress(NotFoundError, ChangedError):
+                    listed.update(spelled(f"{directory}/{each.path}") for each in _entries(store, version))
+    return [(path, oid) for path, oid in files if spelled(str(path)) in listed or not os.path.lexists(path)]
+
+
 def _noted_files(store: Store, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
     """Those of the files that `pull hf:// -o DIR` wrote, each with DIR and its path there."""
     around = cache(lambda folder: [HfDirectory(store, each) for each in noted_directories(folder)])
@@ -131,7 +150,7 @@ def _check_unchanged(
     def is_unchanged(path: Path, oid: Oid) -> bool:
         if path in noted:
             return noted[path][0].is_unedited(noted[path][1])
-        if store.oid_at(path) == oid or store.holds(oid, at=path):  # the first call refreshes NFS's cache
+        if store.oid_at(path) == oid:
             return True
         # A file that was touched, or moved to another disk, is hashed.
         return store.oid_among(real_path(path), {oid: size_of(oid)}) is not None
@@ -231,16 +250,29 @@ def _is_in_tree(store: Store, path: Path) -> bool:
     return any(map(store.index.directory_at, (path, *path.parents))) or bool(trees_around(store, path))
 
 
-def _remove_file(store: Store, path: Path, oid: Oid, report: GcReport) -> None:
-    """Removes a file. The target of a symlink stays on disk, but is no longer served."""
-    report.places.append(path)
-    real = path.resolve()
-    report.remove(path)
+def _remove_files(store: Store, files: list[tuple[Path, Oid]], report: GcReport) -> None:
+    """Removes files, and then their records: on a full disk, the index needs their space.
+
+    The target of a symlink stays on disk, but is no longer served.
+    """
+    removed: list[tuple[Path, Path, Oid]] = []
     if not report.is_dry:
-        for place in {path, real}:
-            if store.index.place_at(place) is not None:
-                store.drop_place(oid, place)
-    _forget_if_gone(store, oid, report)
+        store.root.check_writable()
+    try:
+        for path, oid in files:
+            real = path.resolve()
+            report.remove(path)
+            report.places.append(path)
+            removed.append((path, real, oid))
+    finally:
+        for batch in batches(removed, lambda file: file[2]):
+            with nullcontext() if report.is_dry else store.index.change():
+                for path, real, oid in batch:
+                    # Another command may have put a new file there.
+                    for place in () if report.is_dry or store.oid_at(path) else {path, real}:
+                        if store.index.place_at(place) is not None:
+                            store.drop_place(oid, place)
+                    _forget_if_gone(store, oid, report)
 
 
 def _forget_if_gone(store: Store, oid: Oid, report: GcReport) -> None:

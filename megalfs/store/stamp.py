@@ -45,7 +45,10 @@ class Stamp(Struct, frozen=True):
     def of(cls, found: os.stat_result) -> Self:
         """The stamp that a stat call saw."""
         dev, ino = found.st_dev & _SIGNED_MAX, found.st_ino & _SIGNED_MAX
-        return cls(dev, ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
+        mtime, ctime = found.st_mtime_ns, found.st_ctime_ns
+        if abs(mtime) > _SIGNED_MAX or abs(ctime) > _SIGNED_MAX:  # before 1677, or after 2262
+            mtime, ctime = mtime & _SIGNED_MAX, ctime & _SIGNED_MAX
+        return cls(dev, ino, found.st_size, mtime, ctime)
 
     @classmethod
     def of_fd(cls, fd: int) -> Self:
