@@ -64,7 +64,9 @@ from megalfs.store.versions import (
     Need,
     changed_links,
     disk_of,
+    first_spellings,
     free_space,
+    has_other_record,
     indexed_path,
     is_open,
     is_whole,
@@ -129,6 +131,7 @@ class Keeper:
         self._settings = node.settings
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
         self._notes = KeepRecords.read(node.store.root)
+        self._notes.respell(first_spellings([self._directory, *self._notes.directories()]))
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
         # The error and retry time of each failed version, by path.
@@ -205,6 +208,10 @@ class Keeper:
             case _:
                 raise UsageError("not a subscription")
         self._check(request, is_change=bool(subscriptions))
+        if subscriptions and place:
+            known = [self._directory, *self._notes.directories(), place]
+            place = (await asyncio.to_thread(first_spellings, known))[place]
+            subscriptions = [replace(each, directory=place) for each in subscriptions]
         if subscriptions:
             # `keep llama` must not take a machine out of the channel that its settings name.
             channels = (
@@ -605,7 +612,7 @@ class Keeper:
             contents |= await self._hub.store(version.name, link.oid, partial(self._make_room, version))
             names = Names(self._node.hub, self._node.record_questions, self._settings.sources)
             await pulls.run([str(link)], names)
-            await asyncio.to_thread(make_read_only, version)
+            await asyncio.to_thread(make_read_only, self._node.store, version)
         except MegalfsError as error:
             if is_new and isinstance(error, SpaceError):
                 await self._forget_refused(version)
@@ -715,14 +722,15 @@ class Keeper:
         if self._linked is None or version.path in self._linked.values() or self._hangs(version):
             return False  # the next pass switches the link
         others = [each for each in self._notes.versions if each.path != version.path]
-        own = await asyncio.to_thread(own_files, version, others)
-        self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
-        if version.is_whole and await asyncio.to_thread(is_open, version, others):
-            return False
-        # Save this first, so that a half-removed version does not count as complete after a crash.
-        self._note(version, is_whole=False)
-        await self._try_write()
-        await asyncio.to_thread(remove_version, self._node.store, version)
+        if not await asyncio.to_thread(has_other_record, version, others):
+            own = await asyncio.to_thread(own_files, version, others)
+            self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
+            if version.is_whole and await asyncio.to_thread(is_open, version, others):
+                return False
+            # Save this first, so that a half-removed version does not count as complete after a crash.
+            self._note(version, is_whole=False)
+            await self._try_write()
+            await asyncio.to_thread(remove_version, self._node.store, version)
         self._notes.versions = [each for each in self._notes.versions if each.path != version.path]
         await self._try_write()
         for path, (error, _) in list(self._failures.items()):

@@ -10,8 +10,10 @@ removed.
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
+import stat
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -20,13 +22,14 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from megalfs.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription, Version
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
 from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
-from megalfs.store.claim import is_own_file
+from megalfs.store.claim import is_own_file, is_temporary
 from megalfs.store.files import (
     UNSUPPORTED,
     exists,
@@ -36,7 +39,7 @@ from megalfs.store.files import (
     real_path,
     write_atomic,
 )
-from megalfs.store.mounts import hang_error, hangs, using
+from megalfs.store.mounts import hang_error, hangs, real_unless_hanging, using
 from megalfs.store.moves import follow_move
 from megalfs.store.open_files import is_any_open
 from megalfs.store.removing import remove
@@ -48,6 +51,9 @@ if TYPE_CHECKING:
     from megalfs.store.blobs import Store
     from megalfs.store.root import Root
 
+log = logging.getLogger(__name__)
+
+SAVED = ".saved"  # beside `VERSIONS`
 FREE_SHARE_MIN = 20  # a twentieth of a disk is left to its user
 Inode: TypeAlias = tuple[int, int]
 
@@ -91,6 +97,24 @@ class KeepRecords(Struct):
                 hint="delete it, and subscribe again to the names that jobs need",
             ) from error
 
+    def directories(self) -> list[str]:
+        """The recorded directories of models."""
+        found = [each.directory for each in self.versions] + [each.directory for each in self.subscriptions]
+        return list(dict.fromkeys(found))
+
+    def respell(self, spelling: Mapping[str, str]) -> None:
+        """Renames directories as `first_spellings` says, and joins the records that become equal."""
+        versions = [replace(each, directory=spelling[each.directory]) for each in self.versions]
+        joined = {each.path: each for each in versions} | {
+            each.path: each for each in versions if each.is_whole
+        }
+        self.versions = list(joined.values())
+        wishes = [replace(each, directory=spelling[each.directory]) for each in self.subscriptions]
+        self.subscriptions = list({(each.location, each.who): each for each in wishes}.values())
+        self.hooks[:] = [
+            replace(each, directory=spelling.get(each.directory, each.directory)) for each in self.hooks
+        ]
+
     def encode(self) -> bytes:
         """Encodes the records for `write`."""
         return msgspec.json.encode(self)
@@ -101,6 +125,18 @@ class KeepRecords(Struct):
         path = root.host / "keep.json"
         with map_os_errors(f"cannot write {str(path)!r}"):
             write_atomic(path, encoded, durable=True)
+
+
+def first_spellings(directories: Iterable[str]) -> dict[str, str]:
+    """Maps each directory to the first one with the same real path.
+
+    With two spellings, a version would have two records, and dropping one would delete the files of both.
+    """
+    distinct = list(dict.fromkeys(directories))
+    if len(distinct) == 1:
+        return {distinct[0]: distinct[0]}
+    first: dict[Path, str] = {}
+    return {each: first.setdefault(real_unless_hanging(Path(each)), each) for each in distinct}
 
 
 def recorded_versions(root: Root) -> list[Version]:
@@ -260,10 +296,15 @@ def _files(store: Store, version: Version) -> Iterator[tuple[bytes, Oid]]:
         yield os.fsencode(f"{path}/{entry.path}"), entry.oid
 
 
-def make_read_only(version: Version) -> None:
+def make_read_only(store: Store, version: Version) -> None:
     """Write-protects a version's files, since other versions and machines share them."""
     with map_os_errors(f"cannot set the modes of {version.path!r}"):
-        files = list(_stats(Path(version.path)))
+        listed = dict(_files(store, version))
+        files = [
+            (path, found)
+            for path, found in _stats(indexed_path(version))
+            if stat.S_ISREG(found.st_mode) and bytes(path) in listed
+        ]
         names = Counter(_inode(found) for _, found in files)
         for path, found in files:
             # A file with a hard link elsewhere existed before, so it keeps the mode that the user chose.
@@ -283,6 +324,16 @@ def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
 
 
 # Removing a version.
+
+
+def has_other_record(version: Version, others: Collection[Version]) -> bool:
+    """Whether another record names the same files: through a bind mount, or a symlink that was made later."""
+    for other in others:
+        if (other.name, other.oid) == (version.name, version.oid) and not hangs(other.directory):
+            with suppress(OSError):
+                if Path(other.path).parent.samefile(Path(version.path).parent):
+                    return True
+    return False
 
 
 def is_open(version: Version, others: Collection[Version]) -> bool:
@@ -315,6 +366,7 @@ def remove_version(store: Store, version: Version) -> None:
     with map_os_errors(f"cannot remove {str(path)!r}"):
         for each in [each for each in below if is_own_file(each.name)]:
             each.unlink(missing_ok=True)
+        _move_added_files(store, version)
         _drop_root_copies(store, version)
     with suppress(NotFoundError):
         remove(store, indexed_path(version), is_forced=True)
@@ -329,6 +381,25 @@ def remove_version(store: Store, version: Version) -> None:
                 break
             with suppress(OSError):  # other versions of the name
                 folder.rmdir()
+
+
+def _move_added_files(store: Store, version: Version) -> None:
+    """Moves the files that programs have saved in a version to `SAVED`. Without the tree, they cannot be told apart."""
+    top = indexed_path(version)
+    if version.kind != "tree" or not store.holds(Oid.parse(version.oid)):
+        return
+    listed = dict(_files(store, version))
+    saved = Path(version.directory, SAVED, version.name, f"{top.name}-{nonce()}")
+    added = [
+        path
+        for path, _ in _stats(top)
+        if not (bytes(path) in listed or is_temporary(path.name) or path.parent.name == "__pycache__")
+    ]
+    for path in added:
+        (target := saved / path.relative_to(top)).parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(path, target)
+    if added:
+        log.warning("the files that were added to %s are now in %s", version.path, saved)
 
 
 def _drop_root_copies(store: Store, version: Version) -> None:
