@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial, wraps
 from pathlib import Path
@@ -33,6 +33,7 @@ from megalfs.node.event_loop import EventLoop, run_apart, run_loop
 from megalfs.node.local_node import own_addresses
 from megalfs.node.pull.hf_target import HfAccess
 from megalfs.node.pull.request import WAIT_LOST_S, WAIT_PEERS_S, PulledFile, PullOptions, PullSummary
+from megalfs.node.threads import StopSignal, start_daemon
 from megalfs.store import unpublishing
 from megalfs.store.blobs import Store, store_for_pull
 from megalfs.store.files import one_spelling
@@ -174,16 +175,16 @@ def blocking(work: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
 
         if on_progress is not None:
             kwargs["on_progress"] = tell
-        with ThreadPoolExecutor(1, thread_name_prefix="megalfs") as thread:
-            done = thread.submit(lambda: run_loop(main()))
-            done.add_done_callback(lambda _: news.put(False))
-            try:
-                while news.get():
-                    assert on_progress is not None
-                    on_progress(latest)
-            except BaseException:  # ctrl-c, or what `on_progress` raised
-                begun.result()()
-                raise
+        done = start_daemon(lambda: run_loop(main()))
+        done.add_done_callback(lambda _: news.put(False))
+        try:
+            while news.get():
+                assert on_progress is not None
+                on_progress(latest)
+        except BaseException:  # ctrl-c, or what `on_progress` raised
+            begun.result()()
+            done.exception()  # waits for the end
+            raise
         return done.result()
 
     run.__name__ = run.__qualname__ = work.__name__.removesuffix("_async")
@@ -494,7 +495,7 @@ class Node:
         self._given = {name for name, value in given.items() if value is not None}
         self._root = root
         self._thread: threading.Thread | None = None
-        self._stop: Callable[[], None] = lambda: None
+        self._closing: Future[None] = Future()  # unlike an event of the loop, it exists before the thread
 
     def start(self) -> Self:
         """Returns when every path is published and served.
@@ -503,6 +504,8 @@ class Node:
             BusyError: the port is taken, or the node that already runs cannot obey the options.
             MegalfsError: a path cannot be published.
         """
+        if self._thread is not None:
+            return self
         root = Root.open(_root_path(self._root), create=True)
         running = root.read_node()
         if running is None or running.owner == root.owner() or "listen" in self._given:
@@ -521,6 +524,7 @@ class Node:
 
     def _start_own(self) -> NodeInfo:
         ready: Future[NodeInfo] = Future()
+        self._closing = Future()
         self._thread = threading.Thread(target=self._serve, args=(ready,), name="megalfs-node", daemon=True)
         self._thread.start()
         atexit.register(self.close)
@@ -536,7 +540,7 @@ class Node:
 
         async def serve() -> None:
             loop, stop = asyncio.get_running_loop(), asyncio.Event()
-            self._stop = partial(_post, loop, stop.set)
+            self._closing.add_done_callback(lambda _: _post(loop, stop.set))
             await run_node(
                 store=store,
                 settings=self._settings,
@@ -562,7 +566,7 @@ class Node:
         """Ends the running uploads, and returns when the node has stopped. A second call does nothing."""
         atexit.unregister(self.close)
         if self._thread is not None:
-            self._stop()
+            self._closing.cancel()
             self._thread.join()
             self._thread = None
 
@@ -573,7 +577,11 @@ class Node:
         self.close()
 
     async def __aenter__(self) -> Self:
-        return await asyncio.to_thread(self.start)
+        try:
+            return await StopSignal().run(self.start)
+        except asyncio.CancelledError:
+            await asyncio.to_thread(self.close)
+            raise
 
     async def __aexit__(self, *_error: object) -> None:
         await asyncio.to_thread(self.close)

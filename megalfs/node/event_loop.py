@@ -12,15 +12,13 @@ import asyncio
 import os
 import selectors
 import socket
-import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
 
 from megalfs.net.tasks import to_the_end
-from megalfs.node.threads import DaemonPool
+from megalfs.node.threads import DaemonPool, Pool, start_daemon
 
 T = TypeVar("T")
 
@@ -35,6 +33,7 @@ class EventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         _selectors.add(selector := selectors.DefaultSelector())
         super().__init__(selector)
+        self.set_default_executor(Pool(thread_name_prefix="asyncio"))
 
     async def getaddrinfo(
         self, host: bytes | str | None, port: bytes | str | int | None, **hints: int
@@ -62,14 +61,5 @@ def run_loop(work: Coroutine[Any, Any, T], loop: EventLoop | None = None) -> T:
 
 async def run_apart(work: Coroutine[Any, Any, T], loop: EventLoop, *, hurry: Callable[[], None]) -> T:
     """Awaits `run_loop` in another thread, from any kind of loop. `hurry` is as for `to_the_end`."""
-    done: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            done.set_result(run_loop(work, loop))
-        except BaseException as error:  # noqa: BLE001 - raised again where it is awaited
-            done.set_exception(error)
-
-    # A daemon, since a program may end without cancelling its tasks.
-    threading.Thread(target=run, name="megalfs", daemon=True).start()
+    done = start_daemon(lambda: run_loop(work, loop))  # a program may end without cancelling its tasks
     return await to_the_end(asyncio.wrap_future(done), hurry=hurry)

@@ -14,7 +14,7 @@ import logging
 import secrets
 import socket
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
 from itertools import compress
 from typing import Any, Protocol, TypeVar
@@ -64,6 +64,7 @@ from megalfs.net.sockets import SocketOptions, is_own_address, tune, watch_netwo
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.calls import Calls, OwnNodeError
 from megalfs.node.reports import Part, Reports
+from megalfs.node.threads import Pool
 from megalfs.node.troubles import Troubles
 
 log = logging.getLogger(__name__)
@@ -172,7 +173,7 @@ class PeerHub:
         self._silent: dict[tuple[str, int], TemporaryError] = {}  # addresses whose last dial failed
         self._due_at: dict[tuple[str, int], float] = {}  # of running dials, and of overdue ones that failed
         self._dial_s = 0.0  # duration of the slowest recent dial
-        self._starter = ThreadPoolExecutor(1, thread_name_prefix="megalfs-start")
+        self._starter = Pool(1, thread_name_prefix="megalfs-start")
         self._reports = Reports(self._verified)
         self._troubles = Troubles(self._loop.time)
         self._stop_watching: Callable[[], None] = lambda: None

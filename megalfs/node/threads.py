@@ -19,7 +19,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -82,6 +82,39 @@ def wait_for_loop(
         answer.cancel()
 
 
+def start_daemon(function: Callable[[], T]) -> Future[T]:
+    """Runs a function in a new thread, which does not delay the exit."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            done.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - raised again by `result`
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="megalfs", daemon=True).start()
+    return done
+
+
+class Pool(ThreadPoolExecutor):
+    """Python closes all pools when the main thread ends. This one goes on for a program's other threads."""
+
+    _is_closed = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        try:
+            return super().submit(fn, *args, **kwargs)
+        except RuntimeError as error:
+            if self._is_closed or not str(error).startswith("cannot schedule"):
+                raise
+        return start_daemon(partial(fn, *args, **kwargs))
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self._is_closed = True
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
+
 class Turns:
     """Limits concurrent requests. One address gets at most half of the slots. Further requests wait."""
 
@@ -115,7 +148,7 @@ class _Answering:
     def pool(self, outages: int) -> ThreadPoolExecutor:
         """A new pool follows each outage of a mount, since the threads of the old one may be stuck."""
         if outages not in self._pools:
-            self._pools = {outages: ThreadPoolExecutor(ANSWERING_MAX, thread_name_prefix="megalfs-answer")}
+            self._pools = {outages: Pool(ANSWERING_MAX, thread_name_prefix="megalfs-answer")}
         return self._pools[outages]
 
 
