@@ -5,9 +5,10 @@ from __future__ import annotations
 import importlib
 import logging
 import math
+import tempfile
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
@@ -102,7 +103,7 @@ class Tensors:
         shard = self._found[name][0]
         with self._lock:
             content = shard.ranges.read(part.offset, part.length) if part.length else b""
-        found = loader(self._framework)(write_header([part], {}) + content)[name]
+        found = _decode(write_header([part], {}) + content, name, self._framework)
         return found if self._device in {"cpu", None} else found.to(self._device)
 
     def close(self) -> None:
@@ -116,6 +117,17 @@ class Tensors:
 
     def __exit__(self, *_exc: object) -> None:
         self.close()
+
+
+def _decode(content: bytes, name: str, framework: str) -> Any:
+    """A tensor from the bytes of a file. `safetensors` knows newer types, such as `F4`, only in files on a disk."""
+    with suppress(KeyError):
+        return loader(framework)(content)[name]
+    with tempfile.NamedTemporaryFile(suffix=".safetensors") as file:
+        file.write(content)
+        file.flush()
+        with importlib.import_module("safetensors").safe_open(file.name, framework) as opened:
+            return opened.get_tensor(name)
 
 
 def _by_name(shards: Iterable[Shard]) -> dict[str, tuple[Shard, Tensor]]:

@@ -13,9 +13,9 @@ import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 
-from megalfs.core.hf import HfFile
+from megalfs.core.hf import HfFile, is_provisional
 from megalfs.core.pathrules import escape_for_terminal
-from megalfs.errors import UsageError
+from megalfs.errors import NotFoundError, UsageError
 
 WEIGHTS = ".safetensors"
 INDEX = ".safetensors.index.json"
@@ -72,13 +72,20 @@ def indexed(index: HfFile, content: bytes, files: Sequence[HfFile]) -> list[HfFi
 
     Raises:
         UsageError: the index is invalid.
+        NotFoundError: the list is that of a cache, which lacks some of them.
     """
     try:
         names = set(json.loads(content)["weight_map"].values())
         paths = {posixpath.normpath(posixpath.join(folder_of(index), name)) for name in names}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise UsageError(f"{named([index])} is not JSON with a weight_map of file names") from error
-    return [file for file in files if file.path in paths]
+    found = [file for file in files if file.path in paths]
+    if is_provisional(found) and (missing := paths - {file.path for file in found}):
+        raise NotFoundError(
+            f"{named([index])} names '{escape_for_terminal(min(missing))}', which no cache lists",
+            hint="try again when the Hub answers",
+        )
+    return found
 
 
 def other_parts(files: Sequence[HfFile], main: Collection[HfFile]) -> list[HfFile]:

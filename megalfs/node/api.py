@@ -153,6 +153,7 @@ async def open_weights(
     Raises:
         MegalfsError: the Hub refuses or is unavailable, or the model has no safetensors files.
     """
+    from megalfs.core.model_files import WEIGHTS, named, other_parts
     from megalfs.node.pull.hf_lookup import HfLookup  # other pulls start faster without it
 
     assert options.hf is not None
@@ -163,7 +164,13 @@ async def open_weights(
         lookup = HfLookup.of(node, options.hf, Others(node, found_models(node, options.hf.cache)))
         found = await in_daemon_thread(lookup.files, target)
         repo = found.target.repo
-        return await in_daemon_thread(HfWeights.open, node, options, lookup, repo, found.commit, found.files)
+        weights = await in_daemon_thread(
+            HfWeights.open, node, options, lookup, repo, found.commit, found.files
+        )
+        others = other_parts(found.files, [shard.file for shard in weights.shards])
+        if others := [file for file in others if file.path.endswith(WEIGHTS)]:
+            log.warning("the tensors of %s are left out; open one file to read them", named(others))
+        return weights
     finally:
         await node.close()
 

@@ -77,6 +77,7 @@ class Ranges:
             PlainSource(str(peer), node_url(peer, f"/v1/file/{oid}"), is_origin=False, private=node.key)
             for peer in (holders.peers if holders else ())
         ] + [PlainSource(url, url, is_origin=True, headers=headers) for url, headers in origins.items()]
+        self._away: list[PlainSource] = []  # they failed for the moment, so the next read may try them again
         self._origins: dict[str, Origin] = {}
         self._held = held
         self._proxies = node.proxies
@@ -95,6 +96,7 @@ class Ranges:
         """
         end, fruitless, errors = offset + size, 0, dict[str, MegalfsError]()
         moved_at = time.monotonic()
+        self._sources, self._away = self._sources + self._away, []
         while offset < end:
             if not self._sources and self._held is None:
                 raise worst(list(errors.values())) if errors else NotFoundError(f"no source has {self._oid}")
@@ -120,6 +122,8 @@ class Ranges:
                 if isinstance(error, TemporaryError) and is_hopeful:
                     self._sources.append(source)
                     self._stop.wait(RETRY_S * min(fruitless, ROUNDS_MAX))
+                elif error.is_retryable:
+                    self._away.append(source)
 
     def cut(self) -> None:
         """Interrupts a read that blocks another thread."""
