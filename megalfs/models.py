@@ -23,18 +23,27 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.config import proxies, root_path
-from megalfs.core.hf import HfFile, HfRepo
+from megalfs.core.hf import HfFile, HfRepo, is_commit
+from megalfs.core.pathrules import work_tree_fault
 from megalfs.core.tally import Snapshot
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
 from megalfs.library import Progress, Texts, blocking, listed, pull_here, settings_with
 from megalfs.node.api import open_weights
 from megalfs.node.pull.hf_lookup import HfLookup
-from megalfs.node.pull.hf_target import HF_SCHEME, HfAccess, HfListing, HfTarget, clients_use_cache
+from megalfs.node.pull.hf_target import (
+    HF_SCHEME,
+    HfAccess,
+    HfListing,
+    HfTarget,
+    OtherVersionError,
+    clients_use_cache,
+    is_refusal,
+)
 from megalfs.node.pull.hf_weights import HfWeights
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.threads import in_daemon_thread
 from megalfs.store.blobs import store_for_pull
-from megalfs.store.hf_cache import HfCache, hf_token, is_set, local_files
+from megalfs.store.hf_cache import HfCache, hf_token, is_set
 from megalfs.tensors import Tensors, TensorSlice, loader
 
 __all__ = [
@@ -268,7 +277,7 @@ class _RevisionFile(Struct, frozen=True):
             dest=self.directory,
             force=is_forced or self.directory is not None,
             proxies=self.access.hub.proxies,
-            hf=replace(self.access, on_listing=note, keeps_dropped=True),
+            hf=replace(self.access, on_listing=note, keeps_dropped=True, spares_newer=not is_forced),
         )
         try:
             summary = await pull_here([self.target], options, settings_with(), on_progress=on_progress)
@@ -278,13 +287,8 @@ class _RevisionFile(Struct, frozen=True):
             log.warning("%s; using the files on this disk", failure)
             return str(whole)
         except MegalfsError as failure:
-            # A directory is checked against the list. After a failure, it lacks files or has those of another commit.
-            if is_forced or (listings and self.directory is not None) or not clients_use_cache(failure):
+            if is_forced or (found := self._fallback(failure, listings[-1] if listings else None)) is None:
                 raise
-            try:
-                found = self._find()
-            except NotFoundError:
-                raise failure from None
             log.warning("%s; using the files on this disk", failure)
             return str(found)
         if self.path and summary.notes and not summary.files:
@@ -297,6 +301,23 @@ class _RevisionFile(Struct, frozen=True):
             log.warning("the patterns match no file of %s", self.repo.path)
         snapshot = self.access.cache.snapshot(listing.target.repo, listing.commit.id)
         return str((self.directory or snapshot) / self.path)
+
+    def _fallback(self, failure: MegalfsError, listing: HfListing | None) -> Path | None:
+        """Its path on this disk, if the Hub's functions would return that after such a failure."""
+        is_refused = is_refusal(failure)
+        is_pinned = self.path and self.directory is None and is_commit(self.revision)
+        if isinstance(failure, OtherVersionError) or (is_refused and is_pinned):
+            listing = None
+        elif not clients_use_cache(failure):
+            return None
+        if listing is not None and self.directory is not None and not is_refused:
+            return None  # it lacks files now, or has those of another commit
+        if listing is not None and not self.path and listing.is_confirmed:
+            place = self._place(listing.commit.id)
+            return place if all((place / file.path).exists() for file in listing.files) else None
+        with suppress(NotFoundError):
+            return self._find()
+        return None
 
     def _place(self, commit: str) -> Path:
         return self.directory or self.access.cache.snapshot(self.repo, commit)
@@ -324,9 +345,15 @@ class _RevisionFile(Struct, frozen=True):
         place = self._place(commit or "")
         if not ((place / self.path).is_file() if self.path else place.is_dir() and any(place.iterdir())):
             raise absent
-        if self.path or commit is None:
+        if self.path:
             return place / self.path
-        files = access.cache.files(repo, commit) if self.directory is None else local_files(place, commit)
+        if self.directory is None:
+            files = access.cache.files(repo, commit or "")
+        else:
+            with suppress(MegalfsError):  # a user may have no home directory
+                access = replace(access, root=root_path(os.environ))
+            own = replace(access, directory=place).directory_list(repo, self.revision)
+            files = None if own is None else [file for file in own.files if not work_tree_fault(file.path)]
         if files is not None:
             missing = [file.path for file in access.chosen(files) if not (place / file.path).exists()]
             if missing:

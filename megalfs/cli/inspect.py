@@ -266,6 +266,7 @@ def _freed(report: GcReport) -> str:
 def _gc(context: Context) -> int:
     from megalfs.store.gc import collect
     from megalfs.store.hf_found import left_in
+    from megalfs.store.hf_lists import sweep_lists
     from megalfs.store.path_marks import sweep_pulled
 
     ui, is_dry = context.ui, bool(context.args.dry_run)
@@ -273,6 +274,7 @@ def _gc(context: Context) -> int:
         report = collect(store, is_dry=is_dry)
         if not is_dry:
             sweep_pulled(store.root)
+            sweep_lists(store.root.path)
     for place in context.hub_caches():
         for path in left_in(place):
             with suppress(PermissionError):  # a sticky directory protects another user's link

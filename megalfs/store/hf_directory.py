@@ -50,6 +50,11 @@ class HfDirectory:
         with suppress(OSError, MegalfsError), closing(Directory(self.path)) as directory:
             os.close(directory.open_parent(note / "inside"))
 
+    def share(self, file: HfFile) -> None:
+        """Notes that this selection needs a file too, which another one may have written."""
+        if not any(name.endswith(self._suffix) for name, _ in _notes(self.path, file.path)):
+            self.note(file)
+
     def has_note(self, file: HfFile) -> bool:
         """Whether a pull has written these bytes at this path, or is about to."""
         return any(each.etag == file.etag for _, each in _notes(self.path, file.path))
@@ -87,7 +92,7 @@ class HfDirectory:
         remove_overtaken(targets, self._store.root.owner())
 
     def remove_dropped(self, paths: Collection[str]) -> None:
-        """Removes the unedited files that this selection wrote, unless the new version has their paths."""
+        """Removes the unedited files that only this selection has noted, unless the new version has their paths."""
         dropped = sorted(_noted_paths(self.path).difference(paths))
         notes = [
             note for path in dropped for note in _notes(self.path, path) if note[0].endswith(self._suffix)
@@ -95,7 +100,8 @@ class HfDirectory:
         self._remove_partials(file for _, file in notes)
         for name, file in notes:
             with suppress(OSError, MegalfsError):
-                self._remove(file)
+                if not any(other != name and each == file for other, each in _notes(self.path, file.path)):
+                    self._remove(file)
                 self._remove_empty(f"{NOTES}/{file.path}/{name}")
 
     def _remove(self, file: HfFile) -> None:
@@ -118,12 +124,19 @@ class HfDirectory:
         """Whether the path has the noted bytes, and `hf download --local-dir` has not taken it over."""
         place = self.path / file.path
         with suppress(OSError, MegalfsError):
-            if is_local_download(self.path, file.path) or not check_target(place):
-                return False
-            if file.oid is not None:
-                return self._store.oid_among(place, {file.oid: file.size}) is not None
-            return place.stat().st_size == file.size and file.has_content(place.read_bytes())
+            if not is_local_download(self.path, file.path) and check_target(place):
+                return holds_file(self._store, place, file)
         return False
+
+
+def holds_file(store: Store, place: Path, file: HfFile) -> bool:
+    """Whether a path has the bytes of a file. An unknown file is hashed."""
+    with suppress(OSError, MegalfsError):
+        if file.oid is not None:
+            real = place.resolve() if place.is_symlink() else place
+            return store.oid_among(real, {file.oid: file.size}) is not None
+        return place.stat().st_size == file.size and file.has_content(place.read_bytes())
+    return False
 
 
 def noted_directories(path: Path) -> list[Path]:

@@ -716,6 +716,16 @@ def is_foreign(store: Store, path: Path) -> bool:
     return is_found(store.root, path) or store.index.place_at(path.absolute()) is None
 
 
+def is_users_blob(store: Store, file: HfFile, place: Path) -> bool:
+    """Whether a blob is the user's if it differs from the Hub's file. The index also lists published edits."""
+    if is_foreign(store, place):
+        return True
+    if file.oid is None:  # damage would have changed the stamp since the record
+        return store.oid_at(place) is not None
+    known = store.index.place_at(real_path(place))
+    return known is not None and known[0] != file.oid and os.path.lexists(place)
+
+
 def is_local_download(directory: Path, path: str) -> bool:
     """Whether `hf download --local-dir` has written this file of a directory."""
     return os.path.lexists(directory / CLIENT_NOTES / f"{path}.metadata")

@@ -16,6 +16,7 @@ machine that created the root, so that process records stay comparable.
     places/small-1.log            per host: files and manifests of all small blobs
     found/ found-1.log            per host: the files that were there before megalfs
     hub-lists/                    per host: the large files of each Hub commit that a client has loaded
+    hub-directories/              the commit and files of each `pull hf://... -o DIR`; shared by all hosts
     index.sqlite                  per host, local; may be deleted and rebuilt at any time
 """
 

@@ -43,7 +43,7 @@ from megalfs.node.pull.reading import Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import real_path, sync_or_remove
-from megalfs.store.hf_found import is_foreign, is_in_cache
+from megalfs.store.hf_found import is_foreign, is_in_cache, is_users_blob
 from megalfs.store.hf_links import drop_broken_links
 from megalfs.store.link_file import link_file
 from megalfs.store.nfs import WriteCheck
@@ -478,7 +478,7 @@ class HubFiles:
         node, file = self._node, wanted.file
         await asyncio.to_thread(node.restrict if wanted.commit.is_restricted else node.open_up, oid)
         target = await asyncio.to_thread(self._cache.begin_blob, wanted.repo, wanted.commit.id, file)
-        if await asyncio.to_thread(is_foreign, node.store, target):
+        if await asyncio.to_thread(is_users_blob, node.store, file, target):
             raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable")
         await asyncio.to_thread(note_writing, node.store.root, target)
         return wanted.request(node.settings, target)

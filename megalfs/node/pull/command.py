@@ -6,8 +6,9 @@ import asyncio
 import logging
 import os
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,7 +34,7 @@ from megalfs.node.pull.blob import Pull
 from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
-from megalfs.node.pull.job import Job, Jobs, is_small
+from megalfs.node.pull.job import Job, Jobs, is_small, sum_snapshots
 from megalfs.node.pull.lock import PullLock
 from megalfs.node.pull.name_lookup import Names, resolve
 from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequest, PullSummary
@@ -46,6 +47,7 @@ from megalfs.store.journal import remove_left_behind
 from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import mark_pulled
 from megalfs.store.publish_tree import shard_notes
+from megalfs.store.stamp import stamp_of
 from megalfs.store.tree_directory import TreeDirectory
 
 if TYPE_CHECKING:
@@ -83,6 +85,7 @@ class PullSet:
         self._small: SmallJobs | None = None
         self._merged_sources: dict[Sources, Sources] = {}
         self._stop = StopSignal()
+        self._beginning: HfPull | None = None  # it reads small files, and has no jobs here yet
         self._disk = FromDisk(node, options, self._stop)
         self._targets: Sequence[str] = ()
         self._notes: list[str] = []
@@ -245,17 +248,11 @@ class PullSet:
                 mark_pulled(self._node.store.root, target, each.oid)
             # A killed pull must not leave an executable pointer's file without its mode.
             is_executable = (target == each.target and os.access(target, os.X_OK)) or None
-            self._jobs.extend(
-                [
-                    Job(
-                        each,
-                        target,
-                        is_pointer=each.target is not None,
-                        is_executable=is_executable,
-                        typed=typed,
-                    )
-                ]
+            is_pointer = each.target is not None and (
+                target == each.target or one_spelling(target) == one_spelling(each.target)
             )
+            job = Job(each, target, is_pointer, is_executable, typed=typed, planned=stamp_of(target))
+            self._jobs.extend([job])
 
     def _target(self, wanted: Wanted, dest: Path | None, *, is_directory: bool) -> Path:
         if wanted.target is not None and dest is None:
@@ -282,7 +279,7 @@ class PullSet:
         if is_missing and store.holds(wanted.oid):  # a temporary root finds the trees of the real one
             await self._stop.run(self._keep_tree, wanted.oid)
         elif is_missing:
-            pull = Pull(self._node, self._request(wanted, path, is_pointer=True))
+            pull = Pull(self._node, self._request(wanted, path, may_replace=lambda: True))
             self._helpers.append(pull)
             try:
                 await pull.run()
@@ -382,11 +379,15 @@ class PullSet:
         return pull
 
     async def _plan_model(self, text: str, pull: HfPull) -> None:
+        self._beginning = pull
         try:
             self._jobs.extend(await in_daemon_thread(pull.begin))
             self._hub_pulls.append(pull)
         except MegalfsError as error:
             self._unknown.append((text, error))
+        finally:
+            self._beginning = None
+            pull.stop.set()
 
     def _restrict(self, oid: Oid, tree: Tree) -> None:
         """Applies the tree's access list to its files, except for those that are already here. Blocks."""
@@ -451,18 +452,18 @@ class PullSet:
         return list(dict.fromkeys([*short, *jobs]))
 
     def _may_replace(self, job: Job) -> bool:
-        return job.is_pointer or self._options.force or self._node.store.may_replace(job.target)
+        return job.is_expendable or self._options.force or self._node.store.may_replace(job.target)
 
     def _request_of(self, job: Job) -> PullRequest:
         is_executable = job.is_executable is True
         request = self._request(
-            job.wanted, job.target, is_pointer=job.is_pointer, is_executable=is_executable
+            job.wanted, job.target, may_replace=partial(self._may_replace, job), is_executable=is_executable
         )
         # Thousands of small files may be lost together, and each would wait in turn.
         return replace(request, below=job.below, waits=not (self._has_waited_in_vain and is_small(job)))
 
     def _request(
-        self, wanted: Wanted, target: Path, *, is_pointer: bool, is_executable: bool = False
+        self, wanted: Wanted, target: Path, *, may_replace: Callable[[], bool], is_executable: bool = False
     ) -> PullRequest:
         options = self._options
         self._latest = PullRequest(
@@ -476,7 +477,7 @@ class PullSet:
             located=wanted.located or options.located.get(wanted.oid, Located()),
             # A link gives only one of the publisher's addresses. LAN discovery may find a better one.
             uses_lan=self._uses_lan and not wanted.sources.trackers,
-            may_replace=lambda: is_pointer or options.force or self._node.store.may_replace(target),
+            may_replace=may_replace,
             is_executable=is_executable,
             wait_peers_s=options.wait_peers_s,
             wait_lost_s=options.wait_lost_s,
@@ -508,6 +509,8 @@ class PullSet:
     def snapshot(self) -> Snapshot:
         """The combined progress of all files."""
         now = self._jobs.snapshot()
+        if (pull := self._beginning) is not None and len(pull.read):
+            now = sum_snapshots([now, replace(pull.read.snapshot(), bytes_total=pull.bytes_total)])
         latest = "" if self._latest is None else self._latest.name
         directory = self._trees[0].path.name if self._trees and len(self._targets) == 1 else ""
         return replace(

@@ -149,12 +149,12 @@ class FromDisk:
         if (recorded := store.oid_at(target)) == oid:
             return self._found_here(job, target.stat().st_size)
         fits = job.wanted.size in {None, target.stat().st_size}
-        may_replace = (job.is_pointer and not fits) or store.may_replace(target)
+        may_replace = (job.is_expendable and not fits) or store.may_replace(target)
         if fits and may_replace and recorded is None and store.oid_at(target) == oid:  # it was only touched
             return self._found_here(job, target.stat().st_size)
         if fits and not may_replace and self._holds(job, group):
             return self._found_here(job, target.stat().st_size)
-        if may_replace or job.is_pointer or self._options.force:
+        if may_replace or job.is_expendable or self._options.force:
             self._note_writing(job)
             return self._link_from_disk(job, group, stands=True)
         unedited = self._options.unedited

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from megalfs.core.hf import HfFile, is_commit, is_provisional
+from megalfs.core.hf import CachedCommit, HfFile, is_commit, is_provisional
 from megalfs.core.pathrules import escape_for_terminal, work_tree_fault
 from megalfs.core.places import is_loopback
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, TemporaryError
@@ -28,20 +28,22 @@ from megalfs.node.hf.others import ALONE, Others, found_models
 from megalfs.node.hf.wanted import WantedFile, are_many
 from megalfs.node.pull.hf_lookup import HfLookup
 from megalfs.node.pull.hf_share import HfShare
-from megalfs.node.pull.job import Job, small_job
+from megalfs.node.pull.hf_target import OtherVersionError
+from megalfs.node.pull.job import Job, Jobs, small_job
 from megalfs.node.pull.request import Located
 from megalfs.node.pull.targets import Wanted
-from megalfs.node.threads import each_in_daemon_thread
+from megalfs.node.threads import StopSignal, each_in_daemon_thread
 from megalfs.store.claim import remove_overtaken
 from megalfs.store.files import exists, map_os_errors, real_path
 from megalfs.store.hf_cache import drop_link
-from megalfs.store.hf_directory import NOTES, HfDirectory
-from megalfs.store.hf_found import is_folder, is_foreign, is_in_cache, is_local_download
+from megalfs.store.hf_directory import NOTES, HfDirectory, holds_file
+from megalfs.store.hf_found import is_folder, is_in_cache, is_local_download, is_users_blob
+from megalfs.store.hf_lists import record_list
 from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.key_log import key_log
 from megalfs.store.moves import follow_move
 from megalfs.store.path_marks import is_found, mark_pulled, note_found, note_writing, pulled_at, unmark_pulled
-from megalfs.store.stamp import ChangedError
+from megalfs.store.stamp import ChangedError, stamp_of
 from megalfs.store.target import TRIES_MAX, make_parent
 
 if TYPE_CHECKING:
@@ -73,7 +75,8 @@ class HfPull:
         self._options = options
         self._found = found_models(node, options.hf.cache)
         self._others = Others(node, self._found, more=options.sources.peers)
-        self._lookup = HfLookup.of(node, replace(options.hf, directory=directory), self._others)
+        access = replace(options.hf, directory=directory, root=node.store.root.path)
+        self._lookup = HfLookup.of(node, access, self._others)
         self._is_upstream = self._lookup.is_upstream
         self._access = self._lookup.access
         self._target = target
@@ -95,6 +98,9 @@ class HfPull:
         selection = repr((target.repo.path, target.revision, target.pattern, *chosen))
         self._written = None if directory is None else HfDirectory(node.store, directory, selection)
         self.notes: list[str] = []
+        self.stop = StopSignal()  # `begin` then writes no further file
+        self.bytes_total = 0
+        self.read = Jobs()  # the small files that `begin` has written so far
 
     def look_up(self) -> None:
         """Asks the Hub for the list of files.
@@ -138,9 +144,15 @@ class HfPull:
             made, files = share.split(files, self._lookup)
             self._made = made
             self.notes += share.notes
+        elif self._directory is not None and not listing.is_of_url:
+            self._check_version(self._directory, files)
+            if not (is_single or is_provisional(listing.all_files)):
+                whole, root = CachedCommit(commit.id, listing.all_files), self._node.store.root.path
+                record_list(root, self._directory, self._target.repo, self._target.revision, whole)
+        self.bytes_total = sum(file.size for file in files)
         # Only missing small files need the network now. For the others, threads would compete for the interpreter.
         missing = [file for file in files if file.oid is None and not self._is_cached(file)]
-        jobs = each_in_daemon_thread(self._job_or_fault, missing, at_once=READ_AT_ONCE)
+        jobs = each_in_daemon_thread(self._counted_job, missing, at_once=READ_AT_ONCE)
         read = dict(zip(missing, jobs, strict=True))
         self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
         # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
@@ -159,6 +171,34 @@ class HfPull:
             for job in (each for each in jobs + made if each.error is None):
                 job.typed = self._typed / job.target.relative_to(self._directory)
         return jobs + made
+
+    def _check_version(self, directory: Path, files: Iterable[HfFile]) -> None:
+        """Raises OtherVersionError if a cache's list would replace a file, since that file may be newer."""
+        assert self._listing is not None
+        assert self._written is not None
+        is_forced = self._options.force
+        if self._listing.commit.is_current or self._listing.is_confirmed or is_commit(self._target.revision):
+            return
+        if is_forced and not self._access.spares_newer:
+            return
+        for file in files:
+            if file.fault() is not None or not (place := directory / file.path).is_file():
+                continue
+            if self._follows_the_hub(file) and self._written.has_note(file):
+                continue  # an interrupted pull was about to update it
+            if is_forced:
+                is_replaceable = self._written.is_own(file.path) or is_local_download(directory, file.path)
+            else:
+                is_replaceable = self._follows_the_hub(file)
+            if is_replaceable and not holds_file(self._node.store, place, file):
+                raise OtherVersionError(
+                    f"{str(place)!r} differs from the stored list of {self._target.repo.path}, and may be newer",
+                    hint="pull again when the Hub answers; --force replaces it now",
+                )
+
+    def _counted_job(self, file: HfFile) -> Job:
+        self.read.extend([job := self._job_or_fault(file)])
+        return job
 
     def _record(self, jobs: list[Job]) -> None:
         """Adds small files to the index. Another pull or a client may replace one meanwhile."""
@@ -203,7 +243,9 @@ class HfPull:
         for file, job in self._jobs:
             if job.error is None:
                 has_changed = self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid
-                if has_changed and not written.has_note(file):
+                if written.has_note(file):
+                    written.share(file)
+                elif has_changed:
                     note_found(self._node.store.root, job.target)  # its user has put it over a pulled file
         for job in (each for each in self._made if each.final is not None):
             assert self._directory is not None
@@ -286,6 +328,7 @@ class HfPull:
 
     def _job_or_fault(self, file: HfFile) -> Job:
         """The job for a file. An impossible file gets a failed job, so that the other files still arrive."""
+        self.stop.go_on()
         shown = escape_for_terminal(file.path)
         if (fault := file.fault()) is not None:
             error: MegalfsError = PolicyError(f"the name '{shown}' is refused: {fault}")
@@ -318,7 +361,7 @@ class HfPull:
         repo, commit, cache = self._target.repo, self._listing.commit.id, self._access.cache
         if (place := cache.stray(repo, commit, file)) is None:
             place = real_path(cache.blob(repo, file))
-            is_users = cache.has_bytes(repo, file) and self._is_users_blob(file, place)
+            is_users = cache.has_bytes(repo, file) and is_users_blob(self._node.store, file, place)
             return place if is_users and self._uses_blob(file) else None
         if place != real_path(cache.snapshot(repo, commit)) / file.path:
             return place  # the user's symlink leads there
@@ -330,16 +373,6 @@ class HfPull:
         repo, cache = self._target.repo, self._access.cache
         shown = cache.snapshot(repo, self._listing.commit.id) / file.path
         return (exists(shown) and shown.is_symlink()) or cache.has_symlinks(repo)
-
-    def _is_users_blob(self, file: HfFile, place: Path) -> bool:
-        """Whether a blob is the user's if it differs from the Hub's file. The index also lists published edits."""
-        store = self._node.store
-        if is_foreign(store, place):
-            return True
-        if file.oid is None:  # damage would have changed the stamp since the record
-            return store.oid_at(place) is not None
-        known = store.index.place_at(place)
-        return known is not None and known[0] != file.oid
 
     def _in_the_way(self, file: HfFile) -> Path | None:
         """A found file that the pull would overwrite: another version, or a small file that its user has edited."""
@@ -409,9 +442,12 @@ class HfPull:
                 drop_link(target)  # huggingface_hub before 0.23 linked large files to the cache
         if is_of_client and target.is_file() and self._node.store.index.place_at(target.absolute()) is None:
             note_found(root, target)
+        planned = None if self._directory is None else stamp_of(target)
         is_replaceable = self._directory is None or self._follows_the_hub(file)
         if file.oid is None:
-            job = self._small_job(file, target, is_replaceable=is_replaceable)
+            job = self._small_job(
+                file, target, lambda: is_replaceable and planned in {None, stamp_of(target)}
+            )
             job.shown = shown
             return job
         url = self._access.hub.url_of(repo, commit, file.path)
@@ -424,10 +460,11 @@ class HfPull:
                 drop_link(target)  # it leads to an empty file, or to a damaged one that megalfs wrote
         refusal = None if theirs is None else self._refusal(file, theirs)
         job = Job(wanted, target, is_pointer=is_replaceable, shown=shown, found=found, refusal=refusal)
+        job.planned = planned
         job.on_write = partial(self._note_written, file)
         return job
 
-    def _small_job(self, file: HfFile, target: Path, *, is_replaceable: bool) -> Job:
+    def _small_job(self, file: HfFile, target: Path, is_replaceable: Callable[[], bool]) -> Job:
         """Writes a small file, unless the target has its content."""
         assert self._listing is not None
         repo, commit = self._target.repo, self._listing.commit.id
@@ -440,7 +477,9 @@ class HfPull:
             target,
             read,
             file.has_content,
-            may_replace=lambda: is_replaceable or self._options.force or self._node.store.may_replace(target),
+            may_replace=lambda: (
+                is_replaceable() or self._options.force or self._node.store.may_replace(target)
+            ),
         )
         if self._directory is not None and self._may_give_out:
             self._others.note_small(repo, file.etag, job.wanted.oid)
@@ -479,6 +518,7 @@ class HfPull:
             self._access.hub, self._target.repo, self._listing.commit, file, is_of_many=self._has_many
         )
         fetched = self._lookup.read_small(self._others, wanted)
+        self.stop.go_on()
         if self._directory is not None and self._is_upstream:
             self._others.keep_small(wanted, fetched.content)
         note_writing(self._node.store.root, target)

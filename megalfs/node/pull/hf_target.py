@@ -11,6 +11,7 @@ import glob
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Self
@@ -20,16 +21,21 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from megalfs.core.hf import CachedCommit, Commit, HfFile, HfRepo, is_provisional
-from megalfs.errors import ConfigError, MegalfsError, NotFoundError, TemporaryError, UsageError
+from megalfs.errors import ConfigError, MegalfsError, NotFoundError, PolicyError, TemporaryError, UsageError
 from megalfs.net import reach
 from megalfs.net.hf import Hub, HubLimitError, HubRefusalError
 from megalfs.store.hf_cache import HfCache, hf_token, is_offline, local_files
+from megalfs.store.hf_lists import recorded_list
 
 log = logging.getLogger(__name__)
 
 HF_SCHEME = "hf://"
 _ESCAPED = re.compile(r"\[([*?\[])\]")
 _REF = re.compile(r"(refs/(?:pr|convert|heads|tags)/[^/]+)(?:/(.*))?\Z")
+
+
+class OtherVersionError(PolicyError):
+    """A directory differs from a cache's list, and the Hub cannot say which is newer."""
 
 
 class HfTarget(Struct, frozen=True):
@@ -79,6 +85,7 @@ class HfListing(Struct, frozen=True):
         files: those that it names.
         all_files: all files of the commit.
         is_of_url: the URL of a single file has named the commit, which is therefore the newest.
+        is_confirmed: the Hub has just named the commit. Otherwise a stored answer or a cache has.
     """
 
     target: HfTarget
@@ -86,6 +93,7 @@ class HfListing(Struct, frozen=True):
     files: list[HfFile]
     all_files: list[HfFile]
     is_of_url: bool = False
+    is_confirmed: bool = False
 
 
 class HfAccess(Struct, frozen=True, kw_only=True):
@@ -95,9 +103,11 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         include, exclude: patterns of paths, as `hf download` reads them.
         is_offline: only this disk is asked.
         directory: the destination, if it is not the cache. A client may have stored a list there.
+        root: the root that has the lists of earlier pulls into the directory.
+        spares_newer: even a forced pull raises `OtherVersionError`.
         may_choose_none: it is no error if the patterns select no file.
         keeps_dropped: the directory keeps the files that a new version lacks.
-        on_listing: called with each resolved target, in the thread that resolves it.
+        on_listing: called with each resolved target before its access is checked, in the thread that resolves it.
     """
 
     hub: Hub
@@ -106,6 +116,8 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     exclude: tuple[str, ...] = ()
     is_offline: bool = False
     directory: Path | None = None
+    root: Path | None = None
+    spares_newer: bool = False
     may_choose_none: bool = False
     keeps_dropped: bool = False
     on_listing: Callable[[HfListing], None] = lambda _: None
@@ -164,15 +176,18 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         if not found and not self.may_choose_none:
             what = repr(target.pattern) if target.pattern else "such file"
             raise NotFoundError(f"{repo.path} has no {what} at {commit.id[:12]}")
+        listing = HfListing(target, commit, found, all_files)
+        with suppress(TemporaryError):
+            self.hub.check_here()
+            listing = replace(listing, is_confirmed=commit.is_current)
+        self.on_listing(listing)
         if found and commit.is_restricted and commit.is_current:
             try:
                 self.hub.check_access(repo, commit.id, max(found, key=lambda file: file.size).path)
             except (TemporaryError, HubLimitError):
                 # The commit came from a stored Hub response. The files may be on this disk.
                 commit = replace(commit, is_current=False)
-        listing = HfListing(target, commit, found, all_files)
-        self.on_listing(listing)
-        return listing
+        return replace(listing, commit=commit)
 
     def chosen(self, files: list[HfFile]) -> list[HfFile]:
         """The files that the include and exclude patterns select."""
@@ -191,32 +206,39 @@ class HfAccess(Struct, frozen=True, kw_only=True):
                     hint="HF_HUB_OFFLINE is set, so only this disk is used",
                 )
             commit, files = self.hub.listing(repo, self.hub.commit(repo, target.revision))
+            own = None if commit.is_current else self.directory_list(repo, target.revision)
+            if own is not None and own.id != commit.id:
+                return replace(commit, id=own.id), own.files
             if is_provisional(files) and (stored := self.cache.files(repo, commit.id)):
                 return commit, stored
             return commit, files
         except (NotFoundError, TemporaryError, HubLimitError) as error:
-            if isinstance(error, HubRefusalError) and not isinstance(error, HubLimitError):
+            if is_refusal(error):
                 raise
-            if (known := self._stored(repo, target.revision)) is None:
+            known = self.directory_list(repo, target.revision) or self.cache.listing(repo, target.revision)
+            if known is None:
                 raise
             if not self.is_offline:
                 log.warning("%s; using the cache", error)
             return Commit(known.id, is_restricted=True, is_current=False), known.files
 
-    def _stored(self, repo: HfRepo, revision: str) -> CachedCommit | None:
-        """A revision as this disk lists it. `hf download --local-dir` leaves only the ref in the cache."""
+    def directory_list(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+        """The revision that was downloaded into the directory. `hf download --local-dir` leaves a ref in the cache."""
+        if self.directory is None:
+            return None
         commit = self.cache.commit(repo, revision)
-        if (
-            self.directory is not None
-            and commit is not None
-            and (files := local_files(self.directory, commit))
-        ):
+        if commit is not None and (files := local_files(self.directory, commit)):
             return CachedCommit(commit, files)
-        return self.cache.listing(repo, revision)
+        return None if self.root is None else recorded_list(self.root, self.directory, repo, revision)
 
 
 def _fits(path: str, patterns: Iterable[str]) -> bool:
     return any(fnmatch(path, f"{each}*" if each.endswith("/") else each) for each in patterns)
+
+
+def is_refusal(error: MegalfsError) -> bool:
+    """Whether the Hub has refused a request, and not merely limited the rate."""
+    return isinstance(error, HubRefusalError) and not isinstance(error, HubLimitError)
 
 
 def clients_use_cache(error: MegalfsError) -> bool:

@@ -15,7 +15,7 @@ from megalfs.core.tally import Snapshot, Tally
 from megalfs.formats.ids import Oid
 from megalfs.node.pull.targets import Wanted
 from megalfs.store.files import map_os_errors, write_atomic, write_new
-from megalfs.store.stamp import stamp_of
+from megalfs.store.stamp import Stamp, stamp_of
 from megalfs.store.target import among_other_pulls, check_target, in_the_way
 
 if TYPE_CHECKING:
@@ -65,6 +65,14 @@ class Job(Struct, eq=False):
     size: int = 0
     jobs: Jobs | None = None  # the totals that count it
     typed: Path | None = None  # the target by way of the symlink that the user named
+    planned: Stamp | None = None  # the stamp of the target when `is_pointer` was decided
+
+    @property
+    def is_expendable(self) -> bool:
+        """Whether the target may be replaced without a record. A file that was saved during the download may not."""
+        if not self.is_pointer or self.planned is None or (now := stamp_of(self.target)) is None:
+            return self.is_pointer
+        return (now.size, now.mtime_ns) == (self.planned.size, self.planned.mtime_ns)
 
     @property
     def path(self) -> Path:
@@ -163,7 +171,9 @@ class Jobs:
                 sum(job.size for job in ended if job.final is not None),
                 Tally.sum(job.tally() for job in ended if job.final is not None),
             )
-            self._ended = _sum([self._ended, done, *(job.snapshot() for job in ended if job.final is None)])
+            self._ended = sum_snapshots(
+                [self._ended, done, *(job.snapshot() for job in ended if job.final is None)]
+            )
             running = [job.snapshot() for job in self._watched]
             while self._first_open < len(self._all) and self._all[self._first_open].is_settled:
                 self._first_open += 1
@@ -174,7 +184,7 @@ class Jobs:
             else:
                 phase = "done" if self._all else "finding"
             return replace(
-                _sum([self._ended, Snapshot(bytes_total=self._waiting_bytes), *running]),
+                sum_snapshots([self._ended, Snapshot(bytes_total=self._waiting_bytes), *running]),
                 name=next((job.wanted.name for job in self._watched), ""),
                 phase=phase,
                 peer_count=max((each.peer_count for each in running), default=0),
@@ -185,7 +195,8 @@ def _finished(size: int, tally: Tally) -> Snapshot:
     return Snapshot.of(tally, "done", total=size, verified=size)
 
 
-def _sum(snapshots: list[Snapshot]) -> Snapshot:
+def sum_snapshots(snapshots: list[Snapshot]) -> Snapshot:
+    """The combined progress, without a name."""
     return Snapshot(
         bytes_total=sum(each.bytes_total for each in snapshots),
         bytes_verified=sum(each.bytes_verified for each in snapshots),

@@ -1,0 +1,62 @@
+"""The list of files that `pull hf://... -o DIR` last used for a directory. Offline, it says what belongs there.
+
+The cache cannot say that, since it may have an older commit. All hosts of a root share these lists. They are not in the
+directory, where git and tools that copy files would take them along.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from megalfs.core.hf import CachedCommit, HfRepo
+from megalfs.errors import MegalfsError
+from megalfs.store.files import write_atomic
+from megalfs.store.hf_directory import NOTES
+from megalfs.store.hf_found import is_folder
+from megalfs.store.mounts import is_gone
+
+_LISTS = "hub-directories"
+
+
+class _Record(Struct):
+    directory: bytes
+    commit: CachedCommit
+
+
+def record_list(root: Path, directory: Path, repo: HfRepo, revision: str, commit: CachedCommit) -> None:
+    """Records the commit that a pull is about to write."""
+    if recorded_list(root, directory, repo, revision) != commit:
+        path = _path(root, directory, repo, revision)
+        with suppress(OSError, MegalfsError):
+            path.unlink(missing_ok=True)  # on a full disk, no list is better than an old one
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            write_atomic(path, msgspec.msgpack.encode(_Record(bytes(directory), commit)))
+
+
+def recorded_list(root: Path, directory: Path, repo: HfRepo, revision: str) -> CachedCommit | None:
+    """The last commit of `record_list`, while the directory has pulled files."""
+    found = _read(_path(root, directory, repo, revision)) if is_folder(directory / NOTES) else None
+    return None if found is None else found.commit
+
+
+def sweep_lists(root: Path) -> None:
+    """Removes the lists of directories that no longer exist."""
+    for path in (root / _LISTS).glob("[!.]*"):
+        if (found := _read(path)) is None or is_gone(found.directory):
+            path.unlink(missing_ok=True)
+
+
+def _read(path: Path) -> _Record | None:
+    with suppress(OSError, msgspec.MsgspecError, MegalfsError):
+        return msgspec.msgpack.decode(path.read_bytes(), type=_Record)
+    return None
+
+
+def _path(root: Path, directory: Path, repo: HfRepo, revision: str) -> Path:
+    return root / _LISTS / hashlib.sha256(os.fsencode(f"{directory}\0{repo.folder}\0{revision}")).hexdigest()
