@@ -306,15 +306,17 @@ class _RevisionFile(Struct, frozen=True):
         """Its path on this disk, if the Hub's functions would return that after such a failure."""
         is_refused = is_refusal(failure)
         is_pinned = self.path and self.directory is None and is_commit(self.revision)
-        if isinstance(failure, OtherVersionError) or (is_refused and is_pinned):
-            listing = None
-        elif not clients_use_cache(failure):
+        if isinstance(failure, OtherVersionError):
+            needs_all = self._directory_files() is None  # the directory may hold another model
+        elif not (clients_use_cache(failure) or (is_refused and is_pinned)):
             return None
-        if listing is not None and self.directory is not None and not is_refused:
+        elif listing is not None and self.directory is not None and not is_refused:
             return None  # it lacks files now, or has those of another commit
-        if listing is not None and not self.path and listing.is_confirmed:
+        else:
+            needs_all = listing is not None and listing.is_confirmed
+        if listing is not None and needs_all and not self.path:
             place = self._place(listing.commit.id)
-            return place if all((place / file.path).exists() for file in listing.files) else None
+            return None if self._missing(place, listing.files) else place
         with suppress(NotFoundError):
             return self._find()
         return None
@@ -347,21 +349,26 @@ class _RevisionFile(Struct, frozen=True):
             raise absent
         if self.path:
             return place / self.path
-        if self.directory is None:
-            files = access.cache.files(repo, commit or "")
-        else:
-            with suppress(MegalfsError):  # a user may have no home directory
-                access = replace(access, root=root_path(os.environ))
-            own = replace(access, directory=place).directory_list(repo, self.revision)
-            files = None if own is None else [file for file in own.files if not work_tree_fault(file.path)]
-        if files is not None:
-            missing = [file.path for file in access.chosen(files) if not (place / file.path).exists()]
-            if missing:
-                more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
-                raise NotFoundError(
-                    f"{', '.join(missing[:3])}{more} of {repo.path} not on this disk at {self.revision!r}"
-                )
+        files = access.cache.files(repo, commit or "") if self.directory is None else self._directory_files()
+        if missing := self._missing(place, files or []):
+            more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
+            raise NotFoundError(
+                f"{', '.join(missing[:3])}{more} of {repo.path} not on this disk at {self.revision!r}"
+            )
         return place
+
+    def _directory_files(self) -> list[HfFile] | None:
+        """The list of the commit that was downloaded into the directory."""
+        access = replace(self.access, directory=self.directory)
+        with suppress(MegalfsError):  # a user may have no home directory
+            access = replace(access, root=root_path(os.environ))
+        found = access.directory_list(HfTarget(self.repo, self.revision))
+        return None if found is None else found.files
+
+    def _missing(self, place: Path, files: list[HfFile]) -> list[str]:
+        """The chosen paths that a place lacks. A directory may lack those that a pull skips in a git work tree."""
+        paths = (file.path for file in self.access.chosen(files) if not (place / file.path).exists())
+        return [path for path in paths if self.directory is None or not work_tree_fault(path)]
 
 
 def _holds(place: Path, file: HfFile) -> bool:

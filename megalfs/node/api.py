@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from megalfs.core.hf import may_lack_data
 from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.core.tally import Snapshot
-from megalfs.errors import CancelledByUserError, MegalfsError
+from megalfs.errors import CancelledByUserError, MegalfsError, NotFoundError
 from megalfs.formats.hostport import HostPort
 from megalfs.net.lan import no_neighbours
 from megalfs.net.tasks import Tasks, wait_at_most
@@ -167,7 +168,11 @@ async def open_weights(
         weights = await in_daemon_thread(
             HfWeights.open, node, options, lookup, repo, found.commit, found.files
         )
-        others = other_parts(found.files, [shard.file for shard in weights.shards])
+        others = other_parts(found.files, shards := [shard.file for shard in weights.shards])
+        if not found.target.pattern and all("-of-" in each.path for each in shards) and may_lack_data(shards):
+            for shard in weights.shards:
+                shard.ranges.close()
+            raise NotFoundError(f"the caches list only these shards of {repo.path}: {named(shards)}")
         if others := [file for file in others if file.path.endswith(WEIGHTS)]:
             log.warning("the tensors of %s are left out; open one file to read them", named(others))
         return weights

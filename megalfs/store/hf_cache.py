@@ -38,6 +38,7 @@ from megalfs.store.target import make_parent
 if TYPE_CHECKING:
     from megalfs.core.hf import HfRepo
 
+LOCAL_TREES = ".cache/huggingface/trees"  # in a directory that `hf download --local-dir` filled
 TOKEN_BYTES_MAX = 4096
 TREE_VERSION = 1  # `format_version` of huggingface_hub/_tree_cache.py
 SMALL_BYTES_MAX = 10_000_000  # the Hub keeps no larger file in git itself
@@ -301,7 +302,7 @@ def stored_files(folder: Path, commit: str) -> list[HfFile] | None:
 
 def local_files(directory: Path, commit: str) -> list[HfFile] | None:
     """The list of a commit that `hf download --local-dir` has stored in a directory; None if there is none."""
-    return _read_tree(directory / ".cache/huggingface/trees" / f"{commit}.json")
+    return _read_tree(directory / LOCAL_TREES / f"{commit}.json")
 
 
 def _read_tree(path: Path) -> list[HfFile] | None:

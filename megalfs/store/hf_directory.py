@@ -50,11 +50,6 @@ class HfDirectory:
         with suppress(OSError, MegalfsError), closing(Directory(self.path)) as directory:
             os.close(directory.open_parent(note / "inside"))
 
-    def share(self, file: HfFile) -> None:
-        """Notes that this selection needs a file too, which another one may have written."""
-        if not any(name.endswith(self._suffix) for name, _ in _notes(self.path, file.path)):
-            self.note(file)
-
     def has_note(self, file: HfFile) -> bool:
         """Whether a pull has written these bytes at this path, or is about to."""
         return any(each.etag == file.etag for _, each in _notes(self.path, file.path))
@@ -92,7 +87,7 @@ class HfDirectory:
         remove_overtaken(targets, self._store.root.owner())
 
     def remove_dropped(self, paths: Collection[str]) -> None:
-        """Removes the unedited files that only this selection has noted, unless the new version has their paths."""
+        """Removes the unedited files that this selection wrote, unless the new version has their paths."""
         dropped = sorted(_noted_paths(self.path).difference(paths))
         notes = [
             note for path in dropped for note in _notes(self.path, path) if note[0].endswith(self._suffix)
@@ -100,8 +95,7 @@ class HfDirectory:
         self._remove_partials(file for _, file in notes)
         for name, file in notes:
             with suppress(OSError, MegalfsError):
-                if not any(other != name and each == file for other, each in _notes(self.path, file.path)):
-                    self._remove(file)
+                self._remove(file)
                 self._remove_empty(f"{NOTES}/{file.path}/{name}")
 
     def _remove(self, file: HfFile) -> None:

@@ -15,8 +15,10 @@ import msgspec
 from msgspec import Struct
 
 from megalfs.core.hf import CachedCommit, HfRepo
+from megalfs.core.pathrules import work_tree_fault
 from megalfs.errors import MegalfsError
-from megalfs.store.files import write_atomic
+from megalfs.store.files import exists, write_atomic
+from megalfs.store.hf_cache import LOCAL_TREES
 from megalfs.store.hf_directory import NOTES
 from megalfs.store.hf_found import is_folder
 from megalfs.store.mounts import is_gone
@@ -31,18 +33,25 @@ class _Record(Struct):
 
 def record_list(root: Path, directory: Path, repo: HfRepo, revision: str, commit: CachedCommit) -> None:
     """Records the commit that a pull is about to write."""
-    if recorded_list(root, directory, repo, revision) != commit:
-        path = _path(root, directory, repo, revision)
-        with suppress(OSError, MegalfsError):
-            path.unlink(missing_ok=True)  # on a full disk, no list is better than an old one
+    path = _path(root, directory, repo, revision)
+    with suppress(OSError, MegalfsError):
+        try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             write_atomic(path, msgspec.msgpack.encode(_Record(bytes(directory), commit)))
+        except OSError:
+            path.unlink()  # on a full disk, no list is better than an old one
 
 
 def recorded_list(root: Path, directory: Path, repo: HfRepo, revision: str) -> CachedCommit | None:
-    """The last commit of `record_list`, while the directory has pulled files."""
-    found = _read(_path(root, directory, repo, revision)) if is_folder(directory / NOTES) else None
-    return None if found is None else found.commit
+    """The last commit of `record_list`, unless the directory was emptied or a client has stored a list there since."""
+    if (found := _read(path := _path(root, directory, repo, revision))) is None:
+        return None
+    with suppress(OSError):
+        if (directory / LOCAL_TREES).stat().st_mtime_ns > path.stat().st_mtime_ns:
+            return None
+    enough = any if is_folder(directory / NOTES) else all  # a pull that wrote nothing has found all files
+    files = (file for file in found.commit.files if file.fault() is None and not work_tree_fault(file.path))
+    return found.commit if enough(exists(directory / file.path) for file in files) else None
 
 
 def sweep_lists(root: Path) -> None:

@@ -38,7 +38,7 @@ from megalfs.store.files import exists, map_os_errors, real_path
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_directory import NOTES, HfDirectory, holds_file
 from megalfs.store.hf_found import is_folder, is_in_cache, is_local_download, is_users_blob
-from megalfs.store.hf_lists import record_list
+from megalfs.store.hf_lists import record_list, recorded_list
 from megalfs.store.ingest import publish_many, take_up
 from megalfs.store.key_log import key_log
 from megalfs.store.moves import follow_move
@@ -75,7 +75,9 @@ class HfPull:
         self._options = options
         self._found = found_models(node, options.hf.cache)
         self._others = Others(node, self._found, more=options.sources.peers)
-        access = replace(options.hf, directory=directory, root=node.store.root.path)
+        self._may_go_back = options.force and not options.hf.spares_newer
+        root = None if self._may_go_back else node.store.root.path
+        access = replace(options.hf, directory=directory, root=root)
         self._lookup = HfLookup.of(node, access, self._others)
         self._is_upstream = self._lookup.is_upstream
         self._access = self._lookup.access
@@ -144,8 +146,9 @@ class HfPull:
             made, files = share.split(files, self._lookup)
             self._made = made
             self.notes += share.notes
-        elif self._directory is not None and not listing.is_of_url:
-            self._check_version(self._directory, files)
+        if self._directory is not None and not listing.is_of_url:
+            if not (listing.is_confirmed or self._may_go_back or is_commit(self._target.revision)):
+                self._check_version(self._directory, files)
             if not (is_single or is_provisional(listing.all_files)):
                 whole, root = CachedCommit(commit.id, listing.all_files), self._node.store.root.path
                 record_list(root, self._directory, self._target.repo, self._target.revision, whole)
@@ -173,21 +176,21 @@ class HfPull:
         return jobs + made
 
     def _check_version(self, directory: Path, files: Iterable[HfFile]) -> None:
-        """Raises OtherVersionError if a cache's list would replace a file, since that file may be newer."""
+        """Raises OtherVersionError if a stored list would replace a file, since that file may be newer."""
         assert self._listing is not None
         assert self._written is not None
-        is_forced = self._options.force
-        if self._listing.commit.is_current or self._listing.is_confirmed or is_commit(self._target.revision):
-            return
-        if is_forced and not self._access.spares_newer:
-            return
+        commit, target = self._listing.commit, self._target
+        last = recorded_list(self._node.store.root.path, directory, target.repo, target.revision)
+        if commit.is_current and last is not None and last.id != commit.id:
+            return  # the Hub has named this commit to this root since the last pull
         for file in files:
             if file.fault() is not None or not (place := directory / file.path).is_file():
                 continue
             if self._follows_the_hub(file) and self._written.has_note(file):
                 continue  # an interrupted pull was about to update it
-            if is_forced:
-                is_replaceable = self._written.is_own(file.path) or is_local_download(directory, file.path)
+            if self._options.force:
+                is_pulled = last is not None or self._written.is_own(file.path)
+                is_replaceable = is_pulled or is_local_download(directory, file.path)
             else:
                 is_replaceable = self._follows_the_hub(file)
             if is_replaceable and not holds_file(self._node.store, place, file):
@@ -243,9 +246,7 @@ class HfPull:
         for file, job in self._jobs:
             if job.error is None:
                 has_changed = self._recorded.get(file.path, job.wanted.oid) != job.wanted.oid
-                if written.has_note(file):
-                    written.share(file)
-                elif has_changed:
+                if has_changed and not written.has_note(file):
                     note_found(self._node.store.root, job.target)  # its user has put it over a pulled file
         for job in (each for each in self._made if each.final is not None):
             assert self._directory is not None
@@ -335,8 +336,7 @@ class HfPull:
         elif self._written is not None and f"/{NOTES}/" in f"/{file.path}/":
             error = PolicyError(f"the name '{shown}' is refused: megalfs keeps its notes there")
         elif self._access.is_offline and not self._is_here(file):
-            text = f"'{shown}' of {self._target.repo.path} is not on this disk"
-            error = NotFoundError(text, hint="HF_HUB_OFFLINE is set, so only this disk is used")
+            error = self._absence(file)
         elif not self._options.force and (place := self._in_the_way(file)) is not None:
             error = self._refusal(file, place)
         else:
@@ -344,6 +344,10 @@ class HfPull:
         job = Job(Wanted(oid=file.oid or Oid(bytes(32)), name=shown), Path(shown), is_pointer=False)
         job.error = error
         return job
+
+    def _absence(self, file: HfFile) -> NotFoundError:
+        text = f"'{escape_for_terminal(file.path)}' of {self._target.repo.path} is not on this disk"
+        return NotFoundError(text, hint="HF_HUB_OFFLINE is set, so only this disk is used")
 
     def _refusal(self, file: HfFile, place: Path) -> PolicyError:
         shown, repo = escape_for_terminal(file.path), self._target.repo.path
@@ -517,6 +521,9 @@ class HfPull:
         wanted = WantedFile(
             self._access.hub, self._target.repo, self._listing.commit, file, is_of_many=self._has_many
         )
+        needs_copy = self._access.is_offline and file.size > 0
+        if needs_copy and self._found.read_small(wanted.repo, wanted.commit.id, file) is None:
+            raise self._absence(file)
         fetched = self._lookup.read_small(self._others, wanted)
         self.stop.go_on()
         if self._directory is not None and self._is_upstream:

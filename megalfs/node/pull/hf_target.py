@@ -35,7 +35,7 @@ _REF = re.compile(r"(refs/(?:pr|convert|heads|tags)/[^/]+)(?:/(.*))?\Z")
 
 
 class OtherVersionError(PolicyError):
-    """A directory differs from a cache's list, and the Hub cannot say which is newer."""
+    """A directory differs from a stored list, and the Hub cannot say which is newer."""
 
 
 class HfTarget(Struct, frozen=True):
@@ -206,7 +206,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
                     hint="HF_HUB_OFFLINE is set, so only this disk is used",
                 )
             commit, files = self.hub.listing(repo, self.hub.commit(repo, target.revision))
-            own = None if commit.is_current else self.directory_list(repo, target.revision)
+            own = None if commit.is_current else self.directory_list(target)
             if own is not None and own.id != commit.id:
                 return replace(commit, id=own.id), own.files
             if is_provisional(files) and (stored := self.cache.files(repo, commit.id)):
@@ -215,21 +215,22 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         except (NotFoundError, TemporaryError, HubLimitError) as error:
             if is_refusal(error):
                 raise
-            known = self.directory_list(repo, target.revision) or self.cache.listing(repo, target.revision)
+            known = self.directory_list(target) or self.cache.listing(repo, target.revision)
             if known is None:
                 raise
             if not self.is_offline:
                 log.warning("%s; using the cache", error)
             return Commit(known.id, is_restricted=True, is_current=False), known.files
 
-    def directory_list(self, repo: HfRepo, revision: str) -> CachedCommit | None:
+    def directory_list(self, target: HfTarget) -> CachedCommit | None:
         """The revision that was downloaded into the directory. `hf download --local-dir` leaves a ref in the cache."""
         if self.directory is None:
             return None
-        commit = self.cache.commit(repo, revision)
-        if commit is not None and (files := local_files(self.directory, commit)):
-            return CachedCommit(commit, files)
-        return None if self.root is None else recorded_list(self.root, self.directory, repo, revision)
+        repo, revision = target.repo, target.revision
+        found = None if self.root is None else recorded_list(self.root, self.directory, repo, revision)
+        if found is None and (commit := self.cache.commit(repo, revision)) is not None:
+            found = CachedCommit(commit, local_files(self.directory, commit) or [])
+        return found if found is not None and any(target.names(file.path) for file in found.files) else None
 
 
 def _fits(path: str, patterns: Iterable[str]) -> bool:

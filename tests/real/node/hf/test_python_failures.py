@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from adversaries import MIB, model_bytes
 from hub_nodes import fill_cache
 from processes import environment, wait_until
 from real.parts import HUB_CLIENTS, TRANSFORMERS, need
-from stand_in_hub import READER, StandInHub
+from stand_in_hub import OWNER, READER, StandInHub
 
 import megalfs
 from megalfs.net.limiter import RateLimiter
@@ -89,7 +90,7 @@ def test_an_outage_does_not_roll_a_local_dir_back(hub, client, setup, monkeypatc
         monkeypatch.setenv("MEGALFS_ROOT", str(tmp_path / "other"))
     hub.is_down = True
     client.snapshot_download("acme/m", local_dir="model")
-    assert [name for name in NEW if Path("model", name).read_bytes() != NEW[name]] == []
+    assert wrong(NEW) == []
 
 
 def test_an_offline_pull_does_not_roll_a_directory_back(hub, monkeypatch):
@@ -99,7 +100,7 @@ def test_an_offline_pull_does_not_roll_a_directory_back(hub, monkeypatch):
     assert Path("model/config.json").read_bytes() == NEW["config.json"]
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     megalfs.pull("hf://acme/m", "model")
-    assert [name for name in NEW if Path("model", name).read_bytes() != NEW[name]] == []
+    assert wrong(NEW) == []
 
 
 def test_a_pulled_directory_is_pulled_again_offline(hub, monkeypatch):
@@ -312,3 +313,132 @@ megalfs.Node._serve = interrupted
 megalfs.Node().start()
 """)
     assert "KeyboardInterrupt" in done.stderr
+
+
+def wrong(files):
+    return [n for n in files if not Path("model", n).exists() or Path("model", n).read_bytes() != files[n]]
+
+
+@pytest.mark.parametrize("by", ["plain", "other_root", "commit"])
+def test_kept_answer_does_not_roll_back(hub, client, by, tmp_path):
+    client.snapshot_download("acme/m")
+    new = hub.add("acme/m", NEW)
+    if by == "plain":
+        Plain().snapshot_download("acme/m", local_dir="model")
+    elif by == "commit":
+        client.snapshot_download("acme/m", local_dir="model", revision=new.commit)
+    else:
+        megalfs.pull("hf://acme/m", "model", root=tmp_path / "other")
+    assert wrong(NEW) == []
+    hub.is_down = True
+    client.snapshot_download("acme/m", local_dir="model")
+    assert wrong(NEW) == []
+
+
+def test_another_models_directory_is_no_result(hub):
+    lora = {"README.md": b"lora", "adapter_model.safetensors": WEIGHTS[::-1]}
+    hub.add("acme/lora", lora)
+    Plain().snapshot_download("acme/lora")
+    megalfs.snapshot_download("acme/m", local_dir="model")
+    hub.is_down = True
+    with pytest.raises(megalfs.PolicyError, match="README"):
+        megalfs.snapshot_download("acme/lora", local_dir="model")
+
+
+@pytest.mark.parametrize("how", ["force", "emptied"])
+def test_a_newer_cache_fills_a_directory_offline(hub, monkeypatch, how):
+    megalfs.pull("hf://acme/m", "model")
+    hub.add("acme/m", NEW)
+    megalfs.pull("hf://acme/m")
+    if how == "emptied":
+        for n in OLD:
+            Path("model", n).unlink()
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    megalfs.pull("hf://acme/m", "model", force=how == "force")
+    assert wrong(NEW) == []
+
+
+@pytest.mark.parametrize("git", [False, True])
+def test_a_whole_gated_local_dir_needs_no_token(hub, client, git):
+    if git:
+        Path(".git").mkdir()
+    hub.add("acme/g", OLD | {".gitattributes": b"*.bin filter=lfs"}, is_gated=True)
+    client.snapshot_download("acme/g", local_dir="model", token=OWNER)
+    client.snapshot_download("acme/g", local_dir="model")
+
+
+@pytest.mark.parametrize("setup", ["mirror", "private"])
+def test_a_file_of_a_later_commit_loads_in_an_outage(hub, client, setup, monkeypatch):
+    if setup == "mirror":
+        monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", "")
+    hub.add("acme/m", OLD, is_private=setup == "private")
+    client.snapshot_download("acme/m", local_dir="model", token=OWNER)
+    hub.add("acme/m", OLD | {"extra.json": b"1"}, is_private=setup == "private")
+    client.hf_hub_download("acme/m", "extra.json", local_dir="model", token=OWNER)
+    hub.is_down = True
+    client.hf_hub_download("acme/m", "extra.json", local_dir="model", token=OWNER)
+
+
+def test_missing_shard_without_index(hub, monkeypatch):
+    _, last = sharded(hub)
+    Plain().hf_hub_download("acme/two", last)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with pytest.raises(megalfs.NotFoundError):
+        megalfs.safe_open("hf://acme/two")
+
+
+def test_layers_do_not_roll_back(hub, monkeypatch):
+    def version(n):
+        return {
+            "config.json": b'{"v": %d}' % n,
+            "model.safetensors": safetensors.numpy.save({f"h.{i}.w": np.ones(9) * n for i in (0, 1)}),
+        }
+
+    hub.add("acme/m", version(1))
+    megalfs.pull("hf://acme/m")
+    hub.add("acme/m", version(2))
+    megalfs.pull("hf://acme/m", "model", layers="0")
+    before = {p.name: p.read_bytes() for p in Path("model").iterdir() if p.is_file()}
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with suppress(megalfs.MegalfsError):
+        megalfs.pull("hf://acme/m", "model", layers="0")
+    assert wrong(before) == []
+
+
+def test_copied_dir_does_not_roll_back(hub, client, monkeypatch):
+    monkeypatch.setenv("MEGALFS_HUB_UPSTREAM", "")
+    Plain().snapshot_download("acme/m")
+    Path("model").mkdir()
+    for n in NEW:
+        Path("model", n).write_bytes(NEW[n])
+    hub.add("acme/m", NEW)
+    client.snapshot_download("acme/m", local_dir="model")
+    hub.is_down = True
+    client.snapshot_download("acme/m", local_dir="model")
+    assert wrong(NEW) == []
+
+
+def test_a_found_directory_is_pulled_again_offline(hub, monkeypatch):
+    Path("model").mkdir()
+    for n in OLD:
+        Path("model", n).write_bytes(OLD[n])
+    megalfs.pull("hf://acme/m", "model")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    megalfs.pull("hf://acme/m", "model")
+
+
+def test_an_outage_keeps_edits_in_a_local_dir(hub, client):
+    client.snapshot_download("acme/m", local_dir="model")
+    Path("model/config.json").write_text("edited")
+    hub.is_down = True
+    client.snapshot_download("acme/m", local_dir="model")
+    assert Path("model/config.json").read_text() == "edited"
+
+
+def test_the_list_of_a_pull_outranks_an_older_one_of_a_client(hub, monkeypatch):
+    Plain().snapshot_download("acme/m", local_dir="model")
+    hub.add("acme/m", NEW)
+    megalfs.pull("hf://acme/m", "model", force=True)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    megalfs.pull("hf://acme/m", "model")
+    assert wrong(NEW) == []
