@@ -64,7 +64,6 @@ from megalfs.store.versions import (
     Need,
     changed_links,
     disk_of,
-    first_spellings,
     free_space,
     has_other_record,
     indexed_path,
@@ -75,6 +74,7 @@ from megalfs.store.versions import (
     missing_bytes,
     own_files,
     remove_version,
+    spelled_as,
 )
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class Keeper:
         self._settings = node.settings
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
         self._notes = KeepRecords.read(node.store.root)
-        self._notes.respell(first_spellings([self._directory, *self._notes.directories()]))
+        self._notes.respell(self._directory)
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
         # The error and retry time of each failed version, by path.
@@ -209,8 +209,7 @@ class Keeper:
                 raise UsageError("not a subscription")
         self._check(request, is_change=bool(subscriptions))
         if subscriptions and place:
-            known = [self._directory, *self._notes.directories(), place]
-            place = (await asyncio.to_thread(first_spellings, known))[place]
+            place = await asyncio.to_thread(spelled_as, self._directory, place)
             subscriptions = [replace(each, directory=place) for each in subscriptions]
         if subscriptions:
             # `keep llama` must not take a machine out of the channel that its settings name.

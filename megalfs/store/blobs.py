@@ -168,6 +168,14 @@ class Store:
                 return True
         return False
 
+    def seems_unchanged(self, oid: Oid, path: Path) -> bool:
+        """As `holds` for one file, and some of its bytes are checked. A program may have restored its mtime."""
+        if not self.holds(oid, at=path):
+            return False
+        with suppress(OSError, ChangedError), os.fdopen(open_regular(path)) as file:
+            return self._is_same(oid, path, file.fileno(), Stamp.of_fd(file.fileno()))
+        return True  # it is unreadable, so the stamp decides
+
     def hangs(self, oid: Oid) -> bool:
         """Whether a blob has a file on a mount that hangs, and no other."""
         return not self.holds(oid, may_wait=False) and any(hangs(each.path) for each in self._candidates(oid))

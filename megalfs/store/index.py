@@ -471,9 +471,10 @@ class Index:
         unfinished = self._note_changed()
         records = self._guarded(lambda connection: take_records(connection, self._changed, self._new))
         records = dict.fromkeys(unfinished) | records
-        # If a power cut took such a line, a rebuild would bring back an unpublished file.
-        if records and self.log.append(records, durable=self._has_dropped or None in records.values()):
+        if records and self.log.append(records):
             self.compact()
+        if records and (self._has_dropped or None in records.values()):
+            self.log.sync()  # or a rebuild after a power cut could bring back an unpublished file
         for oid in self._changed:
             self._on_changed(Oid(oid), records.get(oid) is not None)
 

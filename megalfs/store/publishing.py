@@ -47,7 +47,6 @@ SHOWN_MAX = 3
 NAMES_SHOWN_MAX = 8
 # Matches a path up to its first component that starts with a dot. Common, harmless dot files are exempt.
 _HIDDEN = re.compile(r"(?:[^./][^/]*/)*\.(?!(?:gitattributes|gitignore|gitkeep|megalfsignore)\Z)[^/]+")
-_IN_CACHE = re.compile(r"s--|\bblobs\b")  # a quick test of a path, with false hits
 
 
 class PublishedPath(Struct, frozen=True):
@@ -179,17 +178,13 @@ def publish_path(
 def _note_cached(store: Store, path: Path, found: Scan | None) -> None:
     """Notes new files of the Hub's clients as found. Once they are in the index, they would count as ours."""
     top = os.path.realpath(path)
-    above = (top[:at] for at, letter in enumerate(top) if letter == "/")
-    has_notes = any(os.access(f"{each}{HUB_NOTES}/download", os.F_OK) for each in above)
-    is_likely = has_notes or _IN_CACHE.search(top) or (found is not None and found.hub_notes)
-    if found is None:
-        files = [top] if is_likely else []
+    notes = [top[:at] + HUB_NOTES for at, letter in enumerate(top) if letter == "/"]
+    notes += [] if found is None else found.hub_notes
+    if "s--" in top or "/blobs/" in top or any(os.access(f"{each}/download", os.F_OK) for each in notes):
+        files = [top] if found is None else [f"{top}/{file.name}" for file in found.files]
     else:
-        files = [
-            f"{top}/{file.name}"
-            for file in found.files
-            if is_likely or file.is_link or _IN_CACHE.search(file.name)
-        ]
+        links = () if found is None else (f"{top}/{file.name}" for file in found.files if file.is_link)
+        files = [real for real in map(os.path.realpath, links) if not real.startswith(f"{top}/")]
     if not files:  # spares other paths the import
         return
     from megalfs.store.hf_found import is_of_client

@@ -53,7 +53,7 @@ class RecordLog:
     def __init__(self, directory: Path) -> None:
         self.path = directory / LOG_NAME
 
-    def append(self, records: Mapping[bytes, BlobRecord | None], *, durable: bool = False) -> bool:
+    def append(self, records: Mapping[bytes, BlobRecord | None]) -> bool:
         """Adds records by oid. Returns whether compaction is due: each time the size passes a power of two."""
         encode = msgspec.json.Encoder().encode
         lines = bytearray(b"\n")  # ends a line that a killed writer left unfinished
@@ -63,11 +63,13 @@ class RecordLog:
         with map_os_errors(f"cannot write {str(self.path)!r}"), self._locked() as file:
             file.write(lines)
             file.flush()
-            if durable:
-                with suppress(OSError):  # the index has the change in any case
-                    os.fsync(file.fileno())
             size = file.tell()
         return size >= COMPACT_BYTES_MIN and size.bit_length() > (size - len(lines)).bit_length()
+
+    def sync(self) -> None:
+        """Waits for the disk. An error is ignored, since the index has the changes too."""
+        with suppress(OSError), self._locked() as file:
+            os.fsync(file.fileno())
 
     def read(self) -> Iterator[tuple[bytes, BlobRecord]]:
         """The current record of each blob with its oid, the latest first."""

@@ -85,14 +85,18 @@ def _removable(
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
     is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
     is_loose = is_directory and not _is_in_tree(store, targets[0])
-    if (is_directory and not is_loose) or (isinstance(what, Oid) and any(map(is_folder, targets))):
-        chosen = _of_trees(store, targets, chosen)
     # Only the download that is or contains the target counts. Those further down stay.
     is_around = cache(lambda directory: _is_below(real_path(targets[0]), directory.path))
-    noted = _noted_files(store, dict(chosen)) if is_loose else {}
-    if noted := {path: each for path, each in noted.items() if is_around(each[0])}:
-        chosen = [(path, oid) for path, oid in chosen if path in noted]
-    check_ours(store.root, [path for path, _ in chosen])
+    listed: set[Path] = set()
+    if (is_directory and not is_loose) or (isinstance(what, Oid) and any(map(is_folder, targets))):
+        listed = _of_trees(store, targets, chosen)
+        is_loose = bool(chosen) and not listed and not partials
+    noted = _noted_files(store, dict(chosen).keys() - listed) if is_directory else {}
+    noted = {path: each for path, each in noted.items() if is_around(each[0])}
+    if noted or (not is_loose and (is_directory or listed)):
+        chosen = [(path, oid) for path, oid in chosen if path in noted or path in listed]
+    links = {path for path in listed if path.is_symlink() and not is_cached(path)}  # their targets stay
+    check_ours(store.root, [path for path, _ in chosen if path not in links])
     for target in targets:
         if _belongs_to_cache(store, target, is_known=bool(chosen or partials)):
             raise PolicyError(
@@ -112,22 +116,24 @@ def _removable(
     return chosen
 
 
-def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) -> list[tuple[Path, Oid]]:
-    """Leaves out the files that were published or pulled apart from the trees that are or contain the targets."""
+def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) -> set[Path]:
+    """Those of the files that are gone, or belong to a tree that is or contains a target."""
     resolved = cache(os.path.realpath)
 
-    def spelled(path: str) -> tuple[str, str]:
+    def spelled(path: str, oid: Oid) -> tuple[str, str, Oid]:
         folder, name = os.path.split(path)
-        return resolved(folder), name
+        return resolved(folder), name, oid
 
-    listed: set[tuple[str, str]] = set()
+    listed: set[tuple[str, str, Oid]] = set()
     for target in targets:
         above = {each: tree for each in (target, *target.parents) if (tree := store.index.directory_at(each))}
         for directory, tree in (trees_around(store, target) | above).items():
             for version in {tree, *begun_versions(store.root, real_path(directory))}:
                 with suppress(NotFoundError, ChangedError):
-                    listed.update(spelled(f"{directory}/{each.path}") for each in _entries(store, version))
-    return [(path, oid) for path, oid in files if spelled(str(path)) in listed or not os.path.lexists(path)]
+                    listed.update(
+                        spelled(f"{directory}/{each.path}", each.oid) for each in _entries(store, version)
+                    )
+    return {path for path, oid in files if spelled(str(path), oid) in listed or not os.path.lexists(path)}
 
 
 def _noted_files(store: Store, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
@@ -150,7 +156,8 @@ def _check_unchanged(
     def is_unchanged(path: Path, oid: Oid) -> bool:
         if path in noted:
             return noted[path][0].is_unedited(noted[path][1])
-        if store.oid_at(path) == oid:
+        # The first call refreshes NFS's cache.
+        if store.oid_at(path) == oid or store.seems_unchanged(oid, path):
             return True
         # A file that was touched, or moved to another disk, is hashed.
         return store.oid_among(real_path(path), {oid: size_of(oid)}) is not None
@@ -295,7 +302,8 @@ def _remove_directories(store: Store, target: Path, paths: Iterable[Path], repor
     above = {each for parent in (*parents, *map(real_path, parents)) for each in (parent, *parent.parents)}
     directories = {each for each in map(real_path, above) if each.is_relative_to(top)}
     for directory, tree in store.index.directories().items() if directories else ():
-        if real_unless_hanging(directory, besides=target) in directories:
+        real = real_unless_hanging(directory, besides=target)
+        if real in directories and (real == top or not store.index.has_below(real)):
             store.drop_directory(tree, directory)
             _forget_if_gone(store, tree, report)
     for directory in sorted(directories - {top} if target.is_symlink() else directories, reverse=True):

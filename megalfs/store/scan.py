@@ -56,7 +56,7 @@ class Scan(Struct, frozen=True):
     left_out: dict[str, str] = field(default_factory=dict)
     # Maps the warning of each mistyped rule to a file name that the rule misses.
     missed: dict[str, str] = field(default_factory=dict)
-    hub_notes: list[str] = field(default_factory=list)  # the skipped directories of `--local-dir` downloads
+    hub_notes: list[str] = field(default_factory=list)  # the paths of skipped `HUB_NOTES`
 
     def warnings(self) -> list[str]:
         """One line for each rule that does not leave out what it was meant for."""
@@ -130,7 +130,7 @@ class _Scanner(Struct):
             if last == ".git" or is_temporary(last):
                 continue
             if f"/{name}".endswith(HUB_NOTES):
-                self.result.hub_notes.append(name)
+                self.result.hub_notes.append(entry.path)
             elif rules and is_ignored(rules, name, is_directory=is_directory):
                 self.result.left_out[name + "/" * is_directory] = EXCLUDED
             elif self.unpublished and self._is_unpublished(entry):

@@ -17,6 +17,7 @@ import stat
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -26,7 +27,15 @@ from msgspec.structs import replace
 
 from megalfs.core.keep import HUB_NAMES, VERSIONS, Disk, Location, Subscription, Version
 from megalfs.core.tree import TREE_BYTES_MAX, Tree
-from megalfs.errors import BusyError, MegalfsError, NotFoundError, PolicyError, SpaceError, StoreError
+from megalfs.errors import (
+    BusyError,
+    MegalfsError,
+    NotFoundError,
+    PolicyError,
+    SpaceError,
+    StoreError,
+    UsageError,
+)
 from megalfs.formats.ids import Oid
 from megalfs.store.batches import batches
 from megalfs.store.claim import is_own_file, is_temporary
@@ -97,23 +106,16 @@ class KeepRecords(Struct):
                 hint="delete it, and subscribe again to the names that jobs need",
             ) from error
 
-    def directories(self) -> list[str]:
-        """The recorded directories of models."""
-        found = [each.directory for each in self.versions] + [each.directory for each in self.subscriptions]
-        return list(dict.fromkeys(found))
-
-    def respell(self, spelling: Mapping[str, str]) -> None:
-        """Renames directories as `first_spellings` says, and joins the records that become equal."""
-        versions = [replace(each, directory=spelling[each.directory]) for each in self.versions]
-        joined = {each.path: each for each in versions} | {
-            each.path: each for each in versions if each.is_whole
-        }
+    def respell(self, keep_dir: str) -> None:
+        """Renames directories as `spelled_as` says, and joins the records that become equal."""
+        spelled = cache(partial(spelled_as, keep_dir))
+        versions = [replace(each, directory=spelled(each.directory)) for each in self.versions]
+        joined = {each.path: each for each in versions}
+        joined |= {each.path: each for each in versions if each.is_whole}
         self.versions = list(joined.values())
-        wishes = [replace(each, directory=spelling[each.directory]) for each in self.subscriptions]
+        wishes = [replace(each, directory=spelled(each.directory)) for each in self.subscriptions]
         self.subscriptions = list({(each.location, each.who): each for each in wishes}.values())
-        self.hooks[:] = [
-            replace(each, directory=spelling.get(each.directory, each.directory)) for each in self.hooks
-        ]
+        self.hooks[:] = [replace(each, directory=spelled(each.directory)) for each in self.hooks]
 
     def encode(self) -> bytes:
         """Encodes the records for `write`."""
@@ -127,16 +129,11 @@ class KeepRecords(Struct):
             write_atomic(path, encoded, durable=True)
 
 
-def first_spellings(directories: Iterable[str]) -> dict[str, str]:
-    """Maps each directory to the first one with the same real path.
-
-    With two spellings, a version would have two records, and dropping one would delete the files of both.
-    """
-    distinct = list(dict.fromkeys(directories))
-    if len(distinct) == 1:
-        return {distinct[0]: distinct[0]}
-    first: dict[Path, str] = {}
-    return {each: first.setdefault(real_unless_hanging(Path(each)), each) for each in distinct}
+def spelled_as(keep_dir: str, directory: str) -> str:
+    """`keep_dir` if a directory is another path to it, else the directory."""
+    if directory == keep_dir or real_unless_hanging(Path(directory)) == real_unless_hanging(Path(keep_dir)):
+        return keep_dir
+    return directory
 
 
 def recorded_versions(root: Root) -> list[Version]:
@@ -327,7 +324,7 @@ def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
 
 
 def has_other_record(version: Version, others: Collection[Version]) -> bool:
-    """Whether another record names the same files: through a bind mount, or a symlink that was made later."""
+    """Whether another record names the same files: through a symlink or a bind mount."""
     for other in others:
         if (other.name, other.oid) == (version.name, version.oid) and not hangs(other.directory):
             with suppress(OSError):
@@ -368,7 +365,7 @@ def remove_version(store: Store, version: Version) -> None:
             each.unlink(missing_ok=True)
         _move_added_files(store, version)
         _drop_root_copies(store, version)
-    with suppress(NotFoundError):
+    with suppress(NotFoundError, UsageError):
         remove(store, indexed_path(version), is_forced=True)
     forget_directory(store.root, indexed_path(version))
     with map_os_errors(f"cannot remove {str(path)!r}"):
@@ -392,8 +389,9 @@ def _move_added_files(store: Store, version: Version) -> None:
     saved = Path(version.directory, SAVED, version.name, f"{top.name}-{nonce()}")
     added = [
         path
-        for path, _ in _stats(top)
-        if not (bytes(path) in listed or is_temporary(path.name) or path.parent.name == "__pycache__")
+        for path in top.rglob("*")
+        if bytes(path) not in listed and (path.is_symlink() or path.is_file())
+        if not is_temporary(path.name) and path.parent.name != "__pycache__"
     ]
     for path in added:
         (target := saved / path.relative_to(top)).parent.mkdir(parents=True, exist_ok=True)

@@ -19,6 +19,7 @@ from megalfs.store.batches import BLOBS_MAX
 from megalfs.store.files import map_os_errors, mode_with_x, real_path, refresh_attributes
 from megalfs.store.hf_cache import drop_link
 from megalfs.store.hf_found import is_in_cache, is_of_client, restore_name, take_up_found
+from megalfs.store.holdings import is_published_here
 from megalfs.store.index import Place
 from megalfs.store.ingest import take_up
 from megalfs.store.link_file import has_modes, is_own_link, link_file
@@ -265,7 +266,7 @@ class FromDisk:
     def _has_found_inode(self, oid: Oid, source: Path) -> bool:
         """Whether a file is a found file, or a hard link to one, such as a kept copy."""
         store, models = self._node.store, self._node.found
-        if is_found(store.root, source):
+        if is_found(store.root, source) or (is_in_cache(source) and is_published_here(store, oid)):
             return True
         try:
             own = source.stat()

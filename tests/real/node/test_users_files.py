@@ -17,6 +17,7 @@ NAME, MODEL, SMALL, LARGE = "acme/m", "hf://acme/m", "config.json", "model.safet
 OLD = {SMALL: b'{"v": 1}', LARGE: Random(1).randbytes(2_000_000)}
 NEW = {SMALL: b'{"v": 2}', LARGE: Random(2).randbytes(2_000_000)}
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{oid_of(OLD[LARGE])}\nsize 2000000\n"
+SHARDS = {SMALL: NEW[SMALL], "model-1.safetensors": NEW[LARGE]}
 MINE = b"a week of work"
 
 
@@ -143,19 +144,6 @@ def test_rm_keeps_an_edit_with_the_old_time(ann):
     assert holds(path, NEW[LARGE]), done
 
 
-def test_a_file_of_two_models_stays_when_one_drops_it(ann, hub):
-    hub.add(NAME, OLD | {"vocab.txt": b"words"})
-    hub.add("acme/b", {"b.bin": b"b", "vocab.txt": b"words"})
-    for model in (MODEL, "hf://acme/b"):
-        ann.ok("pull", model, "-o", "work")
-    hub.add(NAME, OLD)
-    ann.ok("pull", MODEL, "-o", "work")
-    assert (ann.directory / "work/vocab.txt").exists()
-    hub.add("acme/b", {"b.bin": b"b"})
-    ann.ok("pull", "hf://acme/b", "-o", "work")
-    assert not (ann.directory / "work/vocab.txt").exists()
-
-
 @pytest.mark.parametrize("event", ["drop", "version"])
 def test_a_file_saved_in_a_kept_model_stays(ann, event):
     ann.environ["MEGALFS_KEEP_GRACE"] = "0s"
@@ -180,6 +168,16 @@ def test_a_drop_keeps_a_jobs_version_under_another_spelling(ann):
     ann.ok("drop", "--as", "job-2")
     assert [each.path for each in versions(ann)] == [str(path)]
     assert holds(path / LARGE, OLD[LARGE])
+
+
+def test_two_paths_to_another_directory_share_a_version(ann):
+    (ann.directory / "disk").mkdir()
+    (ann.directory / "alias").symlink_to("disk")
+    start(ann)
+    path, _ = (ann.ok("keep", MODEL, "--as", each, "--dir", each).out.strip() for each in ("disk", "alias"))
+    ann.ok("drop", "--as", "alias")
+    wait_until(lambda: len(versions(ann)) == 1, "one record is left")
+    assert holds(Path(path, LARGE), OLD[LARGE])
 
 
 def test_a_moved_keep_dir_survives_its_new_name(ann):
@@ -217,3 +215,75 @@ def test_gc_removes_only_the_lists_of_missing_directories(ann):
     assert len(list(ann.root.glob("hub-directories/*"))) == 1
     ann.environ["HF_HUB_OFFLINE"] = "1"
     ann.ok("pull", MODEL, "-o", "work")
+
+
+def left(d):
+    return sorted(str(p.relative_to(d)) for p in d.rglob("*") if p.is_file())
+
+
+@pytest.mark.parametrize(
+    "other",
+    [[f"{MODEL}/{LARGE}"], [MODEL, "--include", "*.safetensors"], "commit"],
+    ids=["file", "include", "commit"],
+)
+def test_another_selection_keeps_no_old_weights(ann, hub, other):
+    if other == "commit":
+        c = hub.add(NAME, OLD)
+        other = [f"{MODEL}@{c.commit}"]
+    ann.ok("pull", MODEL, "-o", "work")
+    ann.ok("pull", *other, "-o", "work/")
+    hub.add(NAME, SHARDS)
+    done = ann.ok("pull", MODEL, "-o", "work")
+    assert left(ann.directory / "work") == sorted(SHARDS), done
+
+
+def test_rm_takes_a_download_inside_a_tree(ann):
+    ann.ok("publish", write(ann.directory / "proj", {"a": b"a"}))
+    ann.ok("pull", MODEL, "-o", "proj/base")
+    ann.ok("rm", "proj/base")
+
+
+def test_rm_takes_the_update_of_a_published_download(ann, hub):
+    ann.ok("pull", MODEL, "-o", "work")
+    ann.ok("publish", "work")
+    hub.add(NAME, SHARDS)
+    ann.ok("pull", MODEL, "-o", "work")
+    done = ann.ok("rm", "work")
+    assert not left(ann.directory / "work"), done
+
+
+def test_rm_takes_a_link_to_a_clients_download(ann, hub):
+    fill_directory(base := ann.directory / "base", hub.add(NAME, OLD))
+    (write(ann.directory / "work", {"a": b"a"}) / LARGE).symlink_to(base / LARGE)
+    ann.ok("publish", "work")
+    ann.ok("rm", "work", "--force")
+    assert holds(base / LARGE, OLD[LARGE])
+
+
+def test_rm_of_a_tree_keeps_a_published_edit(ann):
+    ann.ok("pull", tree(ann, "1", OLD), "-o", "work")
+    (p := ann.directory / "work" / LARGE).unlink()
+    p.write_bytes(MINE)
+    assert ann.run("rm", "work").code == 10
+    ann.ok("publish", p)
+    done = ann.run("rm", "work")
+    assert holds(p, MINE), done
+
+
+def test_a_nested_tree_can_be_removed_later(ann):
+    ann.ok("pull", tree(ann, "1", OLD | {"sub/a": b"a"}), "-o", "work")
+    ann.ok("publish", write(ann.directory / "work/sub", {"mine": MINE}))
+    ann.ok("rm", "work")
+    ann.ok("rm", "work/sub")
+
+
+def test_a_job_does_not_depend_on_the_symlink_of_another(ann):
+    (disk := ann.directory / "disk").mkdir()
+    (alias := ann.directory / "job1").symlink_to(disk)
+    start(ann)
+    ann.ok("keep", MODEL, "--as", "job-1", "--dir", alias)
+    ann.ok("publish", write(ann.directory / "1", NEW), "--name", "m")
+    path = Path(ann.ok("keep", "m", "--as", "job-2", "--dir", disk).out.strip())
+    ann.ok("drop", "--as", "job-1")
+    alias.unlink()
+    assert holds(path / LARGE, NEW[LARGE]), path
