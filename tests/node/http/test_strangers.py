@@ -19,7 +19,7 @@ from machines import Lan, lan
 from manifests import publish
 from msgspec import Struct
 from msgspec.structs import replace
-from nodes import place, running
+from nodes import get, place, running
 from processes import Running, ask
 from strangers import EVIL, call
 
@@ -28,7 +28,8 @@ from megalfs.core.topology import Labels
 from megalfs.core.tracker import TrackerAnnouncement
 from megalfs.formats.ids import Oid
 from megalfs.formats.profile import Profile
-from megalfs.node.http.sending import is_in_memory
+from megalfs.store.open_blob import OpenBlob
+from megalfs.store.publishing import publish_link
 
 __all__ = ["lan"]
 
@@ -143,18 +144,31 @@ def test_requests_for_a_large_json_manifest_do_not_block_the_node(stage: Stage) 
     assert answers >= 5
 
 
-def test_bytes_that_are_not_in_memory_are_read_in_a_thread(tmp_path: Path) -> None:
-    path = tmp_path / "cold"
-    path.write_bytes(bytes(1 << 20))
-    with path.open("r+b") as file:
-        os.fsync(file.fileno())
+@pytest.mark.parametrize("cached_bytes", [0, len(SMALL) // 2, len(SMALL)])
+def test_bytes_that_are_not_in_memory_are_read_in_a_thread(tmp_path, monkeypatch, cached_bytes) -> None:
+    """The page cache is a mock that follows readv(2). A quick disk would make a real file seem cached."""
+    preadv, read, readers = os.preadv, OpenBlob.read, []
 
-        def is_seen_as_cold() -> bool:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            return not is_in_memory(file.fileno(), 0, 1 << 20)
+    def read_if_cached(fd, buffers, offset, flags=0):
+        if flags & os.RWF_NOWAIT and offset >= cached_bytes:
+            raise BlockingIOError
+        return preadv(fd, buffers, offset)
 
-        # Each sample starts a read, and counts as cached if the disk answers before the call returns.
-        assert any(is_seen_as_cold() for _ in range(5))
+    def noted_read(blob, size, offset):
+        readers.append(threading.current_thread())
+        return read(blob, size, offset)
+
+    async def run() -> None:
+        async with running(tmp_path / "root") as node:
+            (path := tmp_path / "file").write_bytes(SMALL)
+            publish_link(node.store, path)
+            monkeypatch.setattr(os, "preadv", read_if_cached)
+            monkeypatch.setattr(OpenBlob, "read", noted_read)
+            assert (await get(node, f"/v1/file/{hashlib.sha256(SMALL).hexdigest()}")).body == SMALL
+
+    asyncio.run(run())
+    assert bool(readers) == (cached_bytes < len(SMALL))
+    assert threading.current_thread() not in readers
 
 
 def test_a_node_answers_while_a_thousand_signatures_are_checked(
