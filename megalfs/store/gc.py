@@ -24,6 +24,7 @@ from megalfs.store.journal import remove_left_behind
 from megalfs.store.mounts import hangs, is_gone
 from megalfs.store.owner import Owner, machine_id
 from megalfs.store.partial_state import read_state
+from megalfs.store.path_marks import all_begun_versions
 from megalfs.store.state import FileState, place_state
 
 if TYPE_CHECKING:
@@ -143,8 +144,7 @@ def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) 
     if not loose:
         return
     known, forgotten = {blob.oid for blob in blobs}, set(report.forgotten)
-    begun = _begun_trees(store.root)
-    for oid in [oid for oid in loose if str(oid) not in begun]:
+    for oid in loose - all_begun_versions(store.root):
         with suppress(MegalfsError, OSError):
             listed = listed_files(store.read_bytes(oid, bytes_max=TREE_BYTES_MAX))
             files = {Oid(unhexlify(each)) for each, _, _ in listed}
@@ -153,15 +153,6 @@ def _forget_earlier_versions(store: Store, blobs: list[Blob], report: GcReport) 
                     if (blob := store.find(oid)) is not None and not (blob.directories or blob.is_pinned):
                         report.freed_bytes += 0 if report.is_dry else store.forget(oid)
                         report.forgotten.append(oid)
-
-
-def _begun_trees(root: Root) -> set[str]:
-    """The trees in the notes of `TreeDirectory`. The next pull reads them to remove the files that it drops."""
-    found: set[str] = set()
-    for note in map(read_json, (root.host / "trees").glob("*.json")):
-        if note and isinstance(oids := note.get("trees"), list) and not is_gone(str(note.get("path"))):
-            found.update(map(str, oids))
-    return found
 
 
 def _remove_orphans(store: Store, report: GcReport, begun: set[Oid]) -> None:

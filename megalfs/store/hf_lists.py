@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from megalfs.core.hf import CachedCommit, HfRepo
+from megalfs.core.hf import CachedCommit, HfRepo, is_commit
 from megalfs.core.pathrules import work_tree_fault
 from megalfs.errors import MegalfsError
 from megalfs.store.files import exists, write_atomic
@@ -44,7 +44,10 @@ def record_list(root: Path, directory: Path, repo: HfRepo, revision: str, commit
 
 def recorded_list(root: Path, directory: Path, repo: HfRepo, revision: str) -> CachedCommit | None:
     """The last commit of `record_list`, unless the directory was emptied or a client has stored a list there since."""
-    if (found := _read(path := _path(root, directory, repo, revision))) is None:
+    path = _path(root, directory, repo, revision)
+    if is_commit(revision) and not exists(path):
+        path = _list_of_branch(root, directory, revision) or path
+    if (found := _read(path)) is None:
         return None
     with suppress(OSError):
         if (directory / LOCAL_TREES).stat().st_mtime_ns > path.stat().st_mtime_ns:
@@ -59,6 +62,14 @@ def sweep_lists(root: Path) -> None:
     for path in (root / _LISTS).glob("[!.]*"):
         if (found := _read(path)) is None or is_gone(found.directory):
             path.unlink(missing_ok=True)
+
+
+def _list_of_branch(root: Path, directory: Path, commit: str) -> Path | None:
+    """The list of a branch that was at this commit when it was pulled into the directory."""
+    for path in (root / _LISTS).glob("[!.]*"):
+        if (found := _read(path)) and (found.directory, found.commit.id) == (bytes(directory), commit):
+            return path
+    return None
 
 
 def _read(path: Path) -> _Record | None:

@@ -122,9 +122,11 @@ def tree_of(store: Store, blob: Blob) -> Tree | None:
 
 
 def is_published_here(store: Store, oid: Oid) -> bool:
-    """Whether this root's key has signed a manifest of the blob."""
+    """Whether this root's key, or an earlier one, has signed a manifest of the blob."""
     signers = {by.key for each in store.manifests(oid) for by in store.signatures(each, oid)}
-    return bool(signers) and (key := store.root.load_key()) is not None and key.public in signers
+    if not signers or (key := store.root.load_key()) is None:
+        return False
+    return key.public in signers or not signers.isdisjoint(store.root.earlier_keys())
 
 
 def without_evicted(store: Store, blob: Blob) -> Blob:

@@ -22,7 +22,7 @@ from megalfs.store.record_log import LOGGED_BYTES_MAX
 from megalfs.store.stamp import stamp_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from megalfs.store.root import Root
 
@@ -103,8 +103,20 @@ def versions_note(root: Root, directory: Path) -> Path:
 
 def begun_versions(root: Root, directory: Path) -> list[Oid]:
     """The trees in a directory's `versions_note`."""
-    oids = (read_json(versions_note(root, directory)) or {}).get("trees")
-    return [Oid.parse(str(oid)) for oid in oids] if isinstance(oids, list) else []
+    return _trees_in(read_json(versions_note(root, directory)) or {})
+
+
+def all_begun_versions(root: Root) -> set[Oid]:
+    """The `begun_versions` of all existing directories. The next pull reads them to remove the files that it drops."""
+    notes = filter(None, map(read_json, (root.host / "trees").glob("*.json")))
+    return {oid for note in notes if not is_gone(str(note.get("path"))) for oid in _trees_in(note)}
+
+
+def _trees_in(note: Mapping[str, object]) -> list[Oid]:
+    with suppress(UsageError):
+        if isinstance(oids := note.get("trees"), list):
+            return [Oid.parse(str(oid)) for oid in oids]
+    return []
 
 
 def move_marks(root: Root, old: Path, new: Path) -> None:

@@ -346,6 +346,14 @@ class Root(Struct, frozen=True):
             self.keep_key()
         return self.create_key()
 
+    def earlier_keys(self) -> set[NodeKey]:
+        """The keys that `renew_key` has replaced."""
+        keys = set()
+        for path in self.host.glob("key-*.pem"):
+            with suppress(OSError, ValueError, StoreError):
+                keys.add(_key_of(_seed_of(path.read_text(encoding="ascii"), path)).public)
+        return keys
+
     # The running node.
 
     def write_node(

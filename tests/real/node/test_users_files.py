@@ -10,7 +10,9 @@ from hub_nodes import fill_directory, oid_of
 from processes import ask, wait_until
 from stand_in_hub import StandInHub
 
+from megalfs.store.blobs import Store
 from megalfs.store.root import Root
+from megalfs.store.unpublishing import first_original
 from megalfs.store.versions import KeepRecords
 
 NAME, MODEL, SMALL, LARGE = "acme/m", "hf://acme/m", "config.json", "model.safetensors"
@@ -287,3 +289,18 @@ def test_a_job_does_not_depend_on_the_symlink_of_another(ann):
     ann.ok("drop", "--as", "job-1")
     alias.unlink()
     assert holds(path / LARGE, NEW[LARGE]), path
+
+
+def test_an_original_stays_one_after_a_new_key(ann):
+    ann.ok("publish", path := write(ann.directory, OLD) / LARGE)
+    ann.ok("auth", "renew")
+    with Store(Root.open(ann.root, create=False)) as store:
+        assert first_original(store, [path]) == path
+
+
+def test_a_directory_of_a_branch_is_pulled_offline_by_its_commit(ann, hub):
+    commit = hub.add(NAME, OLD).commit
+    ann.ok("pull", MODEL, "-o", "work")
+    ann.environ["HF_HUB_OFFLINE"] = "1"
+    assert len(ann.ok("pull", f"{MODEL}@{commit}", "-o", "work").out.splitlines()) == len(OLD)
+    assert ann.run("pull", f"{MODEL}@{'0' * 40}", "-o", "work").code == 3
