@@ -57,6 +57,7 @@ class Destinations:
     Attributes:
         servers: the LFS servers that are not homes.
         refused: how many objects a server did not accept, by its reason.
+        directory_error: why a remote that is a directory did not get an object.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Destinations:
         self.servers = [each for each in servers if each not in named.homes and named.is_server(each)]
         self.has_home = bool(named.homes or first.action)
         self.refused: Counter[str] = Counter()
+        self.directory_error = ""
 
     async def close(self) -> None:
         """Stops asking servers for links."""
@@ -110,8 +112,10 @@ class Destinations:
     def to_directory(self, oid: Oid) -> None:
         """Links an object into the remote's LFS storage, if the remote is a directory. Blocks."""
         if self._directory is not None:
-            with suppress(MegalfsError, OSError):
+            try:
                 self._objects.give(oid, storage_of(self._directory))
+            except (MegalfsError, OSError) as error:
+                self.directory_error = str(error)
 
     def _needs_no_server(self, refusals: Sequence[MegalfsError]) -> bool:
         """Whether the git host has no LFS at all, and clones have another way to find objects."""

@@ -59,11 +59,10 @@ async def init_repository(
     name, before = _checked_name(name, tree.top), tree.repository_file()
     given = [*servers, *([parse_home(home)] if home is not None else [])]
     nodes = [*trackers, *(f"http://{peer}" for peer in peers)]
-    stand_ins = {
-        NOBODY,
-        *map(str, before.peers),
-        *(urlsplit(url).netloc for url in (*nodes, *before.trackers)),
-    }
+    stand_ins = {NOBODY, *map(str, before.peers), *(urlsplit(url).netloc for url in before.trackers)}
+    stand_ins -= {urlsplit(url).netloc for url in before.servers}
+    if force:
+        stand_ins |= {urlsplit(url).netloc for url in nodes}
     async with tree.client() as client:
         survey = _Survey(tree, client)
         known = await survey.servers(stand_ins)

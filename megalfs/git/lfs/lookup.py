@@ -136,10 +136,10 @@ class LfsServers(Struct, frozen=True):
         return not self.sources and not self.servers
 
     def is_server(self, url: str) -> bool:
-        """Whether the server at a URL stores objects. A tracker's or peer's URL may be only a placeholder."""
+        """Whether the server at a URL stores objects. A tracker or peer is a placeholder, unless it is listed."""
         nodes = {urlsplit(each).netloc for each in self.sources.trackers} | set(map(str, self.sources.peers))
         parts = urlsplit(url)
-        return parts.scheme != "file" and parts.netloc not in nodes | {NOBODY}
+        return url in self.servers or (parts.scheme != "file" and parts.netloc not in nodes | {NOBODY})
 
     def lock_server(self, url: str) -> str:
         """The lock server for an LFS URL. A directory cannot keep locks, so a server or node is used instead."""

@@ -41,6 +41,7 @@ _ALIASES = {
 _LOGIN = f"credential.http://{NOBODY}"
 _CONFIG_HOOK = f"hook.{AGENT}"
 _PARTS = (f"lfs.customtransfer.{AGENT}", f"lfs.{AGENT_URL}", "lfs.megalfs::", _LOGIN, _CONFIG_HOOK, *_ALIASES)
+_INCLUDED = f"/{CLONES}/[0-9a-f]+$"  # the paths that `settle_clone` includes
 LFSCONFIG = ".lfsconfig"
 MEDIA_TYPE = "application/vnd.git-lfs+json"
 HOOK_BYTES_READ = 1024  # lfs/hook.go of git-lfs
@@ -190,6 +191,9 @@ def uninstall(scope: Scope, root: Path) -> bool:
     found = installed(scope)
     if scope != "local":
         shutil.rmtree(root / CLONES, ignore_errors=True)
+    else:
+        with suppress(StoreError):  # the clone has made no transfer yet
+            git("config", "--local", "--unset-all", "include.path", _INCLUDED)
     for key in reversed(list(found)):
         git("config", f"--{scope}", "--unset-all", key)
     for section in _PARTS:
@@ -212,19 +216,23 @@ def settle_clone(config: Path, url: str, root: Path) -> None:
     included = clone_settings(url, root)
     text = (
         "# Clones include this to use megalfs, with a server for locks. `megalfs lfs uninstall` removes it.\n"
-        f"[lfs]\n\turl = {url}\n\tstandalonetransferagent = {AGENT}\n"
+        f"[lfs]\n\turl = {_quoted(url)}\n\tstandalonetransferagent = {AGENT}\n"
     )
     if not included.is_file():
         with map_os_errors(f"cannot write {str(included)!r}"):
             included.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(included, text.encode())
-    ours = f"/{CLONES}/[0-9a-f]+$"
     with map_os_errors(f"cannot read {str(config)!r}"):
         may_include = CLONES.encode() in config.read_bytes()  # a new clone needs no call of git
-    if may_include and _value(config.parent, "--file", str(config), "--get", "include.path", ours):
-        git("config", "--file", str(config), "--replace-all", "include.path", str(included), ours)
+    if may_include and _value(config.parent, "--file", str(config), "--get", "include.path", _INCLUDED):
+        git("config", "--file", str(config), "--replace-all", "include.path", str(included), _INCLUDED)
     else:
-        _put_first(config, f"[include]\n\tpath = {included}\n")
+        _put_first(config, f"[include]\n\tpath = {_quoted(str(included))}\n")
+
+
+def _quoted(value: str) -> str:
+    """A value as git's configuration files spell it."""
+    return '"' + value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'
 
 
 def watch_locks(git_dir: Path) -> None:
@@ -245,11 +253,14 @@ def watch_locks(git_dir: Path) -> None:
 
 def _put_first(config: Path, text: str) -> None:
     """Prepends text to a git configuration file, so that the user's own settings override it."""
+    config = config.resolve()  # git too keeps a symlink
     lock = config.with_name(f"{config.name}.lock")  # git's own lock file
     with map_os_errors(f"cannot write {str(config)!r}"):
         fd = os.open(lock, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, config.stat().st_mode & 0o777)
         try:
             with os.fdopen(fd, "wb") as file:
+                with suppress(OSError):  # the umask may have removed a shared repository's bits
+                    shutil.copymode(config, lock)
                 # git accepts a byte order mark only at the start.
                 rest = config.read_bytes().removeprefix(b"\xef\xbb\xbf")
                 file.write(text.encode("utf-8", "surrogateescape") + rest)

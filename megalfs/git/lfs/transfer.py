@@ -16,7 +16,7 @@ from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
 from megalfs.git.lfs.git_user import GitUser, git_user
 from megalfs.git.lfs.lookup import LfsServers, find_sources
-from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_in
+from megalfs.git.lfs.server_url import as_reached, plain_url, server_beside, server_of, spelled_in, ssh_url
 from megalfs.git.lfs_settings import LfsSettings
 
 if TYPE_CHECKING:
@@ -189,10 +189,25 @@ class Transfer(Struct, frozen=True):
         if chosen:
             return [plain_url(settings.rewritten(plain_url(chosen), is_push=True))]
         if not self.server:
-            return []
-        own = plain_url(settings.remote_server(self.remote, is_push=True))
+            usual = "" if settings.get("megalfs.home") else self._usual_server(is_push=True)
+            return [usual] if usual else []
+        own = self._rewritten(settings.remote_server(self.remote, is_push=True))
         own = own or server_beside(self.server, self.remote_url(is_push=True), self.top)
-        return list(dict.fromkeys(filter(None, (own, self.server))))
+        return list(dict.fromkeys(filter(None, (own, self._rewritten(self.server)))))
+
+    def _rewritten(self, server: str) -> str:
+        """A server after `insteadOf`. Rules that lead to ssh are meant for git's own URLs."""
+        found = self.user.settings.rewritten(plain_url(server), is_push=True)
+        return plain_url(found if found.startswith("http") else server)
+
+    def _usual_server(self, *, is_push: bool) -> str:
+        """The server of plain git-lfs, if only `settle_clone` selects megalfs, as on an older branch."""
+        settings, remote = self.user.settings, self.remote_url(is_push=is_push)
+        derived = ssh_url(remote) or server_of(remote, self.top)
+        if not derived or "lfs.url" not in self.git:
+            return ""
+        named = settings.server(is_push=is_push) or settings.remote_server(self.remote, is_push=is_push)
+        return self._rewritten(named) or derived
 
     def directory(self, *, is_push: bool) -> Path | None:
         """The git remote, when it is a directory."""
@@ -205,6 +220,7 @@ class Transfer(Struct, frozen=True):
         remote = self.remote_url(is_push=False)
         found = self.user.settings
         configured = found.server(is_push=False) or found.remote_server(self.remote, is_push=False)
+        configured = configured or self._usual_server(is_push=False)
         if self.action is not None:  # git-lfs has asked that server itself
             configured = ""
         return find_sources(

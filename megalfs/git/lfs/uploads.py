@@ -144,6 +144,8 @@ class LfsUploads:
             for server in push.destinations.servers[-1:]
             if (newest := self._client.moved.newest(server)) != server
         ]
+        if push.alone_files and push.destinations.directory_error:
+            notes.append(f"the remote could not store the objects: {push.destinations.directory_error}")
         if push.alone_files:
             what = f"{push.alone_files} of {push.files} objects ({push.alone_bytes} bytes)"
             notes.append(
