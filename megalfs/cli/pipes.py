@@ -5,6 +5,7 @@ Both pass through a file. Peers fetch pieces in any order, and stdout gets only 
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -121,15 +122,16 @@ def check_one_file(count: int) -> None:
 
 def write_stdout(summary: PullSummary) -> None:
     """Copies the pulled file to stdout."""
-    import shutil
 
     from megalfs.store.files import map_os_errors
 
     check_one_file(len(summary.files))
     try:
+        # A thread that is blocked in `sys.stdout` itself would keep the process from exiting.
         with summary.files[0].path.open("rb") as file:
-            shutil.copyfileobj(file, sys.stdout.buffer, BLOCK_BYTES)
-        sys.stdout.buffer.flush()
+            while block := memoryview(file.read(BLOCK_BYTES)):
+                while block:
+                    block = block[os.write(sys.stdout.fileno(), block) :]
     except BrokenPipeError:
         raise
     except OSError:

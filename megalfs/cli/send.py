@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
     from megalfs.cli.context import Context
     from megalfs.core.tally import Snapshot
+    from megalfs.node.pull.request import PullSummary
     from megalfs.store.blobs import Store
     from megalfs.store.publishing import PublishedLink
 
@@ -140,6 +141,7 @@ def _receive(context: Context) -> int:
     from megalfs.node.handoff.receiver import receive
     from megalfs.node.handoff.settings import check_can_meet
     from megalfs.node.pull.request import PullOptions
+    from megalfs.node.threads import in_daemon_thread
 
     args, settings = context.args, context.settings()
     code = SendCode.parse(" ".join(args.code))
@@ -150,11 +152,20 @@ def _receive(context: Context) -> int:
         force=args.force,
         wait_peers_s=args.wait_peers,
     )
-    with _temporary_store() as store, for_output(context, store, wanted) as options:
-        with ProgressBar(context.ui, "receive") as progress:
-            work = receive(code, options, store=store, settings=settings, on_progress=progress.update)
-            summary = run_until_signal(context.ui, lambda stop: unless_stopped(stop, work)).value
-        if args.output == "-":
-            write_stdout(summary)
+    with (
+        _temporary_store() as store,
+        for_output(context, store, wanted) as options,
+        ProgressBar(context.ui, "receive") as progress,
+    ):
+
+        async def deliver(summary: PullSummary) -> None:
+            progress.close()  # stdout may be the same terminal
+            if args.output == "-":
+                await in_daemon_thread(write_stdout, summary)
+
+        work = receive(
+            code, options, store=store, settings=settings, on_progress=progress.update, deliver=deliver
+        )
+        summary = run_until_signal(context.ui, lambda stop: unless_stopped(stop, work)).value
     show_summary(context, summary)
     return 0

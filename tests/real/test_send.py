@@ -1,7 +1,10 @@
-"""`send` and `receive` between two homes, whose routers let no connection in."""
+"""`send` and `receive` through a relay."""
 
 from __future__ import annotations
 
+import os
+
+import pytest
 from gateways import behind_gateway, capture
 from machines import Lan, lan
 from processes import wait_until
@@ -40,3 +43,23 @@ def test_the_relay_carries_everything_and_reads_nothing(lan: Lan) -> None:
 
     wait_until(tracker_answers, "the tracker answers")
     assert codes[-1] == 3
+
+
+@pytest.mark.parametrize("fault", ["full", "interrupted"])
+def test_send_fails_if_the_receiver_cannot_write_to_stdout(new_node, fault) -> None:
+    relay, ann, bob = map(new_node, ("relay", "ann", "bob"))
+    relay.environ["MEGALFS_RELAY"] = "true"
+    flags = ["--tracker", f"http://{relay.serve('tracker').address}"]
+    (ann.directory / "dump").write_bytes(bytes(3_000_000))
+    sender = ann.start("send", "dump", *flags)
+    wait_until(lambda: "\n" in sender.out, "the code")
+    os.mkfifo(pipe := bob.directory / "pipe")
+    bob.prefix = ["sh", "-c", 'exec "$@" >"$0"', "/dev/full" if fault == "full" else str(pipe)]
+    receiver = bob.start("receive", sender.out.strip(), *flags, "-o", "-")
+    if fault == "full":
+        assert "a new code" in receiver.wait().err
+    else:
+        with pipe.open("rb") as stalled:
+            assert stalled.read(1)
+            assert "Fatal" not in receiver.stop().err
+    assert "the receiver gave up" in sender.wait().err

@@ -13,7 +13,14 @@ from msgspec.structs import replace
 
 from megalfs.core.link import Link
 from megalfs.core.sources import Sources
-from megalfs.errors import IntegrityError, MegalfsError, NotAuthorisedError, NotFoundError, TemporaryError
+from megalfs.errors import (
+    IntegrityError,
+    MegalfsError,
+    NotAuthorisedError,
+    NotFoundError,
+    SpaceError,
+    TemporaryError,
+)
 from megalfs.net import reach
 from megalfs.net.tasks import Tasks
 from megalfs.node.handoff.protocol import (
@@ -54,8 +61,12 @@ async def receive(
     store: Store,
     settings: Settings,
     on_progress: Callable[[Snapshot], None],
+    deliver: Callable[[PullSummary], Awaitable[None]] | None = None,
 ) -> PullSummary:
     """Fetches what a code stands for. `store` is temporary, so no node serves the files afterwards.
+
+    Args:
+        deliver: passes the files on. The sender hears of success only after it.
 
     Raises:
         NotFoundError: no sender has this number.
@@ -67,7 +78,7 @@ async def receive(
     try:
         place, secret = await _Search(node, code).run(settings.trackers, options.wait_peers_s)
         link = await _open(node, place, secret)
-        return await _pull(node, place, link, options, on_progress)
+        return await _pull(node, place, link, options, on_progress, deliver)
     finally:
         await node.close()
 
@@ -152,7 +163,12 @@ async def _open(node: PeerNode, place: HostPort, secret: bytes) -> Link:
 
 
 async def _pull(
-    node: PeerNode, place: HostPort, link: Link, options: PullOptions, on_progress: Callable[[Snapshot], None]
+    node: PeerNode,
+    place: HostPort,
+    link: Link,
+    options: PullOptions,
+    on_progress: Callable[[Snapshot], None],
+    deliver: Callable[[PullSummary], Awaitable[None]] | None,
 ) -> PullSummary:
     started, sources = node.now(), Sources(peers=(place,))
     pulls = PullSet(node, replace(options, sources=sources), Path.cwd(), uses_lan=False)
@@ -169,15 +185,20 @@ async def _pull(
     reporting.start(_repeat(report))
     try:
         await pulls.run([str(link)], Names(node.hub, node.record_questions, sources))
+        summary = pulls.summary(node.now() - started)
+        if deliver is not None:
+            await deliver(summary)
         state = "done"
     except BaseException as error:
         is_local = isinstance(error, MegalfsError) and not isinstance(error, _SENDER_ERRORS)
         state = "declined" if is_local and not pulls.snapshot().bytes_fetched else "failed"
+        if state == "failed" and isinstance(error, SpaceError):
+            error.hint = "free some space, and ask the sender for a new code"
         raise
     finally:
         await reporting.close()
         await report()
-    return pulls.summary(node.now() - started)
+    return summary
 
 
 async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
