@@ -97,6 +97,7 @@ class Version(Struct, frozen=True, kw_only=True):
         key: the key that signed the name record.
         seq: the record's sequence number, which is also its signing time in seconds.
         size: the total size of its files in bytes; 0 if it is not known yet.
+        is_damaged: it was whole, and has lost files. Programs may still use the others.
         left_at: when the name switched to another version, in seconds since 1970.
     """
 
@@ -108,6 +109,7 @@ class Version(Struct, frozen=True, kw_only=True):
     seq: int
     size: int = 0
     is_whole: bool = False
+    is_damaged: bool = False
     left_at: float | None = None
 
     @property
@@ -283,10 +285,12 @@ def decide(
         here = sorted(all_here.get(location, []), key=lambda each: each.seq, reverse=True)
         wanted = {subscription.oid for subscription in subscribed if subscription.who}
         follows = any(not subscription.who for subscription in subscribed)
-        if follows and here and location[1] not in withdrawn:
-            wanted.add(here[0].oid)
-        # While the newest version arrives, the name links to a complete older one.
-        target = next((each for each in here if each.is_whole and (follows or each.oid in wanted)), None)
+        arrived = [each for each in here if each.is_whole or each.is_damaged]
+        if follows:
+            wanted.update(each.oid for each in (arrived if location[1] in withdrawn else here)[:1])
+        # While the newest version arrives, the name links to the one before. Earlier ones may have been rolled back.
+        usable = arrived[:1] if follows else [each for each in here if each.oid in wanted]
+        target = next((each for each in usable if each.is_whole), None)
         links[location] = target
         fetch += [each for each in here if each.oid in wanted and not each.is_whole]
         is_complete = not any(each.oid in wanted and not each.is_whole for each in here)
@@ -304,10 +308,23 @@ def decide(
                 each
             )
     links |= _main_links(subscriptions, versions, links)
-    linked = set(links.values())
+    needed = {*links.values(), *_sources(drop, {at: all_here.get(at, []) for at in all_subscribed})}
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
-    drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
+    drop, spare = ([each for each in found if each not in needed] for found in (drop, spare))
     return Plan(tuple(fetch), links, tuple(drop), tuple(spare))
+
+
+def _sources(unwanted: Iterable[Version], subscribed: Mapping[Location, Sequence[Version]]) -> list[Version]:
+    """The versions that another directory has yet to copy, as after a change of `keep_dir`."""
+    unresolved = {name for (_, name), here in subscribed.items() if not here}
+    missing = {(each.name, each.oid) for here in subscribed.values() for each in here if not each.is_whole}
+    return [
+        each
+        for each in unwanted
+        if each.is_whole
+        and each.location not in subscribed
+        and (each.name in unresolved or (each.name, each.oid) in missing)
+    ]
 
 
 def _main_links(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from megalfs.core.keep import HUB_NAMES, without_channel
+from megalfs.core.keep import HUB_NAMES, Version, without_channel
+from megalfs.core.node_key import NodeKey
 from megalfs.errors import MegalfsError, SpaceError, StoreError
 from megalfs.net.lan import no_neighbours
 from megalfs.net.tasks import Tasks
@@ -55,6 +56,15 @@ class Follower:
     def withdrawn(self) -> set[str]:
         """The names that their publishers have withdrawn."""
         return {name for name, error in self.unknown.items() if isinstance(error, WithdrawnError)}
+
+    def distrusted(self, versions: Iterable[Version]) -> set[str]:
+        """The names that are no longer followed, because the key of an incomplete version was removed."""
+        lost = self.unknown.keys() - self.newest.keys()
+        waiting = (each for each in versions if each.name in lost and not each.is_whole)
+        return {each.name for each in waiting if not self._trusts(each.name, NodeKey.parse(each.key))}
+
+    def _trusts(self, name: str, key: NodeKey) -> bool:
+        return name.startswith(HUB_NAMES) or key in {self._node.key.public, *self._node.settings.sources.keys}
 
     async def run(self, names: Callable[[], Collection[str]]) -> None:
         """Polls until cancelled."""
@@ -122,8 +132,9 @@ class Follower:
             try:
                 found = await self._newest(name, names)
             except MegalfsError as error:
-                if isinstance(error, WithdrawnError):
-                    self.newest.pop(name, None)
+                last = self.newest.get(name)
+                if last and (isinstance(error, WithdrawnError) or not self._trusts(name, last.key)):
+                    del self.newest[name]
                 self.unknown[name] = error
                 self._troubles.say(
                     f"{name} is not followed: {error.line}", topic=("follow", name, error.exit_code)

@@ -11,10 +11,12 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from megalfs.config import Settings
 from megalfs.core.keep import HookState, Location
 from megalfs.net.tasks import Tasks
+from megalfs.node.threads import in_daemon_thread
 from megalfs.store.versions import Hook, KeepRecords
 
 log = logging.getLogger(__name__)
@@ -37,6 +39,7 @@ class HookRunner:
         self._pending = {(hook.directory, hook.name): hook for hook in notes.hooks}
         self._failures: dict[Location, str] = {}
         self._started: set[Hook] = set()
+        self._running: dict[Location, asyncio.Task[Any] | None] = {}  # the tasks that are in `_try`
         self._turns = asyncio.Semaphore(HOOKS_AT_ONCE)
         self._tasks = Tasks()
 
@@ -55,10 +58,12 @@ class HookRunner:
         self._notes.hooks = list(self._pending.values())
 
     def start(self) -> None:
-        """Starts the recorded hooks that have not started yet."""
-        for hook in self._pending.values():
+        """Starts the recorded hooks that have not started yet. Each ends the earlier hook of its name."""
+        for location, hook in self._pending.items():
             if hook not in self._started:
-                self._tasks.start(self._run((hook.directory, hook.name), hook))
+                if earlier := self._running.pop(location, None):
+                    earlier.cancel()  # or it could load its version after the new one
+                self._tasks.start(self._run(location, hook))
         self._started = set(self._pending.values())
 
     async def close(self) -> None:
@@ -70,7 +75,9 @@ class HookRunner:
         given_up = None
         while self._pending.get(location) is hook:
             if (command := self._settings.keep_hook) != given_up:
+                self._running[location] = asyncio.current_task()
                 failure = await self._try(command, hook)
+                self._running.pop(location, None)
                 if self._pending.get(location) is not hook:
                     return
                 if not failure:
@@ -85,13 +92,17 @@ class HookRunner:
 
     async def _try(self, command: str, hook: Hook) -> str:
         async with self._turns:
-            if Path(hook.directory, hook.name).resolve() != Path(hook.path).resolve():
+            if not await in_daemon_thread(_is_linked, hook):
                 return ""
             try:
                 return await run_hook(command, name=hook.name, path=hook.path, old=hook.old)
             except OSError as error:
                 log.warning("keep_hook for %s cannot start: %s", hook.name, error)
                 return str(error)
+
+
+def _is_linked(hook: Hook) -> bool:
+    return Path(hook.directory, hook.name).resolve() == Path(hook.path).resolve()
 
 
 async def run_hook(command: str, *, name: str, path: str, old: str) -> str:

@@ -57,7 +57,7 @@ from megalfs.node.pull.name_lookup import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
 from megalfs.node.troubles import Troubles
 from megalfs.store.files import map_os_errors, real_path
-from megalfs.store.mounts import MountHangError, watched
+from megalfs.store.mounts import MountHangError, is_gone, watched
 from megalfs.store.versions import (
     Hook,
     KeepRecords,
@@ -75,6 +75,8 @@ from megalfs.store.versions import (
     own_files,
     remove_version,
     spelled_as,
+    used_bytes,
+    without_rivals,
 )
 
 if TYPE_CHECKING:
@@ -428,7 +430,7 @@ class Keeper:
         self._notes.versions = with_newest(self._notes.versions, subscriptions, newest)
         if before != (self._notes.subscriptions, self._notes.versions) or self._written < self._changes:
             await self._try_write()
-        await self._lead(self._plan(now).links)
+        await self._lead(now)
         self._hooks.start()
         plan = self._plan(now)  # plan again: a version that was just replaced stays for `keep_grace`
         wanted = {version.path for version in plan.fetch}
@@ -459,7 +461,7 @@ class Keeper:
             now=now,
             grace_s=settings.keep_grace,
             earlier_max=settings.keep_versions,
-            withdrawn=self._follower.withdrawn,
+            withdrawn=self._follower.withdrawn | self._follower.distrusted(self._notes.versions),
         )
 
     async def _check_files(self) -> None:
@@ -473,10 +475,13 @@ class Keeper:
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in list(self._notes.versions):
                 if version.is_whole and await self._has_lost_files(version):
-                    log.warning("%s lost files; they are fetched again", version.path)
-                    self._note(version, is_whole=False)
-                    self._wake.set()
+                    self._note_damage(version)
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
+
+    def _note_damage(self, version: Version) -> None:
+        log.warning("%s lost files; they are fetched again", version.path)
+        self._note(version, is_whole=False, is_damaged=True)
+        self._wake.set()
 
     async def _has_lost_files(self, version: Version) -> bool:
         """False if the check itself fails. Programs would otherwise lose the path of a model that is intact."""
@@ -512,9 +517,20 @@ class Keeper:
             for each in self._notes.versions
         ]
 
-    async def _lead(self, links: Mapping[Location, Version | None]) -> None:
+    async def _lead(self, now: float) -> None:
         """Links each name to its version, and records the names for which that fails."""
+        links = await asyncio.to_thread(without_rivals, self._plan(now).links)
         changed, blocked = await asyncio.to_thread(watched, partial(changed_links, links))
+        targets = set(filter(None, map(links.get, changed)))
+        if gone := await asyncio.to_thread(lambda: [each for each in targets if is_gone(each.path)]):
+            for version in gone:
+                self._note_damage(version)
+            await self._lead(now)
+            return
+        if self._linked is None:  # a crash may have come between a switch and its record
+            for version in set(self._notes.versions) - set(links.values()):
+                if version.is_whole and version.left_at is None and links.get(version.location):
+                    self._note(version, left_at=now)
         linked = {
             location: each.path
             for location, each in links.items()
@@ -626,7 +642,9 @@ class Keeper:
             if (failure := self._failures.pop(version.path, None)) is not None:
                 self._troubles.end(("fetch", version.path, failure[0].exit_code))
             tally = pulls.tally()
-            self._note(version, is_whole=True, size=pulls.snapshot().bytes_total, left_at=None)
+            self._note(
+                version, is_whole=True, is_damaged=False, size=pulls.snapshot().bytes_total, left_at=None
+            )
             self._changes += 1  # `_arrange` writes the notes before it switches
             size, fetched = pulls.snapshot().bytes_total, max(tally.bytes_fetched, 1)
             tell(
@@ -686,7 +704,7 @@ class Keeper:
                 try:
                     room.check(needed)
                 except MegalfsError:
-                    if not await self._let_one_go(version.directory):
+                    if not await self._let_one_go(version.directory, room.shortfall(needed)):
                         self._node.swarms.totals.failed(SpaceError.exit_code)
                         raise
                 else:
@@ -701,13 +719,16 @@ class Keeper:
         on_disk = missing if len(copied) == len(sizes) else missing_bytes(store, version, copied)
         return Need(disk=on_disk, quota=missing)
 
-    async def _let_one_go(self, directory: str) -> bool:
-        """Removes one version to free space. Returns False if none can be removed."""
+    async def _let_one_go(self, directory: str, shortfall: int) -> bool:
+        """Removes one version to free space. Returns False if none can be removed, or all would free too little."""
         async with self._planning:
             plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
-            for each in (*plan.drop, *plan.spare):
+            unneeded = [each for each in (*plan.drop, *plan.spare) if each.directory == directory]
+            if await asyncio.to_thread(used_bytes, unneeded) < shortfall:
+                unneeded = [each for each in unneeded if not each.is_whole]
+            for each in unneeded:
                 try:
-                    if each.directory == directory and await self._let_go(each):
+                    if await self._let_go(each):
                         return True
                 except MegalfsError as error:
                     self._troubles.say(error.line)
@@ -724,10 +745,10 @@ class Keeper:
         if not await asyncio.to_thread(has_other_record, version, others):
             own = await asyncio.to_thread(own_files, version, others)
             self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
-            if version.is_whole and await asyncio.to_thread(is_open, version, others):
+            if (version.is_whole or version.is_damaged) and await asyncio.to_thread(is_open, version, others):
                 return False
             # Save this first, so that a half-removed version does not count as complete after a crash.
-            self._note(version, is_whole=False)
+            self._note(version, is_whole=False, is_damaged=False)
             await self._try_write()
             await asyncio.to_thread(remove_version, self._node.store, version)
         self._notes.versions = [each for each in self._notes.versions if each.path != version.path]

@@ -156,6 +156,17 @@ def version_with(root: Root, paths: Iterable[Path]) -> Version | None:
 # The symlink of a name.
 
 
+def without_rivals(links: Mapping[Location, Version | None]) -> dict[Location, Version | None]:
+    """Two spellings of a directory share their symlinks. Leaves out those that want an older version than the other."""
+    directories = {directory for directory, _ in links}
+    if len(directories) <= 1:
+        return dict(links)
+    real = {each: real_unless_hanging(Path(each)) for each in directories}
+    by_age = sorted(((at, each) for at, each in links.items() if each), key=lambda link: link[1].seq)
+    newest = {(real[directory], name): each.oid for (directory, name), each in by_age}
+    return {at: each for at, each in links.items() if newest.get((real[at[0]], at[1])) == (each and each.oid)}
+
+
 def changed_links(
     links: Mapping[Location, Version | None],
 ) -> tuple[dict[Location, str], dict[Location, MegalfsError]]:
@@ -431,6 +442,10 @@ class Room(Struct, frozen=True):
         quota = None if self.quota is None else self.quota - max(0, reserved.quota - taken)
         return Room(self.free - max(0, reserved.disk - taken), quota)
 
+    def shortfall(self, need: Need) -> int:
+        """The bytes that must be freed for the files to fit."""
+        return max(need.disk - self.free, 0 if self.quota is None else need.quota - self.quota)
+
     def check(self, need: Need) -> None:
         """Raises SpaceError if the files do not fit."""
         for size, left, what, hint in (
@@ -458,6 +473,12 @@ def disk_of(directory: Path, *, counts: bool = True) -> Disk:
         free=found.f_bavail * found.f_frsize,
         ours=sum(ours.values()),
     )
+
+
+def used_bytes(versions: Iterable[Version]) -> int:
+    """The disk usage of versions. Removing them frees at most that much."""
+    files = (found for each in versions for _, found in _stats(Path(each.path)))
+    return sum({_inode(each): each.st_blocks * 512 for each in files}.values())
 
 
 def free_space(disk: Disk, *, quota: int | None) -> Room:

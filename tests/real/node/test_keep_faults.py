@@ -1,0 +1,255 @@
+"""Kept models after damage, restarts, reloads and slow hooks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import threading
+from contextlib import suppress
+from functools import wraps
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+from nodes import get, keeper, place, publish, running, until
+
+from megalfs.node.fleet import FleetService
+from megalfs.node.reload import apply
+from megalfs.store.naming import withdraw_name
+from megalfs.store.versions import lead_to
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch, tmp_path):
+    for name in ("keeper.LOOK_S", "keeper.RETRY_S", "following.LOOK_S", "hook.RETRY_S", "fleet.LOOK_S"):
+        monkeypatch.setattr(f"megalfs.node.{name}", 0.05)
+    monkeypatch.chdir(tmp_path)
+
+
+def with_site(test):
+    @wraps(test)
+    def run(**fixtures):
+        async def main():
+            async with running(Path("store").absolute()) as fixtures["site"].store:
+                await test(**fixtures)
+
+        asyncio.run(main())
+
+    return run
+
+
+class Site:
+    """A publisher, and a machine that keeps `m` in `kept`."""
+
+    def publish(self, text, name="m", size=100):
+        (source := Path(f"source-{text}").absolute()).mkdir(exist_ok=True)
+        (source / "weights").write_bytes(Random(text).randbytes(size))
+        return str(publish(self.store, source / "x", text.encode(), name=f"{name}/").link.oid)[:12]
+
+    def gpu(self, **more):
+        def make(node):
+            self.node, self.keeper = node, keeper(Path("cache").absolute())(node)
+            return self.keeper
+
+        settings = {
+            "keep": ("m",), "keep_dir": str(Path("kept").absolute()), "peers": (place(self.store),),
+            "trusted_keys": frozenset({self.store.key.public}),
+        }  # fmt: skip
+        return running(Path("gpu").absolute(), services=[make, FleetService], **settings | more)
+
+    @property
+    def kept(self):
+        return self.node.keeping().kept[0]
+
+    async def passes(self, count=3):
+        for _ in range(count):
+            await self.keeper._changed.wait()
+
+    async def release(self, text, **more):
+        version = self.publish(text, **more)
+        await until(lambda: (self.kept.version, self.kept.state) == (version, "ready"))
+        await self.passes(1)
+        return Path("kept/m").resolve()
+
+    def reload(self, **changes):
+        apply(self.node, replace(self.node.settings, **changes))
+
+    async def post(self, verb, who="", directory=""):
+        where = directory and str(Path(directory).absolute())
+        body = json.dumps({"names": ["m"], "who": who, "until": None, "dir": where, "again": True})
+        login = {"Authorization": f"Bearer {self.node.store.root.token()}"}
+        return (
+            await get(self.node, f"/v1/local/{verb}", headers=login, method="POST", body=body.encode())
+        ).json()
+
+
+@pytest.fixture
+def site():
+    return Site()
+
+
+def read(path="kept/m/x"):
+    with suppress(FileNotFoundError):
+        return Path(path).read_text()
+    return ""
+
+
+@with_site
+async def test_a_withdrawn_model_survives_the_loss_of_one_file(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    async with site.gpu():
+        path = await site.release("one")
+        withdraw_name(site.store.store, "m")
+        await until(lambda: "withdrawn" in site.kept.why)
+        with (path / "weights").open("rb"):
+            (path / "x").unlink()
+            await until(lambda: "lost files" in caplog.text)
+            await site.passes()
+            assert (path / "weights").exists()
+
+
+@with_site
+async def test_a_lost_file_does_not_undo_a_rollback(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    async with site.gpu():
+        for text in ("good", "bad", "good"):
+            path = await site.release(text)
+        Path("source-good/weights").unlink()
+        (path / "weights").unlink()
+        await until(lambda: "lost files" in caplog.text)
+        await site.passes()
+        assert read() != "bad"
+
+
+@with_site
+async def test_a_new_keep_dir_does_not_delete_the_only_copy(site):
+    async with site.gpu():
+        await site.release("one")
+    async with site.gpu(keep_dir=str(Path("larger").absolute()), peers=()):
+        await site.passes()
+        await until(lambda: site.kept.state != "fetching")
+        assert list(Path().glob("*/.versions/m/*/weights")), site.kept.why
+
+
+@with_site
+async def test_a_removed_key_switches_nothing_more(site):
+    async with site.gpu(keep_quota=100_000) as gpu:
+        await site.release("one")
+        site.publish("two", size=200_000)
+        await until(lambda: site.kept.state == "failed")
+        site.reload(trusted_keys=frozenset({gpu.key.public}))
+        await until(lambda: "m" in site.keeper._follower.unknown)
+        site.reload(keep_quota=None)
+        await until(lambda: "no space" not in site.kept.why)
+        await until(lambda: site.kept.state != "fetching")
+        assert read() == "one", site.kept.why
+
+
+@with_site
+async def test_the_hook_of_a_replaced_version_does_not_finish_last(site, monkeypatch):
+    loaded, began, may_end = [], asyncio.Event(), asyncio.Event()
+
+    async def load(_, *, path, **__):
+        if (text := read(f"{path}/x")) == "bad":
+            began.set()
+            await may_end.wait()
+        loaded.append(text)
+        return ""
+
+    monkeypatch.setattr("megalfs.node.hook.run_hook", load)
+    async with site.gpu(keep_hook="load"):
+        await site.release("bad")
+        await began.wait()
+        await site.release("good")
+        await site.passes()
+        may_end.set()
+        await site.passes()
+        await until(lambda: not site.kept.hook)
+        assert loaded[-1] == "good"
+
+
+@with_site
+async def test_a_version_that_can_never_fit_evicts_nothing(site):
+    async with site.gpu(keep_quota=100_000, keep_versions=2):
+        earlier = await site.release("one")
+        await site.release("two")
+        site.publish("huge", size=200_000)
+        await until(lambda: site.kept.state == "failed")
+        assert earlier.exists()
+
+
+@with_site
+async def test_an_emptied_keep_dir_is_not_ready(site):
+    async with site.gpu() as gpu:
+        await site.release("one")
+        shutil.rmtree("source-one")
+        Path("kept").rename("gone")
+        shutil.rmtree("gone")
+        await site.passes()
+        assert (await get(gpu, "/readyz?name=m")).status == 503, await site.post("keep", "job")
+
+
+@with_site
+async def test_the_grace_survives_a_crash_after_the_switch(site, monkeypatch):
+    def switch(*args):
+        lead_to(*args)
+        shutil.copy(notes, "at-the-crash")
+
+    async with site.gpu() as gpu:
+        notes, old = gpu.store.root.host / "keep.json", await site.release("one")
+        monkeypatch.setattr("megalfs.node.keeper.lead_to", switch)
+        await site.release("two")
+    shutil.copy("at-the-crash", notes)
+    async with site.gpu():
+        await site.passes()
+        assert old.exists()
+
+
+@with_site
+async def test_a_retried_hook_does_not_touch_keep_dir_on_the_loop(site, monkeypatch):
+    threads, resolve = set(), Path.resolve
+
+    def watched(path, **more):
+        if "kept" in path.parts:
+            threads.add(threading.current_thread())
+        return resolve(path, **more)
+
+    async with site.gpu(keep_hook="echo >> tries; false"):
+        await site.release("one")
+        monkeypatch.setattr(Path, "resolve", watched)
+        tries = len(read("tries"))
+        await until(lambda: len(read("tries")) > tries + 1)
+        assert threading.current_thread() not in threads
+
+
+@with_site
+async def test_two_spellings_of_a_directory_do_not_fight_over_the_link(site):
+    Path("disk").mkdir()
+    Path("alias").symlink_to("disk")
+    site.publish("one")
+    async with site.gpu(keep=()):
+        await site.post("keep", directory="disk")
+        await site.post("keep", "job", "alias")
+        site.publish("two")
+        await until(lambda: read("disk/m/x") == "two")
+        seen = []
+        for _ in range(4):
+            await site.passes(1)
+            seen.append(read("disk/m/x"))
+        assert seen == ["two"] * 4
+
+
+@with_site
+async def test_a_drop_under_another_spelling_keeps_the_link(site):
+    Path("disk").mkdir()
+    Path("alias").symlink_to("disk")
+    site.publish("one")
+    async with site.gpu(keep=()):
+        await site.post("keep", directory="disk")
+        await site.post("keep", "job", "alias")
+        dropping = asyncio.create_task(site.post("drop", "job"))
+        while not dropping.done() or len(site.keeper._notes.versions) > 1:
+            await site.passes(1)
+            assert read("disk/m/x") == "one"
