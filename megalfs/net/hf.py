@@ -356,5 +356,5 @@ def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
     try:
         check_status(reply.status, url)
     except MegalfsError as error:
-        return error
+        return type(error)(f"{error}: {said[:300]}") if reply.header("X-Error-Message") else error
     return RemoteProtocolError(line)

@@ -163,7 +163,7 @@ class HfCache(Struct, frozen=True):
         shown, blob = self.snapshot(repo, commit) / file.path, self.blob(repo, file)
         if shown.exists() or not self.may_link:
             return shown
-        link = make_parent(self._make(repo, "snapshots"), f"{commit}/{file.path}")
+        link = self.make_shown(repo, commit, file)
         goal = os.path.relpath(blob, shown.parent)
         if real_path(link.parent / goal) != real_path(blob):
             goal = str(blob)  # the snapshots were moved without the blobs

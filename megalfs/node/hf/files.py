@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
+from megalfs.core.hf import shard_number
 from megalfs.core.topology import Tier
 from megalfs.errors import (
     IntegrityError,
@@ -70,6 +71,7 @@ SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
 AHEAD_S = 60.0
 RESENT_BYTES_MAX = 16 << 20  # clients write blocks of 10 MiB, and each block renews their retries
+CLIENT_DOWNLOADS = 8  # at once; the default of `hf download --max-workers`
 _NOT_OF_THE_DISK = (TemporaryError, IntegrityError, HubRefusalError)
 
 
@@ -219,7 +221,8 @@ class HubFiles:
                 if blob.manifests and target.exists():
                     store.adopt(target, store.load_manifest(blob.manifests[0], file.oid))
                     show_new(store, self._cache, wanted)
-            if self._cache.blob(repo, file).exists():
+            cached = real_path(self._cache.blob(repo, file))
+            if store.oid_at(cached) == file.oid or store.seems_unchanged(file.oid, cached):
                 self._cache.show(repo, wanted.commit.id, file)
 
     async def blocks(
@@ -429,7 +432,12 @@ class HubFiles:
 
     def _check_room(self, wanted: WantedFile, free: int) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
-        if free < 2 * (wanted.file.size + sum(each.size for each in self._coming.values())):
+        size = wanted.file.size
+        own = size + sum(each.size for each in self._coming.values())
+        number, count = shard_number(wanted.file.path) or (1, 1)
+        # With `--local-dir` both copies stay. So the later shards need their room, if they can fit at all.
+        later, running = (count - number) * size, min(number, CLIENT_DOWNLOADS) * size
+        if free < 2 * own or later - size <= free < later + running + own:
             with contextlib.suppress(TemporaryError):  # without the Hub, nothing could be passed through
                 wanted.hub.check_here()
                 raise SpaceError(
@@ -479,7 +487,7 @@ class HubFiles:
         await asyncio.to_thread(node.restrict if wanted.commit.is_restricted else node.open_up, oid)
         target = await asyncio.to_thread(self._cache.begin_blob, wanted.repo, wanted.commit.id, file)
         if await asyncio.to_thread(is_users_blob, node.store, file, target):
-            raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable")
+            raise PolicyError(f"{str(target)!r} was edited, or is damaged or unreadable, or the root is full")
         await asyncio.to_thread(note_writing, node.store.root, target)
         return wanted.request(node.settings, target)
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from megalfs.core.hf import is_provisional
 from megalfs.errors import NotFoundError
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ def chosen_gguf(files: Sequence[HfFile], tag: str) -> dict[str, dict[str, object
     projectors = [file for file in named if "mmproj" in file.path.lower()]
     models = [file for file in named if file not in projectors]
     wanted = PREFERRED if tag == "latest" else (tag,)
-    found = [file for each in wanted for file in _tagged(models, each)]
+    found = [file for each in wanted for file in _tagged(models, each, is_exact=is_provisional(files))]
     if tag == "latest":
         found += models
     if not found:
@@ -39,8 +40,10 @@ def chosen_gguf(files: Sequence[HfFile], tag: str) -> dict[str, dict[str, object
     }
 
 
-def _tagged(files: Sequence[HfFile], tag: str) -> list[HfFile]:
+def _tagged(files: Sequence[HfFile], tag: str, *, is_exact: bool) -> list[HfFile]:
     """The files with a tag in their path. The exact tag comes first, since `F16` is also a part of `BF16`."""
     exact = re.compile(rf"(?<![a-z0-9]){re.escape(tag.lower())}(?!\w)")
+    if is_exact:  # the list may lack the right file
+        return [file for file in files if exact.search(file.path.lower())]
     found = [file for file in files if tag.lower() in file.path.lower()]
     return sorted(found, key=lambda file: exact.search(file.path.lower()) is None)

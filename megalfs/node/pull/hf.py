@@ -76,8 +76,9 @@ class HfPull:
         self._found = found_models(node, options.hf.cache)
         self._others = Others(node, self._found, more=options.sources.peers)
         self._may_go_back = options.force and not options.hf.spares_newer
-        root = None if self._may_go_back else node.store.root.path
-        access = replace(options.hf, directory=directory, root=root)
+        access = replace(
+            options.hf, directory=directory, root=node.store.root.path, prefers_cache=self._may_go_back
+        )
         self._lookup = HfLookup.of(node, access, self._others)
         self._is_upstream = self._lookup.is_upstream
         self._access = self._lookup.access
@@ -172,7 +173,7 @@ class HfPull:
         self._record([job for job in jobs + made if job.final is not None])
         if self._typed is not None and self._directory is not None and self._typed != self._directory:
             for job in (each for each in jobs + made if each.error is None):
-                job.typed = self._typed / job.target.relative_to(self._directory)
+                job.typed = self._typed / job.path.relative_to(self._directory)
         return jobs + made
 
     def _check_version(self, directory: Path, files: Iterable[HfFile]) -> None:
@@ -182,7 +183,9 @@ class HfPull:
         commit, target = self._listing.commit, self._target
         last = recorded_list(self._node.store.root.path, directory, target.repo, target.revision)
         if commit.is_current and last is not None and last.id != commit.id:
-            return  # the Hub has named this commit to this root since the last pull
+            # The Hub has named this commit to this root since the last pull, so that pull's files are older.
+            older = {file.path for file in last.files if self._written.has_note(file)}
+            files = [file for file in files if file.path not in older and self._written.is_own(file.path)]
         for file in files:
             if file.fault() is not None or not (place := directory / file.path).is_file():
                 continue
@@ -332,7 +335,9 @@ class HfPull:
         self.stop.go_on()
         shown = escape_for_terminal(file.path)
         if (fault := file.fault()) is not None:
-            error: MegalfsError = PolicyError(f"the name '{shown}' is refused: {fault}")
+            error: MegalfsError = PolicyError(
+                f"the name '{shown}' is refused: {fault}", hint="--exclude leaves it out"
+            )
         elif self._written is not None and f"/{NOTES}/" in f"/{file.path}/":
             error = PolicyError(f"the name '{shown}' is refused: megalfs keeps its notes there")
         elif self._access.is_offline and not self._is_here(file):
@@ -340,7 +345,7 @@ class HfPull:
         elif not self._options.force and (place := self._in_the_way(file)) is not None:
             error = self._refusal(file, place)
         else:
-            return self._job(file)
+            return self._linked_job(file) or self._job(file)
         job = Job(Wanted(oid=file.oid or Oid(bytes(32)), name=shown), Path(shown), is_pointer=False)
         job.error = error
         return job
@@ -411,6 +416,23 @@ class HfPull:
     def _is_cached(self, file: HfFile) -> bool:
         assert self._listing is not None
         return self._access.cache.find(self._target.repo, self._listing.commit.id, file) is not None
+
+    def _linked_job(self, file: HfFile) -> Job | None:
+        """The job for a right file that the directory holds behind its user's symlink. Nothing is written there."""
+        if self._directory is None or self._node.settings.link == "sym":
+            return None
+        store, place = self._node.store, self._directory / file.path
+        if not exists(place) or (real := real_path(place)) == place or not holds_file(store, real, file):
+            return None
+        if store.index.place_at(real) is None:
+            note_found(store.root, real)
+        if file.oid is None:
+            job = self._small_job(file, real, lambda: False)
+        else:
+            wanted = Wanted(oid=file.oid, name=place.name, size=file.size)
+            job = Job(wanted, real, is_pointer=False, found=real, refusal=self._refusal(file, real))
+        job.typed = place
+        return job
 
     def _job(self, file: HfFile) -> Job:
         assert self._listing is not None

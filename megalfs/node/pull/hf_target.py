@@ -104,6 +104,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         is_offline: only this disk is asked.
         directory: the destination, if it is not the cache. A client may have stored a list there.
         root: the root that has the lists of earlier pulls into the directory.
+        prefers_cache: those lists count only if the cache has none.
         spares_newer: even a forced pull raises `OtherVersionError`.
         may_choose_none: it is no error if the patterns select no file.
         keeps_dropped: the directory keeps the files that a new version lacks.
@@ -117,6 +118,7 @@ class HfAccess(Struct, frozen=True, kw_only=True):
     is_offline: bool = False
     directory: Path | None = None
     root: Path | None = None
+    prefers_cache: bool = False
     spares_newer: bool = False
     may_choose_none: bool = False
     keeps_dropped: bool = False
@@ -227,7 +229,9 @@ class HfAccess(Struct, frozen=True, kw_only=True):
         if self.directory is None:
             return None
         repo, revision = target.repo, target.revision
-        found = None if self.root is None else recorded_list(self.root, self.directory, repo, revision)
+        found = None
+        if self.root is not None and not (self.prefers_cache and self.cache.listing(repo, revision)):
+            found = recorded_list(self.root, self.directory, repo, revision)
         if found is None and (commit := self.cache.commit(repo, revision)) is not None:
             found = CachedCommit(commit, local_files(self.directory, commit) or [])
         return found if found is not None and any(target.names(file.path) for file in found.files) else None

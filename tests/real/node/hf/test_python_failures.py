@@ -442,3 +442,28 @@ def test_the_list_of_a_pull_outranks_an_older_one_of_a_client(hub, monkeypatch):
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     megalfs.pull("hf://acme/m", "model")
     assert wrong(NEW) == []
+
+
+def test_a_forced_pull_of_a_whole_directory_is_repeated_offline(hub, monkeypatch):
+    megalfs.pull("hf://acme/m", "model", force=True)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    megalfs.pull("hf://acme/m", "model", force=True)
+
+
+def test_a_file_with_of_in_its_name_is_no_shard(hub, monkeypatch):
+    name = "mixture-of-experts.safetensors"
+    hub.add("acme/one", {name: safetensors.numpy.save({"w": np.ones(9)})})
+    Plain().hf_hub_download("acme/one", name)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with megalfs.safe_open("hf://acme/one") as weights:
+        assert list(weights.keys()) == ["w"]
+
+
+def test_a_stored_answer_does_not_undo_a_later_pull_by_commit(hub):
+    megalfs.snapshot_download("acme/m", local_dir="model")
+    hub.add("acme/m", OLD | {"config.json": b'"between"'})
+    megalfs.snapshot_download("acme/m")
+    megalfs.snapshot_download("acme/m", local_dir="model", revision=hub.add("acme/m", NEW).commit)
+    hub.is_down = True
+    megalfs.snapshot_download("acme/m", local_dir="model")
+    assert Path("model/config.json").read_bytes() == NEW["config.json"]
