@@ -163,6 +163,11 @@ class Person(Megalfs):
         self.ok("lfs", "init-repo", "--name", f"swarm/{name}", *flags, cwd=work)
         return work
 
+    def branch_from_start(self, work: Path) -> None:
+        """Checks out a new branch `older` at the first commit."""
+        first = self.git("rev-list", "--max-parents=0", "HEAD", cwd=work).strip()
+        self.git("checkout", "-b", "older", first, cwd=work)
+
     def commit(self, work: Path, files: Mapping[str, bytes]) -> None:
         """Writes and commits files."""
         for name, content in files.items():

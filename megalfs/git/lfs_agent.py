@@ -449,7 +449,7 @@ class Repository:
             storage = finder.storage_at(common, settings.get("lfs.storage", ()))
             mask = mask_of(settings.get("core.sharedrepository", [""])[-1])
             make_directory(storage + "/megalfs", mask)
-            (text, where), (lfsconfig, _) = committed_files()
+            (text, where), (lfsconfig, _) = committed_files(is_settled="lfs.url" in settings)
             listed = git("config", "--null", "--file", "-", "--list", given=lfsconfig) if lfsconfig else ""
             self.context = {
                 "storage": storage,
@@ -483,17 +483,23 @@ def make_directory(path: str, mask: int) -> None:
         os.chmod(path, 0o777 & ~mask | os.stat(os.path.dirname(path)).st_mode & 0o2000)
 
 
-def committed_files() -> list[tuple[str, str]]:
+def committed_files(*, is_settled: bool) -> list[tuple[str, str]]:
     """The text of each file in `COMMITTED`, and where it was found.
 
     During a clone there is neither a work tree nor an index, and a commit may be older than both files.
+
+    Args:
+        is_settled: the clone has used these files before. If it was made by `git init`, it has no `origin/HEAD`.
     """
     decoded, found = __import__("lfs_settings").decoded, {}
     for name in COMMITTED:
         if os.path.isfile(name) and not os.path.islink(name):
             with open(name, "rb") as file:
                 found[name] = (decoded(file.read(CONFIG_BYTES_MAX)), f"{name} in the work tree")
-    for revision, where in (("", "in the index"), ("HEAD", "at HEAD"), ("origin/HEAD", "of the remote")):
+    revisions = {"": "in the index", "HEAD": "at HEAD", "origin/HEAD": "of the remote"}
+    if is_settled:
+        revisions |= {"main": "at main", "master": "at master"}
+    for revision, where in revisions.items():
         missing = [name for name in COMMITTED if name not in found]
         if not missing:
             break

@@ -69,7 +69,12 @@ async def init_repository(
     named = [url for url in given if not url.startswith(S3_SCHEME)]
     named += [f"{node.rstrip('/')}/{name}.git/info/lfs" for node in nodes]
     unchanged = _committed_url(tree) or NOWHERE + name
-    url = [*named, *known, unchanged][0] if force else [*known, *named, unchanged][0]
+    # An earlier `force` has left the servers listed for downloads only.
+    are_retired = urlsplit(_committed_url(tree)).netloc in stand_ins and set(known) <= set(before.servers)
+    if force:
+        url = [*named, *known, unchanged][0]
+    else:
+        url = [*named, unchanged][0] if are_retired else [*known, *named, unchanged][0]
     if not nodes:
         trackers, peers = before.trackers, list(map(str, before.peers))
         given = given or [survey.moved.get(each, each) for each in before.servers]

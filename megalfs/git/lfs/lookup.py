@@ -129,6 +129,7 @@ class LfsServers(Struct, frozen=True):
     homes: tuple[str, ...]  # LFS servers and buckets that a push must reach
     servers: tuple[str, ...]  # LFS servers and buckets for downloads, including the homes
     description: str
+    stand_ins: frozenset[str]  # as `host:port`: the repository's nodes that it does not list as servers
 
     @property
     def is_empty(self) -> bool:
@@ -136,10 +137,9 @@ class LfsServers(Struct, frozen=True):
         return not self.sources and not self.servers
 
     def is_server(self, url: str) -> bool:
-        """Whether the server at a URL stores objects. A tracker or peer is a placeholder, unless it is listed."""
-        nodes = {urlsplit(each).netloc for each in self.sources.trackers} | set(map(str, self.sources.peers))
+        """Whether the server at a URL stores objects. A tracker's or peer's URL may be only a placeholder."""
         parts = urlsplit(url)
-        return url in self.servers or (parts.scheme != "file" and parts.netloc not in nodes | {NOBODY})
+        return parts.scheme != "file" and parts.netloc not in self.stand_ins
 
     def lock_server(self, url: str) -> str:
         """The lock server for an LFS URL. A directory cannot keep locks, so a server or node is used instead."""
@@ -186,9 +186,10 @@ def find_sources(
     own_servers = (*map(parse_home, git.get("megalfs.server", ())), *homes)
     chosen = LfsSettings(git)
     configured = plain_url(chosen.rewritten(plain_url(configured), is_push=False))
-    nodes = Sources(peers=(*own_peers, *theirs.peers), trackers=(*own_trackers, *theirs.trackers))
+    nodes = [*theirs.trackers, *(f"http://{peer}" for peer in theirs.peers)]
+    stand_ins = _hosts(nodes, chosen) - _hosts(theirs.servers, chosen) | {NOBODY}
     named = list(theirs.servers)
-    if configured.startswith(("http", SSH_SCHEME)) and LfsServers(nodes, (), (), "").is_server(configured):
+    if configured.startswith(("http", SSH_SCHEME)) and urlsplit(configured).netloc not in stand_ins:
         if chosen.users("lfs.url"):
             own_servers = (configured, *own_servers)
         else:
@@ -219,7 +220,14 @@ def find_sources(
         homes=homes,
         servers=servers,
         description="; ".join(filter(None, parts)),
+        stand_ins=stand_ins,
     )
+
+
+def _hosts(urls: Sequence[str], settings: LfsSettings) -> frozenset[str]:
+    """The `host:port` of each URL, before and after `insteadOf`."""
+    rewritten = (settings.rewritten(f"{url}/", is_push=is_push) for url in urls for is_push in (False, True))
+    return frozenset(urlsplit(plain_url(url)).netloc for url in (*urls, *rewritten))
 
 
 def _for_remote(servers: Sequence[str], remote: str) -> list[str]:

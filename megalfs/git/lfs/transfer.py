@@ -189,11 +189,12 @@ class Transfer(Struct, frozen=True):
         if chosen:
             return [plain_url(settings.rewritten(plain_url(chosen), is_push=True))]
         if not self.server:
-            usual = "" if settings.get("megalfs.home") else self._usual_server(is_push=True)
+            usual = self._usual_server(is_push=True)
             return [usual] if usual else []
         own = self._rewritten(settings.remote_server(self.remote, is_push=True))
-        own = own or server_beside(self.server, self.remote_url(is_push=True), self.top)
-        return list(dict.fromkeys(filter(None, (own, self._rewritten(self.server)))))
+        named, remote = self._rewritten(self.server), self.remote_url(is_push=True)
+        own = own or server_beside(self.server, remote, self.top) or server_beside(named, remote, self.top)
+        return list(dict.fromkeys(filter(None, (own, named))))
 
     def _rewritten(self, server: str) -> str:
         """A server after `insteadOf`. Rules that lead to ssh are meant for git's own URLs."""

@@ -294,3 +294,46 @@ def test_pull_in_a_repository_without_megalfs(team: Team) -> None:
     eve.git("clone", "-q", team.url, "clone", environ=SKIP)
     eve.ok("pull", ".", cwd=eve.directory / "clone")
     team.assert_complete(eve.directory / "clone")
+
+
+@pytest.mark.parametrize("how", ["http", "ssh"])
+def test_a_branch_from_before_init_repo(gitea, new_person, how):
+    team = Team(gitea, new_person)
+    bob, eve = (team.ssh_member if how == "ssh" else team.member)("bob"), team.member("eve")
+    work = cloned(bob, team.ssh_url if how == "ssh" else team.url)
+    bob.git("remote", "set-head", "origin", "-d", cwd=work)
+    bob.branch_from_start(work)
+    bob.git("branch", "-D", "main", cwd=work)
+    one, two = secrets.token_bytes(3000), secrets.token_bytes(3000)
+    bob.commit(work, {"o.bin": one})
+    bob.git("push", "origin", "older", cwd=work)
+    theirs = cloned(eve, "-b", "older", team.url)
+    assert (theirs / "o.bin").read_bytes() == one
+    eve.commit(theirs, {"p.bin": two})
+    eve.git("rm", "o.bin", cwd=theirs)
+    eve.git("commit", "-m", "x", cwd=theirs)
+    eve.git("push", cwd=theirs)
+    bob.git("fetch", cwd=work)
+    bob.git("checkout", "origin/older", cwd=work)
+    assert (work / "p.bin").read_bytes() == two
+    bob.git("lfs", "prune", "--verify-remote", cwd=work)
+
+
+def test_repeated_init_repo_keeps_a_forge_retired(gitea, new_person):
+    team, tracker = Team(gitea, new_person), new_person("hub").serve("tracker")
+    team.ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker.address}", "--force", cwd=team.work)
+    team.ann.ok("lfs", "init-repo", cwd=team.work)
+    assert tracker.address in (team.work / ".lfsconfig").read_text().splitlines()[-1]
+
+
+def test_fork_with_instead_of(gitea, new_person):
+    team = Team(gitea, new_person, is_private=False)
+    bob = team.member("bob", "read")
+    fork = gitea.api("POST", f"{team.api}/forks?sudo={team.account(bob)}")["clone_url"]
+    work = cloned(bob, fork)
+    logins = bob.directory / ".git-credentials"
+    logins.write_text(logins.read_text() + logins.read_text().replace("127.0.0.1", "localhost"))
+    bob.git(
+        "config", f"url.{gitea.url.replace('127.0.0.1', 'localhost')}/.insteadOf", f"{gitea.url}/", cwd=work
+    )
+    team.push(bob, work, "f.bin")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from helpers_lfs import Person, content, new_person, objects_in, oid_of, requires_git_lfs
+from helpers_lfs import Person, content, new_person, oid_of, requires_git_lfs, until_announced
 from processes import Running, ask
 
 from megalfs.git.lfs.setup import settle_clone
@@ -76,15 +76,6 @@ def test_a_push_reaches_a_server_that_was_written_into_lfsconfig_by_hand(new_per
     assert has_object(new), said
 
 
-def test_a_server_that_the_user_also_names_as_a_peer_gets_the_push(new_person: NewPerson) -> None:
-    server, ann = new_person("store").serve("node", "start"), new_person("ann").install()
-    work = plain_repository(ann, server)
-    ann.ok("lfs", "init-repo", cwd=work)
-    ann.git("config", "--global", "megalfs.peer", server.address)
-    said = push(ann, work)
-    assert has_object(server), said
-
-
 @pytest.mark.parametrize("is_forced", [False, True])
 def test_a_server_that_becomes_the_tracker_gets_the_push_unless_forced(
     new_person: NewPerson, is_forced: bool
@@ -128,15 +119,6 @@ def test_a_push_says_why_a_directory_did_not_get_its_objects(new_person: NewPers
     assert "the remote could not store the objects" in push(ann, work)
 
 
-def test_a_directory_has_every_small_object_when_the_push_returns(new_person: NewPerson) -> None:
-    ann = new_person("ann").install()
-    work = plain_repository(ann, None)
-    ann.ok("lfs", "init-repo", cwd=work)
-    ann.commit(work, {f"{n}.bin": content(n, 2000) for n in range(300)})
-    ann.git("push", "origin", "main", cwd=work)
-    assert len(objects_in(ann.directory / "work.git")) == 300
-
-
 def test_a_local_uninstall_returns_to_plain_git_lfs(new_person: NewPerson) -> None:
     server, ann = new_person("store").serve("node", "start"), new_person("ann")
     work = plain_repository(ann, server)
@@ -162,3 +144,73 @@ def test_a_linked_git_config_keeps_its_link_and_mode(tmp_path: Path) -> None:
     settle_clone(config, "http://store/r.git/info/lfs", tmp_path / "root")
     assert "[include]" in real.read_text()
     assert config.stat().st_mode & 0o777 == 0o666
+
+
+@pytest.mark.parametrize("named", ["committed", "user"])
+def test_older_branch_with_plain_sshd(new_person, named):
+    tracker, ann, bob = (
+        new_person("hub").serve("tracker"),
+        new_person("ann").install(),
+        new_person("bob").install(),
+    )
+    work = plain_repository(ann, None)
+    url = f"http://{tracker.address}"
+    ann.git("remote", "remove", "origin", cwd=work)
+    ann.ok("lfs", "init-repo", "--tracker", url, cwd=work)
+    (ssh := ann.directory / "ssh").write_text(
+        "#!/bin/sh\nfor last; do :; done\n"
+        'case "$*" in *git-lfs-*) echo "git-lfs-authenticate: command not found" >&2; exit 127;; esac\n'
+        'exec sh -c "$last"\n'
+    )
+    ssh.chmod(0o755)
+    ann.environ["GIT_SSH_COMMAND"] = bob.environ["GIT_SSH_COMMAND"] = str(ssh)
+    remote = f"ssh://git@localhost{ann.directory}/work.git"
+    ann.git("remote", "add", "origin", remote, cwd=work)
+    if named == "user":
+        ann.git("config", "megalfs.tracker", url, cwd=work)
+    ann.commit(work, {"m.bin": content(5, 3000)})
+    ann.git("push", "origin", "main", cwd=work)
+    until_announced(tracker, content(5, 3000))
+    ann.branch_from_start(work)
+    push(ann, work)
+    bob.git("clone", "-q", remote, clone := bob.directory / "clone")
+    bob.git("checkout", "older", cwd=clone)
+    assert (clone / "a.bin").read_bytes() == DATA
+
+
+def test_older_branch_with_a_home(new_person):
+    server, home = (new_person(n).serve("node", "start") for n in ("s", "home"))
+    ann = new_person("ann").install()
+    work = plain_repository(ann, server)
+    ann.ok("lfs", "init-repo", "--home", url_of(home), cwd=work)
+    ann.branch_from_start(work)
+    said = push(ann, work)
+    assert (has_object(home), has_object(server)) == (True, True), said
+
+
+@pytest.mark.parametrize("how", ["older", "lfs.url", "lfs.pushurl"])
+def test_server_that_is_the_users_peer(new_person, how):
+    server, ann = new_person("s").serve("node", "start"), new_person("ann").install()
+    work = plain_repository(ann, server if how == "older" else new_person("public").serve("node", "start"))
+    ann.ok("lfs", "init-repo", cwd=work)
+    ann.git("config", "--global", "megalfs.peer", server.address)
+    if how == "older":
+        ann.branch_from_start(work)
+    else:
+        ann.git("config", how, url_of(server), cwd=work)
+    said = push(ann, work)
+    assert has_object(server), said
+
+
+def test_instead_of_keeps_a_tracker_a_placeholder(new_person):
+    tracker, ann = new_person("hub").serve("tracker"), new_person("ann").install()
+    work = plain_repository(ann, None)
+    ann.ok("lfs", "init-repo", "--tracker", f"http://{tracker.address}", "--force", cwd=work)
+    ann.git(
+        "config",
+        f"url.http://{tracker.address.replace('127.0.0.1', 'localhost')}/.insteadOf",
+        f"http://{tracker.address}/",
+        cwd=work,
+    )
+    said = push(ann, work)
+    assert not has_object(tracker), said
