@@ -97,7 +97,7 @@ class Version(Struct, frozen=True, kw_only=True):
         key: the key that signed the name record.
         seq: the record's sequence number, which is also its signing time in seconds.
         size: the total size of its files in bytes; 0 if it is not known yet.
-        is_damaged: it was whole, and has lost files. Programs may still use the others.
+        is_damaged: it lost files while its name linked to it.
         left_at: when the name switched to another version, in seconds since 1970.
     """
 
@@ -287,7 +287,7 @@ def decide(
         follows = any(not subscription.who for subscription in subscribed)
         arrived = [each for each in here if each.is_whole or each.is_damaged]
         if follows:
-            wanted.update(each.oid for each in (arrived if location[1] in withdrawn else here)[:1])
+            wanted.update(each.oid for each in arrived[:1] + ([] if location[1] in withdrawn else here[:1]))
         # While the newest version arrives, the name links to the one before. Earlier ones may have been rolled back.
         usable = arrived[:1] if follows else [each for each in here if each.oid in wanted]
         target = next((each for each in usable if each.is_whole), None)
@@ -308,23 +308,15 @@ def decide(
                 each
             )
     links |= _main_links(subscriptions, versions, links)
-    needed = {*links.values(), *_sources(drop, {at: all_here.get(at, []) for at in all_subscribed})}
+    linked = set(links.values())
+    # After a change of `keep_dir`, the old directory has the only copy until the new one is complete.
+    missing = {location[1] for location in all_subscribed if links[location] is None}
+    moved = {at for at in all_here.keys() - all_subscribed if at[1] in missing}
+    spare += [each for each in drop if each.is_whole and each.location in moved]
+    drop = [each for each in drop if not (each.is_whole and each.location in moved)]
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))
-    drop, spare = ([each for each in found if each not in needed] for found in (drop, spare))
+    drop, spare = ([each for each in found if each not in linked] for found in (drop, spare))
     return Plan(tuple(fetch), links, tuple(drop), tuple(spare))
-
-
-def _sources(unwanted: Iterable[Version], subscribed: Mapping[Location, Sequence[Version]]) -> list[Version]:
-    """The versions that another directory has yet to copy, as after a change of `keep_dir`."""
-    unresolved = {name for (_, name), here in subscribed.items() if not here}
-    missing = {(each.name, each.oid) for here in subscribed.values() for each in here if not each.is_whole}
-    return [
-        each
-        for each in unwanted
-        if each.is_whole
-        and each.location not in subscribed
-        and (each.name in unresolved or (each.name, each.oid) in missing)
-    ]
 
 
 def _main_links(
@@ -338,6 +330,9 @@ def _main_links(
     found |= {main: links[location] for location, main in channels.items()}
     followed = {subscription.location for subscription in subscriptions if not subscription.who}
     waiting = {main for main in (*channels.values(), *followed) if main in found and found[main] is None}
+    waiting -= {
+        _main_location(each.location) for each in versions if each.is_damaged and each.location in followed
+    }
     for each in sorted(versions, key=lambda each: each.seq):
         if each.is_whole and each.location not in followed and _main_location(each.location) in waiting:
             found[_main_location(each.location)] = each

@@ -75,8 +75,8 @@ from megalfs.store.versions import (
     own_files,
     remove_version,
     spelled_as,
-    used_bytes,
     without_rivals,
+    worth_removing,
 )
 
 if TYPE_CHECKING:
@@ -480,7 +480,7 @@ class Keeper:
 
     def _note_damage(self, version: Version) -> None:
         log.warning("%s lost files; they are fetched again", version.path)
-        self._note(version, is_whole=False, is_damaged=True)
+        self._note(version, is_whole=False, is_damaged=version.left_at is None)
         self._wake.set()
 
     async def _has_lost_files(self, version: Version) -> bool:
@@ -719,14 +719,14 @@ class Keeper:
         on_disk = missing if len(copied) == len(sizes) else missing_bytes(store, version, copied)
         return Need(disk=on_disk, quota=missing)
 
-    async def _let_one_go(self, directory: str, shortfall: int) -> bool:
+    async def _let_one_go(self, directory: str, shortfall: Need) -> bool:
         """Removes one version to free space. Returns False if none can be removed, or all would free too little."""
         async with self._planning:
             plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
-            unneeded = [each for each in (*plan.drop, *plan.spare) if each.directory == directory]
-            if await asyncio.to_thread(used_bytes, unneeded) < shortfall:
-                unneeded = [each for each in unneeded if not each.is_whole]
-            for each in unneeded:
+            unneeded = [each for each in (*plan.drop, *plan.spare) if not self._hangs(each)]
+            for each in await asyncio.to_thread(
+                worth_removing, unneeded, self._notes.versions, directory, shortfall
+            ):
                 try:
                     if await self._let_go(each):
                         return True
@@ -745,7 +745,8 @@ class Keeper:
         if not await asyncio.to_thread(has_other_record, version, others):
             own = await asyncio.to_thread(own_files, version, others)
             self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
-            if (version.is_whole or version.is_damaged) and await asyncio.to_thread(is_open, version, others):
+            was_whole = version.is_whole or version.is_damaged or version.left_at is not None
+            if was_whole and await asyncio.to_thread(is_open, version, others):
                 return False
             # Save this first, so that a half-removed version does not count as complete after a crash.
             self._note(version, is_whole=False, is_damaged=False)

@@ -442,9 +442,9 @@ class Room(Struct, frozen=True):
         quota = None if self.quota is None else self.quota - max(0, reserved.quota - taken)
         return Room(self.free - max(0, reserved.disk - taken), quota)
 
-    def shortfall(self, need: Need) -> int:
+    def shortfall(self, need: Need) -> Need:
         """The bytes that must be freed for the files to fit."""
-        return max(need.disk - self.free, 0 if self.quota is None else need.quota - self.quota)
+        return Need(disk=need.disk - self.free, quota=0 if self.quota is None else need.quota - self.quota)
 
     def check(self, need: Need) -> None:
         """Raises SpaceError if the files do not fit."""
@@ -475,10 +475,25 @@ def disk_of(directory: Path, *, counts: bool = True) -> Disk:
     )
 
 
-def used_bytes(versions: Iterable[Version]) -> int:
-    """The disk usage of versions. Removing them frees at most that much."""
-    files = (found for each in versions for _, found in _stats(Path(each.path)))
-    return sum({_inode(each): each.st_blocks * 512 for each in files}.values())
+def worth_removing(
+    unneeded: Collection[Version], versions: Iterable[Version], directory: str, shortfall: Need
+) -> list[Version]:
+    """The unneeded versions that make room in a directory. Whole ones stay if all together would free too little."""
+    directories = {directory}
+    for other in {each.directory for each in unneeded} if shortfall.quota <= 0 else ():
+        with suppress(OSError):
+            if Path(other).stat().st_dev == Path(directory).stat().st_dev:
+                directories.add(other)
+    chosen = [each for each in unneeded if each.directory in directories]
+    if not chosen:
+        return []
+    staying = _usage(each for each in versions if each.directory in directories and each not in chosen)
+    freed = sum(size for inode, size in _usage(chosen).items() if inode not in staying)
+    return [each for each in chosen if freed >= max(shortfall.disk, shortfall.quota) or not each.is_whole]
+
+
+def _usage(versions: Iterable[Version]) -> dict[Inode, int]:
+    return {_inode(file): file.st_blocks * 512 for each in versions for _, file in _stats(Path(each.path))}
 
 
 def free_space(disk: Disk, *, quota: int | None) -> Room:

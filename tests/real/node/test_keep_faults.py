@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import subprocess
 import threading
 from contextlib import suppress
 from functools import wraps
@@ -140,7 +141,7 @@ async def test_a_removed_key_switches_nothing_more(site):
         site.publish("two", size=200_000)
         await until(lambda: site.kept.state == "failed")
         site.reload(trusted_keys=frozenset({gpu.key.public}))
-        await until(lambda: "m" in site.keeper._follower.unknown)
+        await until(lambda: len(site.keeper._notes.versions) == 1)
         site.reload(keep_quota=None)
         await until(lambda: "no space" not in site.kept.why)
         await until(lambda: site.kept.state != "fetching")
@@ -249,7 +250,101 @@ async def test_a_drop_under_another_spelling_keeps_the_link(site):
     async with site.gpu(keep=()):
         await site.post("keep", directory="disk")
         await site.post("keep", "job", "alias")
+        await until(lambda: [each.state for each in site.node.keeping().kept] == ["ready"] * 2)
         dropping = asyncio.create_task(site.post("drop", "job"))
         while not dropping.done() or len(site.keeper._notes.versions) > 1:
             await site.passes(1)
             assert read("disk/m/x") == "one"
+
+
+@pytest.fixture
+def disk(tmp_path):
+    (at := tmp_path / "disk").mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", at], check=False).returncode:
+        pytest.skip("mounting a tmpfs needs root")
+    yield at
+    subprocess.run(["umount", "-l", at], check=True)
+
+
+@with_site
+async def test_a_new_keep_dir_on_the_same_half_full_disk(site, disk):
+    async with site.gpu(keep_dir=str(disk / "a")):
+        await site.release("one", size=5 << 20)
+    async with site.gpu(keep_dir=str(disk / "b")):
+        await until(lambda: read(disk / "b/m/x") == "one")
+
+
+@with_site
+async def test_a_new_keep_dir_and_a_new_version_leave_a_copy(site):
+    async with site.gpu():
+        await site.release("one")
+    site.publish("two", size=200_000)
+    async with site.gpu(keep_dir=str(Path("larger").absolute()), keep_quota=100_000):
+        await until(lambda: site.kept.state == "failed")
+        await site.passes()
+        assert list(Path().glob("*/.versions/m/*/weights"))
+
+
+@with_site
+async def test_damage_while_the_next_version_cannot_fit(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    async with site.gpu(keep_quota=100_000):
+        path = await site.release("one")
+        site.publish("huge", size=200_000)
+        await until(lambda: site.kept.state == "failed")
+        (path / "x").unlink()
+        await until(lambda: "lost files" in caplog.text)
+        await until(lambda: read() == "one")
+
+
+@with_site
+async def test_a_lost_file_does_not_return_to_a_left_channel(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    site.publish("good")
+    site.publish("bad", name="m@canary")
+    async with site.gpu(keep=("m@canary",)):
+        await until(lambda: read() == "bad")
+        site.reload(keep=("m",))
+        await until(lambda: read() == "good")
+        await site.passes()
+        Path("source-good/weights").unlink()
+        Path("kept/m/weights").unlink()
+        await until(lambda: "lost files" in caplog.text)
+        await site.passes()
+        assert read() != "bad"
+
+
+@with_site
+async def test_shared_files_do_not_count_as_freed(site):
+    for text in ("one", "two"):
+        Path(f"source-{text}").mkdir()
+        Path(f"source-{text}/base").write_bytes(Random(1).randbytes(3_000_000))
+    async with site.gpu(keep_quota=4_000_000, keep_versions=2):
+        earlier = await site.release("one")
+        await site.release("two")
+        assert earlier.exists()
+        site.publish("huge", size=3_000_000)
+        await until(lambda: site.kept.state == "failed")
+        assert earlier.exists()
+
+
+@with_site
+async def test_a_rollback_to_a_damaged_version_keeps_the_path(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    async with site.gpu():
+        path = await site.release("one")
+        await site.release("two")
+        with (path / "x").open("rb") as held:
+            reader = await asyncio.create_subprocess_exec("sleep", "600", stdin=held)
+        try:
+            (path / "weights").unlink()
+            await until(lambda: "lost files" in caplog.text)
+            await site.passes()
+            version = site.publish("one")
+            Path("source-one/weights").unlink()  # stands for a long fetch
+            await until(lambda: site.kept.version == version)
+            await site.passes()
+            assert read() == "two"
+        finally:
+            reader.kill()
+            await reader.wait()
