@@ -84,17 +84,18 @@ def _removable(
     chosen = [(path, oid) for target in targets for path, oid in _files_at(store, target)]
     paths = {*(path for path, _ in chosen), *(each.target for each in partials)}
     is_directory = isinstance(what, Path) and any(one_spelling(each) != one_spelling(what) for each in paths)
-    is_loose = is_directory and not _is_in_tree(store, targets[0])
-    # Only the download that is or contains the target counts. Those further down stay.
-    is_around = cache(lambda directory: _is_below(real_path(targets[0]), directory.path))
     listed: set[Path] = set()
-    if (is_directory and not is_loose) or (isinstance(what, Oid) and any(map(is_folder, targets))):
-        listed = _of_trees(store, targets, chosen)
-        is_loose = bool(chosen) and not listed and not partials
-    noted = _noted_files(store, dict(chosen).keys() - listed) if is_directory else {}
-    noted = {path: each for path, each in noted.items() if is_around(each[0])}
-    if noted or (not is_loose and (is_directory or listed)):
-        chosen = [(path, oid) for path, oid in chosen if path in noted or path in listed]
+    noted: dict[Path, tuple[HfDirectory, str]] = {}
+    is_loose = False
+    if is_directory or (isinstance(what, Oid) and any(map(is_folder, targets))):
+        is_in_tree = not is_directory or _is_in_tree(store, targets[0])
+        if is_in_tree:
+            listed = _of_trees(store, targets, chosen)
+        if is_directory:
+            noted = _of_download(store, targets[0], dict(chosen).keys() - listed)
+        is_loose = not (listed or noted or (is_in_tree and (partials or not chosen)))
+        if not is_loose:
+            chosen = [(path, oid) for path, oid in chosen if path in noted or path in listed]
     links = {path for path in listed if path.is_symlink() and not is_cached(path)}  # their targets stay
     check_ours(store.root, [path for path, _ in chosen if path not in links])
     for target in targets:
@@ -104,7 +105,7 @@ def _removable(
             )
     if not chosen and not partials and not (isinstance(what, Oid) and store.find(what) is not None):
         raise NotFoundError(f"nothing at {str(what)!r} was published or pulled", hint="megalfs ls")
-    if is_loose and not noted:
+    if is_loose:
         raise UsageError(
             f"{str(what)!r} itself was not published or pulled, only files in it",
             hint="name them: megalfs ls",
@@ -134,6 +135,12 @@ def _of_trees(store: Store, targets: list[Path], files: list[tuple[Path, Oid]]) 
                         spelled(f"{directory}/{each.path}", each.oid) for each in _entries(store, version)
                     )
     return {path for path, oid in files if spelled(str(path), oid) in listed or not os.path.lexists(path)}
+
+
+def _of_download(store: Store, target: Path, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
+    """As `_noted_files`, for the download that is or contains the target. Those further down stay."""
+    is_around = cache(lambda directory: _is_below(real_path(target), directory.path))
+    return {path: each for path, each in _noted_files(store, files).items() if is_around(each[0])}
 
 
 def _noted_files(store: Store, files: Iterable[Path]) -> dict[Path, tuple[HfDirectory, str]]:
