@@ -26,7 +26,7 @@ MASK = "*" * 64
 """Replaces a hash that the Hub hides from this reader. Clients do not cache a list that has it as a Xet hash."""
 _NAME = re.compile(r"[\w.-]{1,96}(?:/[\w.-]{1,96})?\Z", re.ASCII)
 _COMMIT = re.compile(r"[0-9a-f]{40}\Z")
-_SHARD = re.compile(r"(.*)-([0-9]{1,20})-of-([0-9]{1,6})\b")
+_SHARD = re.compile(r"(.*)-[0-9]+-of-([0-9]{1,6})\b")
 _NO_DATA = re.compile(r"(?:^|/)(?:\.[^/]*|LICENSE|dataset_infos?\.json|[^/]*\.(?:md|py))\Z")
 
 
@@ -140,10 +140,9 @@ def is_provisional(files: Iterable[HfFile]) -> bool:
     return any(file.xet_hash == MASK for file in files)
 
 
-def shard_number(path: str) -> tuple[int, int] | None:
-    """The two numbers in a name such as `model-00002-of-00003`."""
-    found = _SHARD.match(path)
-    return None if found is None else (int(found[2]), int(found[3]))
+def is_shard(path: str) -> bool:
+    """Whether a file has a name such as `model-00002-of-00003`."""
+    return _SHARD.match(path) is not None
 
 
 def may_lack_data(files: Sequence[HfFile]) -> bool:
@@ -151,7 +150,7 @@ def may_lack_data(files: Sequence[HfFile]) -> bool:
     if not is_provisional(files):
         return False
     shards = [_SHARD.match(file.path) for file in files if not _NO_DATA.search(file.path)]
-    counts = Counter(series for _, series in {(each[0], each.group(1, 3)) for each in shards if each})
+    counts = Counter(series for _, series in {(each[0], each.groups()) for each in shards if each})
     return not (shards and all(shards)) or any(count != int(total) for (_, total), count in counts.items())
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from megalfs.core.hf import may_lack_data, shard_number
+from megalfs.core.hf import is_shard, may_lack_data
 from megalfs.core.node_key import NodeKey
 from megalfs.core.signing import SigningKey
 from megalfs.core.tally import Snapshot
@@ -169,11 +169,7 @@ async def open_weights(
             HfWeights.open, node, options, lookup, repo, found.commit, found.files
         )
         others = other_parts(found.files, shards := [shard.file for shard in weights.shards])
-        if (
-            not found.target.pattern
-            and all(shard_number(each.path) for each in shards)
-            and may_lack_data(shards)
-        ):
+        if not found.target.pattern and all(is_shard(each.path) for each in shards) and may_lack_data(shards):
             for shard in weights.shards:
                 shard.ranges.close()
             raise NotFoundError(f"the caches list only these shards of {repo.path}: {named(shards)}")

@@ -168,7 +168,7 @@ async def _pull(
     link: Link,
     options: PullOptions,
     on_progress: Callable[[Snapshot], None],
-    deliver: Callable[[PullSummary], Awaitable[None]] | None,
+    deliver: Callable[[PullSummary], Awaitable[None]] | None = None,
 ) -> PullSummary:
     started, sources = node.now(), Sources(peers=(place,))
     pulls = PullSet(node, replace(options, sources=sources), Path.cwd(), uses_lan=False)

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
-from megalfs.core.hf import shard_number
 from megalfs.core.topology import Tier
 from megalfs.errors import (
     IntegrityError,
@@ -71,7 +70,6 @@ SILENCE_S = 4.0  # clients give up after 10 s without a byte
 PEERS_S = 8.0  # the wait for a first peer while the Hub is away
 AHEAD_S = 60.0
 RESENT_BYTES_MAX = 16 << 20  # clients write blocks of 10 MiB, and each block renews their retries
-CLIENT_DOWNLOADS = 8  # at once; the default of `hf download --max-workers`
 _NOT_OF_THE_DISK = (TemporaryError, IntegrityError, HubRefusalError)
 
 
@@ -432,12 +430,7 @@ class HubFiles:
 
     def _check_room(self, wanted: WantedFile, free: int) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
-        size = wanted.file.size
-        own = size + sum(each.size for each in self._coming.values())
-        number, count = shard_number(wanted.file.path) or (1, 1)
-        # With `--local-dir` both copies stay. So the later shards need their room, if they can fit at all.
-        later, running = (count - number) * size, min(number, CLIENT_DOWNLOADS) * size
-        if free < 2 * own or later - size <= free < later + running + own:
+        if free < 2 * (wanted.file.size + sum(each.size for each in self._coming.values())):
             with contextlib.suppress(TemporaryError):  # without the Hub, nothing could be passed through
                 wanted.hub.check_here()
                 raise SpaceError(

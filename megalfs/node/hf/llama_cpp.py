@@ -42,8 +42,9 @@ def chosen_gguf(files: Sequence[HfFile], tag: str) -> dict[str, dict[str, object
 
 def _tagged(files: Sequence[HfFile], tag: str, *, is_exact: bool) -> list[HfFile]:
     """The files with a tag in their path. The exact tag comes first, since `F16` is also a part of `BF16`."""
-    exact = re.compile(rf"(?<![a-z0-9]){re.escape(tag.lower())}(?!\w)")
-    if is_exact:  # the list may lack the right file
-        return [file for file in files if exact.search(file.path.lower())]
+    # A short suffix makes another tag, as in `Q6_K_L`. A word does not, as in `Q6_K_imat`.
+    exact = re.compile(rf"(?<![a-z0-9]){re.escape(tag.lower())}(?=\W|$|_[a-z]{{4}})")
     found = [file for file in files if tag.lower() in file.path.lower()]
+    if is_exact:  # the list may lack the right file
+        return [file for file in found if exact.search(file.path.lower())]
     return sorted(found, key=lambda file: exact.search(file.path.lower()) is None)

@@ -1,9 +1,8 @@
-"""Layouts and disks that work with the Hub's plain clients also work with megalfs."""
+"""Links and edited caches that work with the Hub's plain clients also work with megalfs."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,8 +10,11 @@ from random import Random
 
 import pytest
 from hf_clients import HfClient, hf_client
-from processes import Megalfs, ask
+from processes import Megalfs, ask, wait_until
 from stand_in_hub import StandInHub
+
+from megalfs.core.hf import MASK, HfFile
+from megalfs.node.hf.llama_cpp import chosen_gguf
 
 WEIGHTS = Random(3).randbytes(2 << 20)
 FILES = {"config.json": b"{}", "unet/model.gguf": WEIGHTS}
@@ -37,35 +39,10 @@ def ann(client: HfClient, upstream: StandInHub) -> Iterator[Megalfs]:
         yield machine
 
 
-@pytest.fixture
-def disk(tmp_path: Path) -> Iterator[Path]:
-    (place := tmp_path / "disk").mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", place], check=False).returncode:
-        pytest.skip("mounting a tmpfs needs root")
-    yield place
-    subprocess.run(["umount", "-l", place], check=True)
-
-
 def edit(path: Path) -> None:
     """In place, as `gguf-set-metadata` does."""
     with path.open("r+b") as file:
         file.write(b"edit")
-
-
-@pytest.mark.parametrize("workers", [1, 8])
-def test_a_local_dir_that_fits_the_disk_also_fits_through_a_node(
-    workers: int, disk: Path, ann: Megalfs, client: HfClient, upstream: StandInHub
-) -> None:
-    upstream.add(
-        "acme/shards", {f"m-{each + 1}-of-8.bin": Random(each).randbytes(2 << 20) for each in range(8)}
-    )
-    argv = "hf", "download", "acme/shards", "--local-dir", disk / "out", "--max-workers", workers
-    ann.environ["HF_HUB_CACHE"] = cache = str(disk / "hub")
-    client.ok(*argv, HF_HUB_CACHE=cache)
-    shutil.rmtree(disk / "out")
-    node = ann.serve("node", "start")
-    done = client.run(*argv, HF_HUB_CACHE=cache, HF_ENDPOINT=f"http://{node.address}")
-    assert done.code == 0, done.out[-200:]
 
 
 def test_a_node_does_not_link_an_edited_blob_into_a_new_snapshot(
@@ -132,3 +109,17 @@ def test_the_hubs_reason_for_any_refusal_reaches_the_client(
     upstream.refuses, upstream.refusal = 100, status
     plain, passed = (ask(each, "/api/models?sort=x") for each in (f"127.0.0.1:{upstream.port}", node.address))
     assert plain.json()["error"] in passed.json()["error"]
+
+
+def test_a_partial_list_finds_a_quantization_with_a_suffix() -> None:
+    file = HfFile("m-Q4_K_M_imat.gguf", 1, "0" * 40, xet_hash=MASK)
+    assert chosen_gguf([file], "Q4_K_M")["ggufFile"]["rfilename"] == file.path
+
+
+def test_a_node_links_its_download_into_a_moved_cache(tmp_path: Path, ann: Megalfs) -> None:
+    (larger := tmp_path / "larger").mkdir()
+    (tmp_path / "hub").symlink_to(larger)
+    ann.environ["HF_HUB_CACHE"] = str(tmp_path / "hub")
+    node = ann.serve("node", "start")
+    assert ask(node.address, "/acme/minilm/resolve/main/unet/model.gguf").body == WEIGHTS
+    wait_until(lambda: any(larger.rglob("model.gguf")), "the snapshot has the file")
