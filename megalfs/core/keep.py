@@ -263,6 +263,7 @@ def decide(
     grace_s: float,
     earlier_max: int = 0,
     withdrawn: Collection[str] = (),
+    former: Collection[Location] = (),
 ) -> Plan:
     """Makes a plan from the results of `settle` and `with_newest`.
 
@@ -271,6 +272,7 @@ def decide(
         grace_s: how long the previous version stays. A program that loads it has nothing open between two files.
         earlier_max: how many earlier versions of each subscribed name stay while there is space.
         withdrawn: names that stay on their complete local version.
+        former: the names in an earlier `keep_dir`. They may have the only copy until the new one is complete.
     """
     fetch: list[Version] = []
     links: dict[Location, Version | None] = {}
@@ -309,9 +311,8 @@ def decide(
             )
     links |= _main_links(subscriptions, versions, links)
     linked = set(links.values())
-    # After a change of `keep_dir`, the old directory has the only copy until the new one is complete.
     missing = {location[1] for location in all_subscribed if links[location] is None}
-    moved = {at for at in all_here.keys() - all_subscribed if at[1] in missing}
+    moved = {at for at in former if at not in all_subscribed and at[1] in missing}
     spare += [each for each in drop if each.is_whole and each.location in moved]
     drop = [each for each in drop if not (each.is_whole and each.location in moved)]
     spare.sort(key=lambda each: (each.is_whole, each.left_at or 0.0))

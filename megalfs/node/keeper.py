@@ -134,6 +134,7 @@ class Keeper:
         self._directory = node.settings.keep_dir or str(node.store.root.host / "models")
         self._notes = KeepRecords.read(node.store.root)
         self._notes.respell(self._directory)
+        self._former = by_location(self._notes.versions).keys() - by_location(self._all_subscriptions())
         self._troubles = Troubles(node.now)
         self._follower = Follower(node, hub, self._troubles, changed=self._wake_up)
         # The error and retry time of each failed version, by path.
@@ -462,6 +463,7 @@ class Keeper:
             grace_s=settings.keep_grace,
             earlier_max=settings.keep_versions,
             withdrawn=self._follower.withdrawn | self._follower.distrusted(self._notes.versions),
+            former=self._former,
         )
 
     async def _check_files(self) -> None:
@@ -579,6 +581,9 @@ class Keeper:
                 text = f"{Path(*location)} is the version {version.oid[:12]}"
                 tell("switched", text, name=location[1], oid=version.oid[:12])
         self._hooks.replace(failed)
+        for each in self._notes.versions:
+            if each.is_damaged and links.get(each.location):  # a newer version has taken its place
+                self._note(each, is_damaged=False)
         self._notes.versions = [
             replace(each, left_at=left_at.get(each.path, each.left_at)) for each in self._notes.versions
         ]
@@ -704,7 +709,7 @@ class Keeper:
                 try:
                     room.check(needed)
                 except MegalfsError:
-                    if not await self._let_one_go(version.directory, room.shortfall(needed)):
+                    if not await self._let_one_go(version, room.shortfall(needed)):
                         self._node.swarms.totals.failed(SpaceError.exit_code)
                         raise
                 else:
@@ -719,14 +724,21 @@ class Keeper:
         on_disk = missing if len(copied) == len(sizes) else missing_bytes(store, version, copied)
         return Need(disk=on_disk, quota=missing)
 
-    async def _let_one_go(self, directory: str, shortfall: Need) -> bool:
-        """Removes one version to free space. Returns False if none can be removed, or all would free too little."""
+    async def _let_one_go(self, version: Version, shortfall: Need) -> bool:
+        """Removes one version for another. Returns False if none can be removed, or all would free too little."""
         async with self._planning:
             plan = self._plan(time.time())  # noqa: TID251 - compared with what was noted by earlier processes
             unneeded = [each for each in (*plan.drop, *plan.spare) if not self._hangs(each)]
+            earlier = (
+                each for each in plan.fetch if each.location == version.location and each.seq < version.seq
+            )
+            unneeded += [each for each in earlier if each.is_damaged]
             for each in await asyncio.to_thread(
-                worth_removing, unneeded, self._notes.versions, directory, shortfall
+                worth_removing, unneeded, self._notes.versions, version.directory, shortfall
             ):
+                if each.is_damaged:  # its repair is given up, so the next plan can remove it
+                    self._note(each, is_damaged=False)
+                    return True
                 try:
                     if await self._let_go(each):
                         return True

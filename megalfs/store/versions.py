@@ -489,7 +489,11 @@ def worth_removing(
         return []
     staying = _usage(each for each in versions if each.directory in directories and each not in chosen)
     freed = sum(size for inode, size in _usage(chosen).items() if inode not in staying)
-    return [each for each in chosen if freed >= max(shortfall.disk, shortfall.quota) or not each.is_whole]
+    return [
+        each
+        for each in chosen
+        if freed >= max(shortfall.disk, shortfall.quota) or not (each.is_whole or each.is_damaged)
+    ]
 
 
 def _usage(versions: Iterable[Version]) -> dict[Inode, int]:

@@ -52,7 +52,7 @@ def test_a_rollback_waits_for_the_removal_of_a_spare_version(
                 patch.setattr(
                     service, "_fetch", lambda each: was_there_at_fetch.append(Path(each.path).exists())
                 )
-                assert await service._let_one_go(str(directory), Need(disk=1))
+                assert await service._let_one_go(new, Need(disk=1))
                 await passes[0]
             assert (directory / "m").read_bytes() == b"new"
             assert was_there_at_fetch == [False]

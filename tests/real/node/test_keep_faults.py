@@ -348,3 +348,51 @@ async def test_a_rollback_to_a_damaged_version_keeps_the_path(site, monkeypatch,
         finally:
             reader.kill()
             await reader.wait()
+
+
+@with_site
+async def test_a_damaged_version_gives_way_to_the_next(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    async with site.gpu(keep_quota=3_000_000):
+        path = await site.release("one", size=2_000_000)
+        shutil.rmtree("source-one")
+        site.publish("two", size=2_000_000)
+        await until(lambda: site.kept.state == "failed")
+        (path / "x").unlink()
+        await until(lambda: "lost files" in caplog.text)
+        await until(lambda: read() == "two")
+
+
+@with_site
+async def test_a_drop_frees_space_while_another_directory_fails(site):
+    site.publish("one", size=200_000)
+    Path("scratch").mkdir()
+    async with site.gpu(keep_quota=100_000):
+        await site.post("keep", "job", "scratch")
+        await until(lambda: read("scratch/m/x") == "one")
+        weights = Path("scratch/m/weights").resolve(strict=True)
+        await site.post("drop", "job")
+        await until(lambda: not weights.exists())
+
+
+@with_site
+async def test_a_rollback_to_a_version_damaged_while_current(site, monkeypatch, caplog):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    async with site.gpu():
+        path = await site.release("one")
+        with (path / "x").open("rb") as held:
+            reader = await asyncio.create_subprocess_exec("sleep", "600", stdin=held)
+        try:
+            Path("source-one/weights").unlink()
+            (path / "weights").unlink()
+            await until(lambda: "lost files" in caplog.text)
+            await site.release("two")
+            await site.passes()
+            version = site.publish("one")
+            Path("source-one/weights").unlink()  # stands for a long fetch
+            await until(lambda: site.kept.version == version)
+            await site.passes()
+            assert read() == "two"
+        finally:
+            reader.kill()
+            await reader.wait()
