@@ -14,6 +14,7 @@ from collections.abc import Callable, Container
 from itertools import islice
 from pathlib import Path
 from random import Random
+from weakref import WeakValueDictionary
 
 from msgspec import Struct, field
 
@@ -142,6 +143,7 @@ class Swarms:
         self._rng = rng
         self.has_news = asyncio.Event()  # wakes the announcer when a swarm is added
         self._active: dict[ManifestId, _Active] = {}
+        self._turns: WeakValueDictionary[Oid | ManifestId, asyncio.Lock] = WeakValueDictionary()
         self._loop = asyncio.get_running_loop()
         self._may_read = may_read
         self._doubt = doubt
@@ -186,8 +188,12 @@ class Swarms:
 
     # --- opening and closing -------------------------------------------------------------------------
 
+    def turn(self, pulled: Oid | ManifestId) -> asyncio.Lock:
+        """The lock under which this node's pulls of one blob, or under one manifest, run one after another."""
+        return self._turns.setdefault(pulled, asyncio.Lock())
+
     def add_pull(self, driver: SwarmDriver, source: OpenBlob) -> None:
-        """Registers the swarm of a pull."""
+        """Registers the swarm of a pull, which must hold the manifest's `turn`: an existing swarm is closed."""
         self.remove(driver.manifest.id)
         self._make_room()
         self._active[driver.manifest.id] = _Active(driver, source)

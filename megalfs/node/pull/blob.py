@@ -218,7 +218,8 @@ class Pull:
         if manifest is None:
             return False
         await self._sources.inherit_readers(manifest)
-        outcome = await self._attempt_manifest(candidate, manifest)
+        async with self._node.swarms.turn(manifest.id):
+            outcome = await self._attempt_manifest(candidate, manifest)
         if outcome is Outcome.REFUTED and isinstance(manifest, Growing):
             manifests.refuted.add(manifest.id)
             await self._file.stop.run(self._file.discard)

@@ -73,7 +73,6 @@ class PullSet:
         self._cwd = cwd
         self._uses_lan = uses_lan
         self._jobs = Jobs()
-        self._turns: dict[Oid, asyncio.Lock] = {}
         self._slots = asyncio.Semaphore(PULLS_AT_ONCE)
         self._short_slots = asyncio.Semaphore(SHORT_PULLS_AT_ONCE)
         self._unknown: list[tuple[str, MegalfsError]] = []  # targets that could not be resolved
@@ -271,8 +270,8 @@ class PullSet:
             )
         return where / wanted.name
 
-    async def _unfold(self, wanted: Wanted, directory: Path) -> None:
-        """Pulls the tree blob into the root, then makes a job for each of its files."""
+    async def _pull_tree(self, wanted: Wanted) -> None:
+        """Pulls the tree blob into the root, unless it is there."""
         store = self._node.store
         path = store.root.blob_path(wanted.oid)
         is_missing = store.at(path) is None
@@ -287,6 +286,12 @@ class PullSet:
                 if not error.hint and any(map(_is_web_directory, pull.request.sources.origins)):
                     error.hint = "a web server has only a directory's files; name a peer that has their list"
                 raise
+
+    async def _unfold(self, wanted: Wanted, directory: Path) -> None:
+        """Makes a job for each file of a tree."""
+        store = self._node.store
+        async with self._node.swarms.turn(wanted.oid):
+            await self._pull_tree(wanted)
         tree = await self._stop.run(
             lambda: Tree.decode(store.read_bytes(wanted.oid, bytes_max=TREE_BYTES_MAX))
         )
@@ -416,7 +421,7 @@ class PullSet:
     async def _run(self, job: Job) -> None:
         slots = self._short_slots if self._is_short_download(job) else self._slots
         # Jobs for the same blob run in turn, so the second finds it on this disk.
-        async with self._turns.setdefault(job.wanted.oid, asyncio.Lock()), slots:
+        async with self._node.swarms.turn(job.wanted.oid), slots:
             try:
                 if job.pull is None:
                     if await self._stop.run(self._disk.settle, job):
