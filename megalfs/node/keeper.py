@@ -582,7 +582,7 @@ class Keeper:
                 tell("switched", text, name=location[1], oid=version.oid[:12])
         self._hooks.replace(failed)
         for each in self._notes.versions:
-            if each.is_damaged and links.get(each.location):  # a newer version has taken its place
+            if each.is_damaged and (successor := links.get(each.location)) and successor.oid != each.oid:
                 self._note(each, is_damaged=False)
         self._notes.versions = [
             replace(each, left_at=left_at.get(each.path, each.left_at)) for each in self._notes.versions

@@ -202,7 +202,7 @@ class Transfer(Struct, frozen=True):
         return plain_url(found if found.startswith("http") else server)
 
     def _usual_server(self, *, is_push: bool) -> str:
-        """The server of plain git-lfs, if only `settle_clone` selects megalfs, as on an older branch."""
+        """As `usual_server`, for a branch from before `init-repo`. An ssh remote keeps its ssh login."""
         settings, remote = self.user.settings, self.remote_url(is_push=is_push)
         derived = ssh_url(remote) or server_of(remote, self.top)
         if not derived or "lfs.url" not in self.git:

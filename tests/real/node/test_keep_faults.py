@@ -396,3 +396,24 @@ async def test_a_rollback_to_a_version_damaged_while_current(site, monkeypatch, 
         finally:
             reader.kill()
             await reader.wait()
+
+
+@with_site
+async def test_damage_during_a_switch_does_not_undo_a_rollback(site, monkeypatch):
+    async with site.gpu():
+        for text in ("good", "bad"):
+            await site.release(text)
+        path, switch = await site.release("good"), site.keeper._switch
+
+        async def damaged_meanwhile(links, changed):
+            monkeypatch.setattr(site.keeper, "_switch", switch)
+            Path("source-good/weights").unlink()
+            (path / "weights").unlink()
+            site.keeper._note_damage(*links.values())
+            return await switch(links, changed)
+
+        monkeypatch.setattr(site.keeper, "_switch", damaged_meanwhile)
+        Path("kept/m").unlink()
+        await until(lambda: not (path / "weights").exists())
+        await site.passes()
+        assert read() != "bad"
