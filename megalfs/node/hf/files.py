@@ -14,9 +14,10 @@ import os
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Protocol
+from functools import partial
+from typing import TYPE_CHECKING
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from megalfs.core.topology import Tier
 from megalfs.errors import (
@@ -30,7 +31,8 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import Oid
 from megalfs.net.hf import HubRefusalError
-from megalfs.net.tasks import Tasks
+from megalfs.net.tasks import Tasks, wait_at_most
+from megalfs.node.hf.joined import JoinedPull
 from megalfs.node.hf.kept_copy import KeptCopy
 from megalfs.node.hf.others import Others
 from megalfs.node.hf.passing import Passing
@@ -39,7 +41,8 @@ from megalfs.node.hf.spoiled import SpoiledFiles
 from megalfs.node.hf.stream import HubStream
 from megalfs.node.hf.wanted import WantedFile
 from megalfs.node.http.sending import open_whole
-from megalfs.node.pull.reading import Reading
+from megalfs.node.pull.blob import joinable_pulls
+from megalfs.node.pull.reading import Coming, Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
 from megalfs.store.files import real_path, sync_or_remove
@@ -59,6 +62,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LINGER_S = 60.0  # a download goes on this long after its last client has left
+FINISH_S = 10.0  # a kept model waits this long for the clients of a complete download
 PEEK_BYTES_MAX = 8 << 20  # a client that reads a header may not want the file
 BLOCK_BYTES = 4 << 20
 FILE_BLOCK_BYTES_MAX = 16 << 20  # `sendfile` needs no buffer
@@ -71,34 +75,6 @@ PEERS_S = 8.0  # the wait for a first peer while the Hub is away
 AHEAD_S = 60.0
 RESENT_BYTES_MAX = 16 << 20  # clients write blocks of 10 MiB, and each block renews their retries
 _NOT_OF_THE_DISK = (TemporaryError, IntegrityError, HubRefusalError)
-
-
-class Coming(Protocol):
-    """A file that clients read while it is downloaded."""
-
-    @property
-    def is_alone(self) -> bool:
-        """Whether the Hub is the only source."""
-
-    @property
-    def refutations(self) -> int:
-        """How often bytes that were readable have turned out to be wrong."""
-
-    @property
-    def has_failed(self) -> bool:
-        """Whether the download has ended without the file."""
-
-    async def wait(self, offset: int) -> int:
-        """Waits until bytes at `offset` are readable, and returns their number."""
-
-    def fileno(self) -> int:
-        """The descriptor of the file, valid after `wait` until `close`."""
-
-    async def ended(self) -> None:
-        """Waits until the download has succeeded or failed."""
-
-    async def close(self) -> None:
-        """Stops the download."""
 
 
 class FileBlock(Struct, frozen=True):
@@ -118,6 +94,8 @@ class FileBlock(Struct, frozen=True):
 class _Download(Struct, eq=False):
     reading: Coming
     size: int
+    has_turn: asyncio.Event  # see `Swarms.turn`
+    is_finished: asyncio.Event = field(default_factory=asyncio.Event)
     readers: int = 0
     refutations: int = 0  # the refutations noticed so far
     kept: list[KeptCopy] = []  # one for each client that got the last byte
@@ -173,11 +151,14 @@ class HubFiles:
 
     def is_spoiled(self, oid: Oid, *, since: float = -math.inf) -> bool:
         """Whether a client may have received wrong bytes of a file. Its download must then start again."""
-        download = self._coming.get(oid)
-        if download is not None and download.refutations != download.reading.refutations:
+        if (download := self._coming.get(oid)) is not None:
+            self._note_refutations(oid, download)
+        return self._spoiled.has(oid, since=since)
+
+    def _note_refutations(self, oid: Oid, download: _Download) -> None:
+        if download.refutations < download.reading.refutations:
             download.refutations = download.reading.refutations
             self._spoiled.note(oid)
-        return self._spoiled.has(oid, since=since)
 
     async def close(self) -> None:
         """Stops all downloads, and keeps their partials."""
@@ -186,6 +167,7 @@ class HubFiles:
         for oid, download in list(self._coming.items()):
             self.is_spoiled(oid)  # records a refutation that no client saw
             await download.reading.close()
+            self._note_refutations(oid, download)
         while self._failed:
             await self._failed.pop().reading.close()
 
@@ -417,8 +399,7 @@ class HubFiles:
             request = await self._request(wanted, oid)
             free = (await asyncio.to_thread(shutil.disk_usage, request.target.parent)).free
             if oid not in self._coming:
-                self._check_room(wanted, free)
-                self._coming[oid] = _Download(self._begin(wanted, request), wanted.file.size)
+                self._coming[oid] = self._download(wanted, request, free)
         download = self._coming[oid]
         download.readers += 1
         try:
@@ -427,6 +408,20 @@ class HubFiles:
             download.readers -= 1
             if not download.readers:
                 self._tasks.start(self._let_go(wanted, download))
+
+    def _download(self, wanted: WantedFile, request: PullRequest, free: int) -> _Download:
+        """Starts a download, or joins the pull of a kept model."""
+        has_turn, begin = asyncio.Event(), partial(self._begin, wanted, request)
+        if wanted.oid not in joinable_pulls(self._node):
+            self._check_room(wanted, free)
+        if (turn := self._node.swarms.turn(wanted.oid)).locked():
+            link = partial(self.link_into_cache, wanted)
+            reading: Coming = JoinedPull(self._node, wanted, has_turn, link=link, begin=begin)
+        else:
+            reading = begin()
+        download = _Download(reading, wanted.file.size, has_turn)
+        self._tasks.start(_hold(turn, download))
+        return download
 
     def _check_room(self, wanted: WantedFile, free: int) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
@@ -438,6 +433,7 @@ class HubFiles:
                 )
 
     async def _let_go(self, wanted: WantedFile, download: _Download) -> None:
+        await download.has_turn.wait()  # a joined pull goes on anyway, and may refute bytes that were sent
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINGER_S):
                 await download.reading.ended()
@@ -452,7 +448,9 @@ class HubFiles:
             self.is_spoiled(wanted.oid)  # records a refutation that no client saw
             del self._coming[wanted.oid]
             await download.reading.close()
+            self._note_refutations(wanted.oid, download)
             await asyncio.to_thread(self._finish, wanted)
+            download.is_finished.set()
 
     def _finish(self, wanted: WantedFile) -> None:
         """Links a downloaded file into its snapshot, and flushes it now that no client waits. Blocks."""
@@ -515,6 +513,15 @@ class HubFiles:
         with contextlib.suppress(MegalfsError, OSError):
             if self._cache.blob(wanted.repo, wanted.file).exists():  # its name may be free
                 self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
+
+
+async def _hold(turn: asyncio.Lock, download: _Download) -> None:
+    """Makes a kept model wait for a download. At its end, a client's copy may have the blob's name for a moment."""
+    async with turn:
+        download.has_turn.set()
+        await download.reading.ended()
+        if not download.reading.has_failed:
+            await wait_at_most(FINISH_S, download.is_finished)
 
 
 async def _first_of(*tasks: asyncio.Task[object]) -> None:

@@ -31,7 +31,7 @@ BLOCK_BYTES_MAX = 4 << 20
 
 
 class HubStream:
-    """Implements `files.Coming`. Owned by the event loop."""
+    """Implements `reading.Coming`. Owned by the event loop."""
 
     is_alone = True
 

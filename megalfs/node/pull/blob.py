@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
 from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
@@ -38,7 +39,7 @@ from megalfs.store.partial import Partial
 
 if TYPE_CHECKING:
     from megalfs.core.signing import ManifestSignature
-    from megalfs.formats.ids import ManifestId
+    from megalfs.formats.ids import ManifestId, Oid
     from megalfs.node.node import PeerNode
 
 log = logging.getLogger(__name__)
@@ -47,6 +48,12 @@ log = logging.getLogger(__name__)
 # A blob up to this size is one minimal chunk, so its manifest would add nothing to its oid.
 SMALL_BYTES = 64 * 1024
 TICK_S = 1.0
+_joinable: WeakKeyDictionary[PeerNode, dict[Oid, Pull]] = WeakKeyDictionary()
+
+
+def joinable_pulls(node: PeerNode) -> dict[Oid, Pull]:
+    """The pulls of a node that hold their blob's `Swarms.turn`. The Hub's clients may read from them."""
+    return _joinable.setdefault(node, {})
 
 
 class Pull:
@@ -120,6 +127,15 @@ class Pull:
         self._manifests.handed.update(signatures)
         self._sources.callers.add(caller)
         self._wake.set()
+
+    def read_along(self, url: str, headers: Mapping[str, str]) -> None:
+        """Admits a client that reads the file from now on, and adds that client's origin."""
+        if not self._is_read:
+            self._is_read = True
+            self._sources.origins = {url: headers} | self._sources.origins
+            if self._attempt is not None:
+                self._attempt.read_along()
+            self._wake.set()
 
     def readable(self, offset: int) -> int:
         """How many bytes from `offset` on may be sent now to a client that verifies nothing."""

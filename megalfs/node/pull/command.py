@@ -30,7 +30,7 @@ from megalfs.errors import (
 )
 from megalfs.formats.ids import Oid
 from megalfs.net.tasks import run_all
-from megalfs.node.pull.blob import Pull
+from megalfs.node.pull.blob import Pull, joinable_pulls
 from megalfs.node.pull.from_disk import FromDisk
 from megalfs.node.pull.hf_target import HF_SCHEME, HfTarget
 from megalfs.node.pull.in_memory import FILE_BYTES_MAX, FILES_MIN
@@ -420,13 +420,14 @@ class PullSet:
 
     async def _run(self, job: Job) -> None:
         slots = self._short_slots if self._is_short_download(job) else self._slots
-        # Jobs for the same blob run in turn, so the second finds it on this disk.
-        async with self._node.swarms.turn(job.wanted.oid), slots:
+        joinable, oid = joinable_pulls(self._node), job.wanted.oid
+        # Jobs for the same blob run in turn, so the second finds it on this disk. A queued job delays no client.
+        async with slots, self._node.swarms.turn(oid):
             try:
                 if job.pull is None:
                     if await self._stop.run(self._disk.settle, job):
                         return
-                    job.pull = Pull(self._node, self._request_of(job))
+                    job.pull = joinable[oid] = Pull(self._node, self._request_of(job))
                     self._jobs.watch(job)
                 await job.pull.run()
                 job.done(await look_at(os.path.getsize, job.target), job.pull.tally())
@@ -435,6 +436,8 @@ class PullSet:
             except MegalfsError as error:
                 job.error = error
                 self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)
+            finally:
+                joinable.pop(oid, None)
 
     def _is_short_download(self, job: Job) -> bool:
         """Whether a file is short, and has its own URL at the Hub. For a kept model, the options have that URL."""

@@ -11,7 +11,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from megalfs.node.pull.blob import Pull
 
@@ -23,6 +23,34 @@ if TYPE_CHECKING:
 BLOCK_BYTES_MAX = 16 << 20
 # While the kernel writes a large file to the disk, a transaction of the index can take seconds.
 RECORD_S, LARGE_BYTES = 0.2, 64 << 20
+
+
+class Coming(Protocol):
+    """A file that clients read while it is downloaded."""
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the Hub is the only source."""
+
+    @property
+    def refutations(self) -> int:
+        """How often bytes that were readable have turned out to be wrong."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the download has ended without the file."""
+
+    async def wait(self, offset: int) -> int:
+        """Waits until bytes at `offset` are readable, and returns their number."""
+
+    def fileno(self) -> int:
+        """The descriptor of the file, valid after `wait` until `close`."""
+
+    async def ended(self) -> None:
+        """Waits until the download has succeeded or failed."""
+
+    async def close(self) -> None:
+        """Stops the download."""
 
 
 class LastByte:
