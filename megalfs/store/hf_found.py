@@ -753,7 +753,10 @@ def check_ours(root: Root, paths: Iterable[Path]) -> None:
     """Raises PolicyError if a file was there before megalfs."""
     for path in paths:
         if is_found(root, path):
-            raise PolicyError(f"{str(path)!r} was here before megalfs, and stays", hint=how_to_remove(path))
+            raise PolicyError(
+                f"{str(path)!r} was here before megalfs or was moved here, and stays",
+                hint=how_to_remove(path),
+            )
 
 
 def how_to_remove(path: Path) -> str:
