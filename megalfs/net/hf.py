@@ -56,12 +56,16 @@ FROM_CACHE_HEADER = "Megalfs-From-Cache"  # marks such a reply when a node sends
 _NEXT = re.compile(r'<([^>]+)>; *rel="next"')
 
 
-class HubRefusalError(MegalfsError):
-    """The Hub has refused a request. `reply` is its answer, which the Hub's clients understand."""
+class HubStatusError(MegalfsError):
+    """The Hub has answered with an error. `reply` is its answer, which the Hub's clients understand."""
 
     def __init__(self, message: str, reply: Reply, *, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
         self.reply = reply
+
+
+class HubRefusalError(HubStatusError):
+    """The Hub has refused a request. A node remembers such an answer."""
 
 
 class HubAbsentError(HubRefusalError, NotFoundError):
@@ -76,12 +80,16 @@ class HubLimitError(HubRefusalError, OriginRefusedError):
     """The Hub limits the rate of requests."""
 
 
-class HubFailureError(TemporaryError):
+class HubFailureError(HubStatusError, TemporaryError):
     """The Hub has answered with a status in `RETRIED`."""
 
-    def __init__(self, message: str, reply: Reply) -> None:
-        super().__init__(message)
-        self.reply = reply
+
+class HubBlockedError(HubStatusError, OriginRefusedError):
+    """The Hub withholds a repository for legal reasons."""
+
+
+class HubRequestError(HubStatusError, RemoteProtocolError):
+    """The Hub finds fault with a request."""
 
 
 class HubHangError(TemporaryError):
@@ -353,8 +361,16 @@ def _refusal(reply: Reply, url: str, *, has_token: bool) -> MegalfsError:
     if reply.status in {*RETRIED, AWAY}:
         line = f"{url} is unavailable ({reply.status})"
         return NoConnectionError(line) if reply.status == AWAY else HubFailureError(line, reply)
+    return _rare_refusal(reply, url, said[:300])
+
+
+def _rare_refusal(reply: Reply, url: str, said: str) -> MegalfsError:
+    line = f"{url}: {said}"
+    if 400 <= reply.status < 500 and reply.status != 407:  # 407 comes from this machine's proxy
+        kind = HubBlockedError if reply.status == 451 else HubRequestError
+        return kind(f"{line} ({reply.status})" if reply.header("X-Error-Message") else line, reply)
     try:
         check_status(reply.status, url)
     except MegalfsError as error:
-        return type(error)(f"{error}: {said[:300]}") if reply.header("X-Error-Message") else error
+        return type(error)(f"{error}: {said}") if reply.header("X-Error-Message") else error
     return RemoteProtocolError(line)

@@ -42,6 +42,7 @@ from megalfs.net.hf import (
     HubHangError,
     HubLimitError,
     HubRefusalError,
+    HubStatusError,
     is_from_cache,
     next_page,
 )
@@ -136,7 +137,7 @@ class HubGateway:
             web.post("/api/{path:.+}", self._for_clients(self._question)),
             # The longest name is tried first, since a repository or its owner may be named `resolve`.
             web.get(
-                "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:.+}",
+                "/{repo:(?:(?:models|datasets|spaces|kernels)/)?[^/]+(?:/[^/]+)?}/resolve/{revision}/{path:(?s:.+)}",
                 self._for_clients(self._file),
             ),
         ]
@@ -185,7 +186,7 @@ class HubGateway:
                 return _refusal(403, "a browser gets models only at localhost or over https")
             try:
                 return await self._outlasting(handler, request)
-            except (HubRefusalError, HubFailureError, OriginLimitError) as error:
+            except (HubStatusError, OriginLimitError) as error:
                 reply = error.reply
                 return _refusal(
                     reply.status, reply.header("X-Error-Message") or str(error), _forwarded_headers(reply)

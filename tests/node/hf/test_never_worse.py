@@ -109,7 +109,7 @@ def test_a_model_list_depends_on_the_callers_token(tmp_path: Path, upstream: Sta
 
 def test_kinds_of_repositories_and_clients(tmp_path: Path, upstream: StandInHub) -> None:
     """Covers kernel repositories, Xet version 2 at a node with `allow_keys`, and llama.cpp of 2025."""
-    names = {"build/lib.so": b"1", "\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645.txt": b"2"}
+    names = {"build/lib.so": b"1", "\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645.txt": b"2", "a\nb": b"3"}
     upstream.add("kernels/acme/rot", names)
     upstream.add("acme/gguf", {"m-Q4_K_M.gguf": b"4", "m-Q8_0.gguf": b"8", "mmproj-f16.gguf": b"p"})
 

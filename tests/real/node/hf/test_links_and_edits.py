@@ -101,7 +101,7 @@ def test_an_outage_does_not_give_llama_cpp_another_quantization(
     assert reply.status != 200, reply.body
 
 
-@pytest.mark.parametrize("status", [400, 451])
+@pytest.mark.parametrize("status", [400, 422, 451])
 def test_the_hubs_reason_for_any_refusal_reaches_the_client(
     ann: Megalfs, upstream: StandInHub, status: int
 ) -> None:
@@ -109,6 +109,7 @@ def test_the_hubs_reason_for_any_refusal_reaches_the_client(
     upstream.refuses, upstream.refusal = 100, status
     plain, passed = (ask(each, "/api/models?sort=x") for each in (f"127.0.0.1:{upstream.port}", node.address))
     assert plain.json()["error"] in passed.json()["error"]
+    assert passed.status == ask(node.address, "/acme/minilm/resolve/main/config.json").status == status
 
 
 def test_a_partial_list_finds_a_quantization_with_a_suffix() -> None:
