@@ -120,7 +120,7 @@ def _wait(context: Context, post: Post, subscription: dict[str, object]) -> list
         asked_at = time.monotonic()
         left_s = None if deadline is None else max(0.0, deadline - asked_at)
         try:
-            found = _ask(post, names, again=again, wait=left_s, **subscription)
+            found = _ask(post, names, again=again, poll=not again, wait=left_s, **subscription)
         except (NotFoundError, TemporaryError):
             if again or not left_s:
                 raise

@@ -43,7 +43,7 @@ from megalfs.core.keep import (
 )
 from megalfs.core.link import Link
 from megalfs.core.node_key import NodeKey
-from megalfs.errors import MegalfsError, SpaceError, UsageError
+from megalfs.errors import MegalfsError, NotFoundError, SpaceError, UsageError
 from megalfs.formats.ids import Oid
 from megalfs.net.tasks import Tasks, wait_at_most
 from megalfs.node.events import tell
@@ -62,6 +62,7 @@ from megalfs.store.versions import (
     Hook,
     KeepRecords,
     Need,
+    Room,
     changed_links,
     disk_of,
     free_space,
@@ -88,6 +89,7 @@ LOOK_S = 4.0
 REST_SHARE = 10  # pause as a multiple of a plan's CPU time; 2,000 names take 50 ms
 CHECK_S = 60.0  # interval for checking the files of complete versions
 CHECK_SHARE = 20  # minimum pause as a multiple of the check's duration
+CHECK_NOW_S_MAX = 2.0  # `keep` does not wait for the rest of a longer check
 RETRY_S = 10.0
 # A fetch counts as new for this long, which is enough to finish a small model. The number of new fetches is limited,
 # since each has connections and threads: 2,000 at once ran out of memory.
@@ -104,6 +106,7 @@ class _Fetch(Struct):
     pulls: PullSet
     task: asyncio.Task[None]
     needed: Need = Need()  # in total
+    reserved: Mapping[Oid, int] = {}  # the files that `needed` covers
     since: float = 0.0
     _is_stopped: bool = False
 
@@ -140,6 +143,7 @@ class Keeper:
         # The error and retry time of each failed version, by path.
         self._failures: dict[str, tuple[MegalfsError, float]] = {}
         self._fetches: dict[str, _Fetch] = {}  # by path
+        self._checks: dict[str, asyncio.Task[None]] = {}  # by path
         self._to_fetch: deque[Version] = deque()  # from the latest plan
         self._blocked: dict[Location, MegalfsError] = {}  # names whose path is occupied by something else
         # The path of the version that each name leads to. None until the links were first checked.
@@ -223,10 +227,10 @@ class Keeper:
                     main: location for location, main in channel_locations(self._own_subscriptions()).items()
                 }
             )
-            await self._take(
-                [subscription for subscription in subscriptions if subscription.location not in channels],
-                again=again,
-            )
+            if not more.get("poll"):  # a waiting command must not undo a `drop`
+                await self._take(
+                    [each for each in subscriptions if each.location not in channels], again=again
+                )
             locations = [
                 channels.get(subscription.location, subscription.location) for subscription in subscriptions
             ]
@@ -236,14 +240,25 @@ class Keeper:
             ]
         else:
             return web.json_response({"kept": to_builtins(self.kept())})
+        if again:
+            await self._check_now(locations)
         wait_s = more.get("wait")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(
                 min(wait_s, ANSWER_S_MAX) if isinstance(wait_s, int | float) else ANSWER_S_MAX
             ):
-                while any(each.state == "fetching" for each in self._states(locations, who)):
+                while any(each.state == "fetching" for each in self._awaited(locations, who)):
                     await self._changed.wait()
-        return web.json_response({"kept": to_builtins(self._states(locations, who))})
+        return web.json_response({"kept": to_builtins(self._awaited(locations, who))})
+
+    def _awaited(self, locations: Sequence[Location], who: str) -> list[Kept]:
+        """As `_states`. A name fails if its subscription has ended meanwhile."""
+        held = {each.location for each in self._all_subscriptions() if each.who == who}
+        ended = NotFoundError("the subscription was dropped, or has expired")
+        return [
+            state if location in held else _failed(state, ended)
+            for location, state in zip(locations, self._states(locations, who), strict=True)
+        ]
 
     async def _drop(self, request: web.Request) -> web.Response:
         """Removes the subscriptions of `who` to the given names, or all of them if no name is given."""
@@ -476,9 +491,23 @@ class Keeper:
                 # The kept names report the error, and the fleet must still list this machine.
                 self._disk = Disk(path=self._directory, total=0, free=0, ours=0)
             for version in list(self._notes.versions):
-                if version.is_whole and await self._has_lost_files(version):
-                    self._note_damage(version)
+                await self._check_version(version)
             await asyncio.sleep(max(CHECK_S, CHECK_SHARE * (self._node.now() - began)))
+
+    async def _check_version(self, version: Version) -> None:
+        if version.is_whole and await self._has_lost_files(version) and version in self._notes.versions:
+            self._note_damage(version)
+
+    async def _check_now(self, locations: Iterable[Location]) -> None:
+        """Checks the current versions of names before their paths are printed. Simultaneous callers share a check."""
+        versions = by_location(self._notes.versions)
+        current = [each for place in locations for each in versions.get(place, ()) if each.left_at is None]
+        self._checks = {path: task for path, task in self._checks.items() if not task.done()}
+        for version in current:
+            if version.path not in self._checks:
+                self._checks[version.path] = self._tasks.start(self._check_version(version))
+        if current:
+            await asyncio.wait([self._checks[each.path] for each in current], timeout=CHECK_NOW_S_MAX)
 
     def _note_damage(self, version: Version) -> None:
         log.warning("%s lost files; they are fetched again", version.path)
@@ -609,7 +638,7 @@ class Keeper:
             dest=Path(version.path),
             unedited=real_path(directory / ".versions"),
             admit=partial(self._make_room, version),
-            located=self._hub.located,
+            located=self._hub.located_for(version.name),
             contents=contents,
             is_secret=is_of_hub and not self._node.may_read(None, Oid.parse(version.oid)),
         )
@@ -691,21 +720,17 @@ class Keeper:
         Raises:
             SpaceError: the files do not fit.
         """
-        directory = Path(version.directory)
-        quota = self._settings.keep_quota if version.directory == self._directory else None
         async with self._room:
             while True:
-                needed = await asyncio.to_thread(self._need, version, sizes)
-                others = [
-                    (each.needed, each.taken())
+                beside = [
+                    each
                     for each in self._fetches.values()
                     if each.version.directory == version.directory and each.version.path != version.path
                 ]
-                room = free_space(
-                    await asyncio.to_thread(disk_of, directory, counts=quota is not None), quota=quota
-                )
-                for reserved, taken in others:
-                    room = room.without(reserved, taken=taken)
+                # A file that another fetch brings will be a hard link.
+                own = {oid: sizes[oid] for oid in set(sizes).difference(*(each.reserved for each in beside))}
+                needed = await asyncio.to_thread(self._need, version, own)
+                room = await self._room_beside(version.directory, beside, needed)
                 try:
                     room.check(needed)
                 except MegalfsError:
@@ -713,8 +738,33 @@ class Keeper:
                         self._node.swarms.totals.failed(SpaceError.exit_code)
                         raise
                 else:
-                    self._fetches[version.path].needed = needed
+                    fetch = self._fetches[version.path]
+                    fetch.needed, fetch.reserved = needed, own
                     return
+
+    async def _room_beside(self, directory: str, beside: Sequence[_Fetch], needed: Need) -> Room:
+        """The space that running fetches leave. They are measured only if an estimate leaves less than `needed`.
+
+        The estimate counts a preallocated partial twice. So does a measurement during which the partial appears.
+        """
+        quota = self._settings.keep_quota if directory == self._directory else None
+        room = Room(0, None)
+        for is_measured in (False, True, True):
+            others = [
+                (await asyncio.to_thread(self._need, each.version, each.reserved), 0)
+                if is_measured
+                else (each.needed, each.taken())
+                for each in beside
+                if not each.task.done()
+            ]
+            disk = await asyncio.to_thread(disk_of, Path(directory), counts=quota is not None)
+            room = free_space(disk, quota=quota)
+            for reserved, taken in others:
+                room = room.without(reserved, taken=taken)
+            short = room.shortfall(needed)
+            if not others or max(short.disk, short.quota) <= 0:
+                break
+        return room
 
     def _need(self, version: Version, sizes: Mapping[Oid, int]) -> Need:
         """The space that a version still needs. Blocks."""
@@ -732,7 +782,7 @@ class Keeper:
             earlier = (
                 each for each in plan.fetch if each.location == version.location and each.seq < version.seq
             )
-            unneeded += [each for each in earlier if each.is_damaged]
+            unneeded += [each for each in earlier if each.is_damaged and not await self._is_open(each)]
             for each in await asyncio.to_thread(
                 worth_removing, unneeded, self._notes.versions, version.directory, shortfall
             ):
@@ -746,6 +796,14 @@ class Keeper:
                     self._troubles.say(error.line)
         return False
 
+    async def _is_open(self, version: Version) -> bool:
+        """Whether a program has a file open that only this version has. The node closes its idle ones first."""
+        others = [each for each in self._notes.versions if each.path != version.path]
+        own = await asyncio.to_thread(own_files, version, others)
+        self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
+        was_whole = version.is_whole or version.is_damaged or version.left_at is not None
+        return was_whole and await asyncio.to_thread(is_open, version, others)
+
     async def _let_go(self, version: Version) -> bool:
         """Removes an unneeded version. Returns False while its name links to it or a program has it open."""
         if (fetch := self._fetches.get(version.path)) is not None:
@@ -755,10 +813,7 @@ class Keeper:
             return False  # the next pass switches the link
         others = [each for each in self._notes.versions if each.path != version.path]
         if not await asyncio.to_thread(has_other_record, version, others):
-            own = await asyncio.to_thread(own_files, version, others)
-            self._node.swarms.let_go_below(await asyncio.to_thread(indexed_path, version), own)
-            was_whole = version.is_whole or version.is_damaged or version.left_at is not None
-            if was_whole and await asyncio.to_thread(is_open, version, others):
+            if await self._is_open(version):
                 return False
             # Save this first, so that a half-removed version does not count as complete after a crash.
             self._note(version, is_whole=False, is_damaged=False)

@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 import threading
 import time
+from collections import ChainMap
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
@@ -61,11 +62,12 @@ class _Resolved(NamedTuple):
 
 
 class HubNames:
-    """One for each node. Methods block, except for `store`."""
+    """One for each node. Methods block, except for `store` and `located_for`."""
 
     def __init__(self, node: PeerNode, access: HfAccess) -> None:
         self.located: dict[Oid, Located] = {}
         """The Hub's URL of each file of the resolved commits."""
+        self._located_by_name: dict[str, dict[Oid, Located]] = {}
         self._node = node
         self._found = found_models(node, access.cache)
         self._others = Others(node, self._found)
@@ -78,6 +80,10 @@ class HubNames:
         self._turns: dict[str, threading.Lock] = {}  # only one thread reads the small files of a name
         if hub.url:
             reach.guide(hub.url)
+
+    def located_for(self, name: str) -> ChainMap[Oid, Located]:
+        """As `located`, but a model's own URLs come first. Another model with an equal file may be gone."""
+        return ChainMap(self._located_by_name.setdefault(name, {}), self.located)
 
     def newest(self, name: str) -> SignedName:
         """The current version of a name. The Hub is asked once a minute.
@@ -166,6 +172,9 @@ class HubNames:
         ]
         read = each_in_daemon_thread(self._entry, wanted, at_once=READ_AT_ONCE)
         entries = [entry for entry, _ in read]
+        own = self._located_by_name.setdefault(name, {})
+        for entry, file in zip(entries, wanted, strict=True):
+            own[entry.oid] = self.located[entry.oid] = Located(origins={file.url: hub.headers})
         content = Tree.of(entries).encode()
         oid, sizes = Oid(hashlib.sha256(content).digest()), {entry.oid: entry.size for entry in entries}
         if commit.is_restricted:
@@ -196,7 +205,6 @@ class HubNames:
             self._others.note_small(wanted.repo, file.etag, oid)
         else:
             self._found.look_for(wanted.repo, wanted.commit.id, file)
-        self.located[oid] = Located(origins={wanted.url: wanted.hub.headers})
         return TreeEntry(file.path, is_executable=False, oid=oid, size=file.size), content
 
 

@@ -417,3 +417,27 @@ async def test_damage_during_a_switch_does_not_undo_a_rollback(site, monkeypatch
         await until(lambda: not (path / "weights").exists())
         await site.passes()
         assert read() != "bad"
+
+
+@with_site
+async def test_a_job_gets_no_path_that_has_just_lost_a_file(site):
+    async with site.gpu():
+        path = await site.release("one")
+        (path / "weights").unlink()
+        [kept] = (await site.post("keep", who="job"))["kept"]
+        assert kept["state"] != "ready" or (path / "weights").exists()
+        await until((path / "weights").exists)
+
+
+@with_site
+async def test_an_open_damaged_version_is_repaired_if_the_next_has_no_room(site, monkeypatch):
+    monkeypatch.setattr("megalfs.node.keeper.CHECK_S", 0.05)
+    Path("source-one").mkdir()
+    Path("source-one/lost").write_bytes(Random(0).randbytes(3_000_000))
+    async with site.gpu(keep_quota=13_000_000, limit_down=3_000_000):
+        path = await site.release("one", size=6_000_000)
+        with (path / "weights").open("rb"):
+            site.publish("two", size=9_000_000)
+            await until(lambda: site.kept.state == "failed")
+            (path / "lost").unlink()
+            await until(Path("kept/m/lost").exists)
