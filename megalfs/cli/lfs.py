@@ -204,6 +204,10 @@ def _prune(context: Context) -> int:
         f"{len(removed)} of {len(objects)} objects",
     )
     ui.note(f"{'would remove' if args.dry_run else 'removed'} {what}, {freed}")
+    if pushed := sum("pushed_here" in each for each in removed):
+        ui.note(
+            f"the node keeps {pushed} of them, since they were pushed to it; megalfs rm SHA256 removes one"
+        )
     if removed:
         ui.note(f"each copy elsewhere was checked by up to {CHUNKS_SHOWN} random chunks, not read in full")
     return 0

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -143,6 +143,7 @@ class Swarms:
         self._rng = rng
         self.has_news = asyncio.Event()  # wakes the announcer when a swarm is added
         self._active: dict[ManifestId, _Active] = {}
+        self._leaving: list[Oid] = []
         self._turns: WeakValueDictionary[Oid | ManifestId, asyncio.Lock] = WeakValueDictionary()
         self._loop = asyncio.get_running_loop()
         self._may_read = may_read
@@ -317,6 +318,16 @@ class Swarms:
 
     # --- what is offered -------------------------------------------------------------------------------
 
+    @contextlib.contextmanager
+    def leaving(self, oid: Oid) -> Iterator[None]:
+        """Offers a blob as incomplete while a prune may remove it, so that another node's prune does not count it."""
+        self._leaving.append(oid)
+        try:
+            yield
+        finally:
+            self.close_lost(oid)
+            self._leaving.remove(oid)
+
     def offers(self, oid: Oid) -> list[HeldManifest]:
         """The manifests under which this node has pieces of a blob."""
         held: tuple[ManifestId, ...] = ()
@@ -341,7 +352,7 @@ class Swarms:
             manifest=str(manifest.id),
             size=manifest.size,
             has_states=manifest.has_states,
-            is_complete=is_complete,
+            is_complete=is_complete and manifest.oid not in self._leaving,
             signatures=self.signatures(manifest.id, manifest.oid),
         )
 

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -130,8 +131,14 @@ class CopyLfs:
             raise failure
 
     def _release_unused(self, repo: RepoId, wanted: list[Pointer]) -> None:
-        """Releases objects that were fetched for this copy and that no branch references any more. Blocks."""
+        """Releases objects that were fetched for this copy and that no copy references any more. Blocks."""
         unused = self._repos.large_files(repo) - {each.oid for each in wanted}
+        for other in self._repos.all() if unused else ():
+            if unused and other.is_external and other.path and other.id != repo:
+                with suppress(MegalfsError):
+                    unused -= {
+                        each.oid for each in tip_pointers(Path(other.path), self._repos.refs(other.id))
+                    }
         for oid in self._repos.forget_large_files(repo, unused):
             self._objects.release(oid)
             if not self._node.store.holds(oid):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import secrets
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ from megalfs.git.lfs_settings import storage_at
 from megalfs.store.files import map_os_errors, real_path
 from megalfs.store.index import Place
 from megalfs.store.ingest import Published, publish, publish_many
+from megalfs.store.key_log import key_log
 from megalfs.store.link_file import LinkMode, link_file
 from megalfs.store.moves import follow_move
 from megalfs.store.stamp import Stamp
@@ -37,6 +39,8 @@ class Objects:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        self._pushed = key_log(store.root.host, "pushed-1.log")
+        self._releasing = threading.Lock()
         self.directory = real_path(configured := store.root.path / "lfs")
         self.directory.mkdir(mode=0o700, exist_ok=True)
         if self.directory != configured:
@@ -189,8 +193,19 @@ class Objects:
         self._remove(oid, path)
 
     def release(self, oid: Oid) -> None:
-        """Removes our link to an object; git-lfs keeps its own."""
-        self._remove(oid, self.directory / str(oid))
+        """Removes our link to an object, unless it was pushed here. git-lfs keeps its own."""
+        with self._releasing:
+            if not self.is_pushed(oid):
+                self._remove(oid, self.directory / str(oid))
+
+    def note_pushed(self, oid: Oid) -> None:
+        """Records that a client relies on this node as the server of an object. Blocks."""
+        with self._releasing, suppress(OSError):
+            self._pushed.put(str(oid), "1")
+
+    def is_pushed(self, oid: Oid) -> bool:
+        """See `note_pushed`."""
+        return str(oid) in self._pushed.read()
 
     def _remove(self, oid: Oid, path: Path) -> None:
         blob = self._store.find(oid)

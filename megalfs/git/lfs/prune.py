@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, Annotated
@@ -103,11 +103,14 @@ class Prune:
         path = object_path(self._request.storage, oid)
         async with self._slots:
             size = path.stat().st_size if path.is_file() else 0
-            copies = await self.copies(oid)
-            is_safe = copies >= self._request.min_copies
-            if is_safe and not self._request.is_dry:
-                await asyncio.to_thread(self._objects.remove, oid, path)
-        return {"oid": str(oid), "size": size, "copies": copies, "removed": is_safe}
+            is_served = await asyncio.to_thread(self._objects.is_pushed, oid)
+            with nullcontext() if self._request.is_dry or is_served else self._node.swarms.leaving(oid):
+                copies = await self.copies(oid)
+                is_safe = copies >= self._request.min_copies
+                if is_safe and not self._request.is_dry:
+                    await asyncio.to_thread(self._objects.remove, oid, path)
+        result = {"oid": str(oid), "size": size, "copies": copies, "removed": is_safe}
+        return result | {"pushed_here": True} if is_served else result
 
     async def copies(self, oid: Oid) -> int:
         """How many other nodes have shown that they have an object."""

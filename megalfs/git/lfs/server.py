@@ -304,6 +304,7 @@ class LfsServer:
         For an upload the node must also keep the object, because the client will skip sending it.
         """
         if operation == "upload":
+            self._objects.note_pushed(oid)
             return self._objects.keep(oid, may_copy=False)
         try:
             return self._shared.take_in(repo, oid)
