@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from megalfs.cli.arguments import add_command, add_many, bucket, http_url, kept_name, seconds
-from megalfs.errors import BusyError, NotFoundError, PartialError, UsageError
+from megalfs.errors import BusyError, MegalfsError, NotFoundError, PartialError, UsageError
 
 if TYPE_CHECKING:
     from megalfs.cli.arguments import Commands
@@ -141,7 +142,19 @@ def _sender(context: Context) -> Callable[[SignedName], None] | None:
         return None
     from megalfs.net.s3 import Bucket
 
-    return Bucket(context.args.to).put_name
+    to = Bucket(context.args.to)
+
+    def send(signed: SignedName) -> None:
+        to.put_name(signed)
+        record = signed.record
+        with suppress(MegalfsError):  # the name is published, whatever this check finds
+            if not (record.is_withdrawn or to.has(record.oid, record.size)):
+                context.ui.warn(
+                    f"{context.args.to} lacks this version of {record.name}, so only peers have it;"
+                    " megalfs publish PATH --to URL uploads it"
+                )
+
+    return send
 
 
 def _rollout(context: Context) -> int:

@@ -77,7 +77,8 @@ async def init_repository(
         url = [*named, unchanged][0] if are_retired else [*known, *named, unchanged][0]
     if not nodes:
         trackers, peers = before.trackers, list(map(str, before.peers))
-        given = given or [survey.moved.get(each, each) for each in before.servers]
+    staying = [each for each in before.servers if each.startswith(S3_SCHEME) or not (nodes and force)]
+    given = given or [survey.moved.get(each, each) for each in staying]
     text = _repository_file(
         trackers, peers, [*given, *(each for each in known if not each.startswith("file:"))]
     )

@@ -45,12 +45,14 @@ _INCLUDED = f"/{CLONES}/[0-9a-f]+$"  # the paths that `settle_clone` includes
 LFSCONFIG = ".lfsconfig"
 MEDIA_TYPE = "application/vnd.git-lfs+json"
 HOOK_BYTES_READ = 1024  # lfs/hook.go of git-lfs
+_COMMAND = f"command=$(git config lfs.customtransfer.{AGENT}.prepush)"
+_CHECK = f'if {_COMMAND}; then sh -c "$command" pre-push "$@" || exit; fi'
+_OLD_CHECK = f'{_COMMAND} || exit 0\nexec sh -c "$command" pre-push "$@"'  # it skips lines that users append
 _HOOK = f"""
 code=$?
 test $code = 0 || exit $code
 # Added by megalfs: checks the locks of the pushed files. `megalfs lfs uninstall` turns this off.
-command=$(git config lfs.customtransfer.{AGENT}.prepush) || exit 0
-exec sh -c "$command" pre-push "$@"
+{_CHECK}
 """
 
 
@@ -244,11 +246,11 @@ def watch_locks(git_dir: Path) -> None:
     hook = git_dir / "hooks" / "pre-push"
     with suppress(OSError, UnicodeDecodeError, StoreError):  # the user's own hook may be any program
         text = hook.read_text("utf-8")
-        own = text.rstrip()
+        own, extended = text.rstrip(), text.replace(_OLD_CHECK, _CHECK)
         if own.endswith('git lfs pre-push "$@"') and len(own) < HOOK_BYTES_READ:
-            write_atomic(
-                hook, (own.ljust(HOOK_BYTES_READ) + _HOOK).encode(), mode=hook.stat().st_mode & 0o777
-            )
+            extended = own.ljust(HOOK_BYTES_READ) + _HOOK
+        if extended != text and not hook.is_symlink():  # a team's hook may be a file of the work tree
+            write_atomic(hook, extended.encode(), mode=hook.stat().st_mode & 0o777)
 
 
 def _put_first(config: Path, text: str) -> None:

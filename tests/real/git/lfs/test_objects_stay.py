@@ -1,0 +1,175 @@
+"""Prunes, copies and `init-repo` lose no object, and a user's hook keeps working."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import helpers_lfs
+import pytest
+import s3_server
+from helpers_lfs import content, oid_of, until_served
+from processes import ask, wait_until
+from real.git.lfs import test_lfs_p2p
+from s3_server import KEYS
+
+new, new_person, s3 = test_lfs_p2p.new, helpers_lfs.new_person, s3_server.s3
+
+DATA, NEWER = content(1, 300_000), content(2, 300_000)
+URL = "s3://models/team"
+
+
+def aws(s3):
+    return dict(AWS_ENDPOINT_URL=s3, AWS_EC2_METADATA_DISABLED="true", **KEYS)
+
+
+def has(address, data=DATA):
+    return ask(address, f"/v1/file/{oid_of(data)}").body == data
+
+
+def url_of(server):
+    return f"http://{server.address}/team/model.git/info/lfs"
+
+
+def push(who, work, files):
+    who.commit(work, files)
+    return who.git("push", "origin", "main", cwd=work)
+
+
+def test_moving_the_tracker_keeps_the_bucket(new_person, s3):
+    old, fresh = (new_person(n).serve("tracker") for n in ("old", "new"))
+    ann, bob = (new_person(n, **aws(s3)).install() for n in ("ann", "bob"))
+    work = ann.new_repository(tracker=f"http://{old.address}", home=URL)
+    push(ann, work, {"a.bin": DATA})
+    assert URL in (work / ".megalfs.toml").read_text()
+    ann.ok("lfs", "init-repo", "--tracker", f"http://{fresh.address}", cwd=work)
+    ann.git("push", "origin", "main", cwd=work)
+    ann.kill_node()
+    done = bob.try_git("clone", ann.directory / "work.git", "clone")
+    assert done.code == 0, (work / ".megalfs.toml").read_text() + done.err
+
+
+def test_a_copy_does_not_release_an_object_pushed_to_its_lfs_server(new, new_person):
+    ann = new("ann").with_node()
+    work = ann.repository({"a.bin": DATA})
+    ann.share(work)
+    store = new("store").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
+    at = store.node_running.address
+    wait_until(lambda: has(at), "copy")
+    bob = new_person("bob").install()
+    push(bob, bob.new_repository(home=url_of(store.node_running)), {"base.bin": DATA})
+    ann.commit(work, {"a.bin": NEWER})
+    wait_until(lambda: has(at, NEWER), "newer")
+    store.ok("repo", "sync", "--lfs")
+    assert (store.root / "lfs" / oid_of(DATA)).exists(), "the home deleted bob's object"
+
+
+def test_a_copy_does_not_release_an_object_of_another_copy(new):
+    ann = new("ann").with_node()
+    work = ann.repository({"a.bin": DATA})
+    ann.share(work)
+    store = new("store").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
+    at, extra = store.node_running.address, content(3, 100_000)
+    wait_until(lambda: has(at), "copy")
+    ann.share(ann.repository({"a.bin": DATA, "b.bin": extra}, name="second"))
+    wait_until(lambda: has(at, extra), "second copy")
+    ann.commit(work, {"a.bin": NEWER})
+    wait_until(lambda: has(at, NEWER), "newer")
+    store.ok("repo", "sync", "--lfs")
+    ann.node_running.kill()
+    done = new("carol").try_git("clone", f"{store.url('second')}?addr={store.addr}", "clone")
+    assert done.code == 0, done.err
+
+
+def team(people, work, ann):
+    """Each has both versions of a.bin."""
+    push(ann, work, {"a.bin": DATA})
+    for each in people:
+        each.git("clone", "-q", ann.directory / "work.git", "work")
+        until_served(each, DATA)
+    push(ann, work, {"a.bin": NEWER})
+    for each in people:
+        each.git("pull", "-q", cwd=each.directory / "work")
+    for each in (ann, *people):
+        for other in (ann, *people):
+            each.git("config", "--add", "megalfs.peer", other.address, cwd=each.directory / "work")
+
+
+def test_prune_in_a_clone_on_the_home_keeps_what_was_pushed_there(new_person):
+    store, ann, bob = (new_person(n).install() for n in ("store", "ann", "bob"))
+    server = store.serve("node", "start")
+    team([store, bob], ann.new_repository(home=url_of(server)), ann)
+    said = store.ok("lfs", "prune", "--verify-swarm", cwd=store.directory / "work").err
+    assert has(server.address), said
+    assert "the node keeps 1 of them" in said
+    store.ok("rm", oid_of(DATA))
+    assert not has(server.address)
+
+
+def test_simultaneous_prunes_leave_two_copies(new_person):
+    people = ann, bob, cy = [new_person(n).install() for n in ("ann", "bob", "cy")]
+    server = ann.serve("node", "start")
+    work = ann.new_repository(peer=server.address)
+    files = {f"f{i}.bin": content(10 + i, 4_000_000) for i in range(8)}
+    push(ann, work, files)
+    team([bob, cy], work, ann)
+    ann.git("rm", "-q", *files, cwd=work)
+    push(ann, work, {})
+    for each in (bob, cy):
+        each.git("pull", "-q", cwd=each.directory / "work")
+    with ThreadPoolExecutor(3) as pool:
+        said = list(
+            pool.map(lambda p: p.ok("lfs", "prune", "--verify-swarm", cwd=p.directory / "work").err, people)
+        )
+    copies = {
+        n: sum(any(f.is_file() for f in p.directory.rglob(oid_of(d))) for p in people)
+        for n, d in {**files, "a.bin": DATA}.items()
+    }
+    lost = {n: c for n, c in copies.items() if c < 2}
+    assert not lost, said
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_check_appended_to_the_hook_runs(new_person, is_old):
+    server, ann = new_person("s").serve("node", "start"), new_person("ann").install()
+    work = ann.new_repository(home=url_of(server))
+    push(ann, work, {"a.bin": DATA})
+    with (work / ".git/hooks/pre-push").open("a") as hook:
+        hook.write("echo secret found >&2; exit 1\n")
+    if is_old:
+        old = 'command=$(git config lfs.customtransfer.megalfs.prepush) || exit 0\nexec sh -c "$command" pre-push "$@"'
+        path = Path(hook.name)
+        text, count = re.subn("if command=.*", old, path.read_text())
+        assert count == 1
+        path.write_text(text)
+        ann.git("lfs", "push", "--all", "origin", cwd=work)
+    ann.commit(work, {"x.txt": b"x"})
+    assert "secret found" in ann.try_git("push", "origin", "main", cwd=work).err
+
+
+def test_a_symlinked_hook_stays_linked(new_person):
+    server, ann = new_person("s").serve("node", "start"), new_person("ann").install()
+    work = ann.new_repository(home=url_of(server))
+    shared, hook = work / "pre-push.sh", work / ".git/hooks/pre-push"
+    shared.write_text('#!/bin/sh\necho team checks\ngit lfs pre-push "$@"\n')
+    shared.chmod(0o755)
+    hook.unlink(missing_ok=True)
+    hook.symlink_to(shared)
+    push(ann, work, {"a.bin": DATA})
+    ann.commit(work, {"pre-push.sh": b"#!/bin/sh\nexit 1\n"})
+    assert (ann.try_git("push", "origin", "main", cwd=work).code, hook.is_symlink()) == (1, True)
+
+
+def publish(store, version, name, *more):
+    (store.directory / version).mkdir()
+    (store.directory / version / "w").write_text(version)
+    return store.ok("publish", version, "--name", name, "--json", *more).records[0]["oid"]
+
+
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_a_rollback_warns_if_the_bucket_lacks_the_version(new_person, s3, is_uploaded):
+    store = new_person("store", **aws(s3))
+    first = publish(store, "v0", "m", *(["--to", URL] * is_uploaded))
+    publish(store, "v1", "m", "--to", URL)
+    store.serve("node", "start")
+    done = store.ok("publish", "--name", "m", "--version", first[:12], "--to", URL)
+    assert ("lacks this version" not in done.err) == is_uploaded
