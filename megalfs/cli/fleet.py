@@ -206,7 +206,7 @@ def _ask(context: Context) -> dict[str, Any]:
             error = failed
     for tracker in settings.trackers:
         try:
-            return _fetch_fleet(tracker, settings.read_token)
+            return _with_own_versions(context, _fetch_fleet(tracker, settings.read_token))
         except MegalfsError as failed:
             error = failed
     if error is None:
@@ -215,6 +215,22 @@ def _ask(context: Context) -> dict[str, Any]:
             hint="megalfs fleet --tracker http://head:7427",
         )
     raise error
+
+
+def _with_own_versions(context: Context, document: dict[str, Any]) -> dict[str, Any]:
+    """Marks names as fetching where this root has published a newer version. No node has told the tracker of it."""
+    with suppress(MegalfsError), context.store(create=False) as store:
+        names = store.names()
+        key = store.root.public_key() if names else None  # which would create a key
+        own = {each.record.name: each.record for each in names if each.key == key}
+        for kept in (kept for node in document["nodes"] for kept in node["kept"]):
+            if (record := own.get(kept["name"])) is None or record.is_withdrawn:
+                continue
+            is_old = kept["have"] < record.seq and not str(record.oid).startswith(kept.get("version", ""))
+            if is_old and kept["state"] == "ready" and kept.get("key") == str(key):
+                kept["state"] = "fetching"
+                document["say"] = f"a newer version of {record.name} was published here"
+    return document
 
 
 def _fetch_fleet(tracker: str, read_token: str) -> dict[str, Any]:

@@ -393,7 +393,7 @@ def _as_document(known: _Known) -> dict[str, object]:
                     {
                         "name": kept.name, "seq": kept.seq, "have": kept.have, "state": kept.state, "bytes": kept.done,
                         "rate": kept.rate, "why": kept.why, "code": kept.code, "version": kept.version,
-                        "hook": kept.hook, "follows": bool(kept.key or not kept.seq),
+                        "hook": kept.hook, "follows": bool(kept.key or not kept.seq), "key": kept.key,
                         "done": now + (kept.bytes - kept.done) / kept.rate if kept.rate else None,
                     }
                     for kept in state.kept

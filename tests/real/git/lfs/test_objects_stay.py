@@ -157,19 +157,3 @@ def test_a_symlinked_hook_stays_linked(new_person):
     push(ann, work, {"a.bin": DATA})
     ann.commit(work, {"pre-push.sh": b"#!/bin/sh\nexit 1\n"})
     assert (ann.try_git("push", "origin", "main", cwd=work).code, hook.is_symlink()) == (1, True)
-
-
-def publish(store, version, name, *more):
-    (store.directory / version).mkdir()
-    (store.directory / version / "w").write_text(version)
-    return store.ok("publish", version, "--name", name, "--json", *more).records[0]["oid"]
-
-
-@pytest.mark.parametrize("is_uploaded", [False, True])
-def test_a_rollback_warns_if_the_bucket_lacks_the_version(new_person, s3, is_uploaded):
-    store = new_person("store", **aws(s3))
-    first = publish(store, "v0", "m", *(["--to", URL] * is_uploaded))
-    publish(store, "v1", "m", "--to", URL)
-    store.serve("node", "start")
-    done = store.ok("publish", "--name", "m", "--version", first[:12], "--to", URL)
-    assert ("lacks this version" not in done.err) == is_uploaded

@@ -1,0 +1,41 @@
+"""Commands say if a bucket or the fleet lacks a published version."""
+
+import helpers_lfs
+import pytest
+import s3_server
+from real.git.lfs.test_objects_stay import URL, aws
+
+new_person, s3 = helpers_lfs.new_person, s3_server.s3
+
+
+def publish(store, version, name, *more):
+    (store.directory / version).mkdir()
+    (store.directory / version / "w").write_text(version)
+    return store.ok("publish", version, "--name", name, "--json", *more).records[0]["oid"]
+
+
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_a_rollback_warns_if_the_bucket_lacks_the_version(new_person, s3, is_uploaded):
+    store = new_person("store", **aws(s3))
+    first = publish(store, "v0", "m", *(["--to", URL] * is_uploaded))
+    publish(store, "v1", "m", "--to", URL)
+    store.serve("node", "start")
+    done = store.ok("publish", "--name", "m", "--version", first[:12], "--to", URL)
+    assert ("lacks this version" not in done.err) == is_uploaded
+
+
+def test_the_fleet_waits_for_the_version_of_a_publisher_without_a_node(new_person, s3):
+    environ = aws(s3) | {"MEGALFS_TRACKERS": f"http://{new_person('head').serve('tracker').address}"}
+    store = new_person("store", **environ)
+    key = store.ok("auth", "init").out.split()[0]
+    publish(store, "v1", "m", "--to", URL)
+    gpu = new_person("gpu", MEGALFS_KEEP="m", MEGALFS_TRUSTED_KEYS=key, MEGALFS_ORIGINS=URL, **environ)
+    gpu.serve("node", "start")
+    store.ok("fleet", "--wait", "30s", "m")
+    publish(store, "v2", "m")  # which the machine cannot learn of
+    done = store.run("fleet", "m")
+    assert (done.code, done.out.splitlines()[0]) == (9, "a newer version of m was published here")
+    store.ok("publish", "v2", "--name", "m", "--to", URL)
+    gpu.ok("keep", "m")  # asks the bucket now
+    store.ok("fleet", "--wait", "30s", "m")
+    assert (gpu.root / "models/m/w").read_text() == "v2"
