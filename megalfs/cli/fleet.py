@@ -219,12 +219,18 @@ def _ask(context: Context) -> dict[str, Any]:
 
 def _with_own_versions(context: Context, document: dict[str, Any]) -> dict[str, Any]:
     """Marks names as fetching where this root has published a newer version. No node has told the tracker of it."""
+    from megalfs.core.keep import without_channel
+
     with suppress(MegalfsError), context.store(create=False) as store:
         names = store.names()
         key = store.root.public_key() if names else None  # which would create a key
-        own = {each.record.name: each.record for each in names if each.key == key}
+        own = {
+            each.record.name: each.record
+            for each in names
+            if each.key == key and not each.record.is_withdrawn
+        }
         for kept in (kept for node in document["nodes"] for kept in node["kept"]):
-            if (record := own.get(kept["name"])) is None or record.is_withdrawn:
+            if (record := own.get(kept["name"]) or own.get(without_channel(kept["name"]))) is None:
                 continue
             is_old = kept["have"] < record.seq and not str(record.oid).startswith(kept.get("version", ""))
             if is_old and kept["state"] == "ready" and kept.get("key") == str(key):

@@ -134,11 +134,11 @@ class CopyLfs:
         """Releases objects that were fetched for this copy and that no copy references any more. Blocks."""
         unused = self._repos.large_files(repo) - {each.oid for each in wanted}
         for other in self._repos.all() if unused else ():
-            if unused and other.is_external and other.path and other.id != repo:
+            if other.is_external and other.path and other.id != repo:
                 with suppress(MegalfsError):
-                    unused -= {
-                        each.oid for each in tip_pointers(Path(other.path), self._repos.refs(other.id))
-                    }
+                    for each in tip_pointers(Path(other.path), self._repos.refs(other.id)):
+                        if each.oid in unused:
+                            self._repos.put_large_file(other.id, each.oid)
         for oid in self._repos.forget_large_files(repo, unused):
             self._objects.release(oid)
             if not self._node.store.holds(oid):

@@ -77,8 +77,10 @@ async def init_repository(
         url = [*named, unchanged][0] if are_retired else [*known, *named, unchanged][0]
     if not nodes:
         trackers, peers = before.trackers, list(map(str, before.peers))
-    staying = [each for each in before.servers if each.startswith(S3_SCHEME) or not (nodes and force)]
-    given = given or [survey.moved.get(each, each) for each in staying]
+    if not given and not (nodes and force):
+        given = [survey.moved.get(each, each) for each in before.servers]
+    if nodes and home is None and not any(each.startswith(S3_SCHEME) for each in given):
+        given += [each for each in before.servers if each.startswith(S3_SCHEME)]
     text = _repository_file(
         trackers, peers, [*given, *(each for each in known if not each.startswith("file:"))]
     )

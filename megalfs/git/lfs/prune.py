@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, Annotated
@@ -104,19 +104,22 @@ class Prune:
         async with self._slots:
             size = path.stat().st_size if path.is_file() else 0
             is_served = await asyncio.to_thread(self._objects.is_pushed, oid)
-            with nullcontext() if self._request.is_dry or is_served else self._node.swarms.leaving(oid):
-                copies = await self.copies(oid)
-                is_safe = copies >= self._request.min_copies
-                if is_safe and not self._request.is_dry:
-                    await asyncio.to_thread(self._objects.remove, oid, path)
-        result = {"oid": str(oid), "size": size, "copies": copies, "removed": is_safe}
+            holders = await self.holders(oid)
+            copies, enough = len(holders), self._request.min_copies
+            if copies >= enough and not self._request.is_dry:
+                # Only now: a tracker sends no plain client to a leaving copy, and this one may have been the last.
+                with self._node.swarms.leaving(oid):
+                    copies = sum(await asyncio.gather(*(self._is_offered(peer, oid) for peer in holders)))
+                    if copies >= enough:
+                        await asyncio.to_thread(self._objects.remove, oid, path)
+        result = {"oid": str(oid), "size": size, "copies": copies, "removed": copies >= enough}
         return result | {"pushed_here": True} if is_served else result
 
-    async def copies(self, oid: Oid) -> int:
-        """How many other nodes have shown that they have an object."""
+    async def holders(self, oid: Oid) -> list[HostPort]:
+        """The other nodes that have shown that they have an object."""
         path = object_path(self._request.storage, oid)
         manifest = await asyncio.to_thread(self._manifest, oid, path)
-        return await self._copies(manifest) if manifest is not None else 0
+        return await self._holders(manifest) if manifest is not None else []
 
     def _manifest(self, oid: Oid, path: Path) -> Manifest | None:
         """The manifest of an object; None if the local file is damaged. Such an object is not pruned."""
@@ -128,18 +131,23 @@ class Prune:
             return store.load_manifest(store.manifests(oid)[0], oid)
         return None
 
-    async def _copies(self, manifest: Manifest) -> int:
+    async def _holders(self, manifest: Manifest) -> list[HostPort]:
         sources = self._request.sources
         peers = [*sources.peers, *await self._node.announcer.listed_peers(sources.trackers, [manifest.oid])]
         asked = list(dict.fromkeys(peers))[:PEERS_ASKED_MAX]
         shown = await asyncio.gather(*(self._shown_by(peer, manifest) for peer in asked))
         # One node under two addresses is one copy.
-        return len({key for key in shown if key is not None})
+        return list({key: peer for key, peer in zip(shown, asked, strict=True) if key is not None}.values())
+
+    async def _is_offered(self, peer: HostPort, oid: Oid) -> bool:
+        with suppress(MegalfsError):
+            return any(offer.is_complete for offer in await ask_offers(self._node.calls, peer, oid))
+        return False
 
     async def _shown_by(self, peer: HostPort, manifest: Manifest) -> NodeKey | None:
         """The key of a node that has the object, and is not this one."""
         with suppress(MegalfsError):
-            if not any(offer.is_complete for offer in await ask_offers(self._node.calls, peer, manifest.oid)):
+            if not await self._is_offered(peer, manifest.oid):
                 return None
             key = (await self._node.hub.connect(peer.host, peer.port)).key
             if key == self._node.key.public:
@@ -209,7 +217,7 @@ class Elsewhere:
             if remote is not None and await asyncio.to_thread(self._size, storage_of(remote), oid) == size:
                 return True
             async with slots:
-                return await nodes.copies(oid) > 0
+                return bool(await nodes.holders(oid))
 
         lost = (await asyncio.gather(*map(is_found, oids))).count(False)
         if lost:

@@ -110,6 +110,7 @@ class LfsLinks:
         oid, size, peers = parse_offer(await _next(stream))
         # A client without read access must send the bytes, since it may know only the object's SHA-256.
         may_read = partial(asyncio.to_thread, self._repos.access.may_read, stream.peer, oid)
+        await asyncio.to_thread(self._shared.note_pushed, oid)
         try:
             async with self._shared.coming(repo.id, oid) as is_claimed:
                 has_pulled = await may_read() and await say_while_busy(

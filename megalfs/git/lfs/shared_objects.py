@@ -203,6 +203,10 @@ class SharedLfs:
             each.parent != self._objects.directory and not each.is_relative_to(tree) for each in places
         )
 
+    def note_pushed(self, oid: Oid) -> None:
+        """As `Objects.note_pushed`."""
+        self._objects.note_pushed(oid)
+
     def came(self, repo: RepoId, oid: Oid, *, is_claimed: bool = False) -> None:
         """Applies `AccessRules.add_readers_of`, and puts the object into a non-bare repository's LFS storage.
 

@@ -29,13 +29,13 @@ def test_the_fleet_waits_for_the_version_of_a_publisher_without_a_node(new_perso
     store = new_person("store", **environ)
     key = store.ok("auth", "init").out.split()[0]
     publish(store, "v1", "m", "--to", URL)
-    gpu = new_person("gpu", MEGALFS_KEEP="m", MEGALFS_TRUSTED_KEYS=key, MEGALFS_ORIGINS=URL, **environ)
+    gpu = new_person("gpu", MEGALFS_KEEP="m@canary", MEGALFS_TRUSTED_KEYS=key, MEGALFS_ORIGINS=URL, **environ)
     gpu.serve("node", "start")
     store.ok("fleet", "--wait", "30s", "m")
     publish(store, "v2", "m")  # which the machine cannot learn of
     done = store.run("fleet", "m")
     assert (done.code, done.out.splitlines()[0]) == (9, "a newer version of m was published here")
     store.ok("publish", "v2", "--name", "m", "--to", URL)
-    gpu.ok("keep", "m")  # asks the bucket now
+    gpu.ok("keep", "m@canary")  # asks the bucket now
     store.ok("fleet", "--wait", "30s", "m")
     assert (gpu.root / "models/m/w").read_text() == "v2"

@@ -35,49 +35,66 @@ def push(who, work, files):
     return who.git("push", "origin", "main", cwd=work)
 
 
-def test_moving_the_tracker_keeps_the_bucket(new_person, s3):
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_moving_the_tracker_keeps_the_bucket(new_person, s3, is_forced):
     old, fresh = (new_person(n).serve("tracker") for n in ("old", "new"))
     ann, bob = (new_person(n, **aws(s3)).install() for n in ("ann", "bob"))
     work = ann.new_repository(tracker=f"http://{old.address}", home=URL)
     push(ann, work, {"a.bin": DATA})
     assert URL in (work / ".megalfs.toml").read_text()
-    ann.ok("lfs", "init-repo", "--tracker", f"http://{fresh.address}", cwd=work)
+    ann.ok(
+        "lfs",
+        "init-repo",
+        "--tracker",
+        f"http://{fresh.address}",
+        *["--force", "--server", url_of(fresh)] * is_forced,
+        cwd=work,
+    )
     ann.git("push", "origin", "main", cwd=work)
     ann.kill_node()
     done = bob.try_git("clone", ann.directory / "work.git", "clone")
     assert done.code == 0, (work / ".megalfs.toml").read_text() + done.err
 
 
-def test_a_copy_does_not_release_an_object_pushed_to_its_lfs_server(new, new_person):
+def copy_of(new):
     ann = new("ann").with_node()
     work = ann.repository({"a.bin": DATA})
     ann.share(work)
     store = new("store").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
-    at = store.node_running.address
-    wait_until(lambda: has(at), "copy")
-    bob = new_person("bob").install()
-    push(bob, bob.new_repository(home=url_of(store.node_running)), {"base.bin": DATA})
-    ann.commit(work, {"a.bin": NEWER})
-    wait_until(lambda: has(at, NEWER), "newer")
-    store.ok("repo", "sync", "--lfs")
-    assert (store.root / "lfs" / oid_of(DATA)).exists(), "the home deleted bob's object"
+    wait_until(lambda: has(store.address), "copy")
+    return ann, work, store
 
 
-def test_a_copy_does_not_release_an_object_of_another_copy(new):
-    ann = new("ann").with_node()
-    work = ann.repository({"a.bin": DATA})
-    ann.share(work)
-    store = new("store").with_node("--bootstrap-node", f"{ann.key}@{ann.addr}")
-    at, extra = store.node_running.address, content(3, 100_000)
-    wait_until(lambda: has(at), "copy")
-    ann.share(ann.repository({"a.bin": DATA, "b.bin": extra}, name="second"))
-    wait_until(lambda: has(at, extra), "second copy")
-    ann.commit(work, {"a.bin": NEWER})
-    wait_until(lambda: has(at, NEWER), "newer")
-    store.ok("repo", "sync", "--lfs")
-    ann.node_running.kill()
-    done = new("carol").try_git("clone", f"{store.url('second')}?addr={store.addr}", "clone")
-    assert done.code == 0, done.err
+def move_on(ann, work, store, data=NEWER, name="work"):
+    ann.commit(work, {"a.bin": data})
+    wait_until(lambda: has(store.address, data), "newer")
+    store.ok("repo", "sync", name, "--lfs")
+
+
+@pytest.mark.parametrize("way", ["http", "p2p"])
+def test_a_copy_does_not_release_a_pushed_object(new, way):
+    (ann, work, store), bob = copy_of(new), new("bob")
+    if way == "http":
+        clone = bob.new_repository(home=url_of(store.node_running))
+    else:
+        bare, clone = store.directory / "team.git", bob.directory / "clone"
+        store.git("clone", "-q", "--bare", store.repository({"x.txt": b"x"}, name="seed"), bare)
+        store.share(bare, "--name", "team", "--allow", bob.key)
+        bob.git("clone", "-q", f"{store.url('team')}?addr={store.addr}", clone)
+    push(bob, clone, {"base.bin": DATA})
+    move_on(ann, work, store)
+    assert has(store.address)
+
+
+def test_object_goes_when_both_copies_drop_it(new):
+    ann, work, store = copy_of(new)
+    extra = content(3, 100_000)
+    ann.share(second := ann.repository({"a.bin": DATA, "b.bin": extra}, name="second"))
+    wait_until(lambda: has(store.address, extra), "second")
+    move_on(ann, work, store)
+    assert has(store.address)
+    move_on(ann, second, store, content(4, 100_000), "second")
+    assert not has(store.address)
 
 
 def team(people, work, ann):
