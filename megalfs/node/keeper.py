@@ -23,6 +23,7 @@ from aiohttp import web
 from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
+from megalfs.core.bulk import BULK_BYTES_MAX
 from megalfs.core.fleet import Trouble
 from megalfs.core.keep import (
     HUB_NAMES,
@@ -52,6 +53,7 @@ from megalfs.node.hf.kept_models import HubNames
 from megalfs.node.hook import HookRunner
 from megalfs.node.http.callers import may_steer, uid_of
 from megalfs.node.http.requests import read_json
+from megalfs.node.pull.blob import joinable_pulls
 from megalfs.node.pull.command import PullSet
 from megalfs.node.pull.name_lookup import Names, WithdrawnError
 from megalfs.node.pull.request import PullOptions
@@ -241,7 +243,7 @@ class Keeper:
         else:
             return web.json_response({"kept": to_builtins(self.kept())})
         if again:
-            await self._check_now(locations)
+            await self._check_now(locations, who)
         wait_s = more.get("wait")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(
@@ -451,7 +453,7 @@ class Keeper:
         plan = self._plan(now)  # plan again: a version that was just replaced stays for `keep_grace`
         wanted = {version.path for version in plan.fetch}
         for path in self._fetches.keys() - wanted:
-            self._fetches[path].stop()
+            self._stop(self._fetches[path])
         self._failures = {path: failure for path, failure in self._failures.items() if path in wanted}
         self._to_fetch = deque(
             each for each in plan.fetch if each.path not in self._fetches and not self._hangs(each)
@@ -465,6 +467,14 @@ class Keeper:
                 failure = failure or error  # the other versions must still free their space
         if failure is not None:
             raise failure
+
+    def _stop(self, fetch: _Fetch) -> None:
+        """Stops an unwanted fetch. A Hub model's fetch first completes the files that clients read from it."""
+        is_read = any(
+            pull.is_read and oid in fetch.reserved for oid, pull in joinable_pulls(self._node).items()
+        )
+        if not (is_read and fetch.version.name.startswith(HUB_NAMES)):
+            fetch.stop()
 
     def _hangs(self, version: Version) -> bool:
         return isinstance(self._blocked.get(version.location), MountHangError)
@@ -498,10 +508,16 @@ class Keeper:
         if version.is_whole and await self._has_lost_files(version) and version in self._notes.versions:
             self._note_damage(version)
 
-    async def _check_now(self, locations: Iterable[Location]) -> None:
+    async def _check_now(self, locations: Iterable[Location], who: str) -> None:
         """Checks the current versions of names before their paths are printed. Simultaneous callers share a check."""
         versions = by_location(self._notes.versions)
-        current = [each for place in locations for each in versions.get(place, ()) if each.left_at is None]
+        pinned = {each.oid for each in self._notes.subscriptions if each.who == who}
+        current = [
+            each
+            for place in locations
+            for each in versions.get(place, ())
+            if each.left_at is None or each.oid in pinned
+        ]
         self._checks = {path: task for path, task in self._checks.items() if not task.done()}
         for version in current:
             if version.path not in self._checks:
@@ -727,8 +743,11 @@ class Keeper:
                     for each in self._fetches.values()
                     if each.version.directory == version.directory and each.version.path != version.path
                 ]
-                # A file that another fetch brings will be a hard link.
-                own = {oid: sizes[oid] for oid in set(sizes).difference(*(each.reserved for each in beside))}
+                own = {  # a large file that another fetch brings will be a hard link
+                    oid: size
+                    for oid, size in sizes.items()
+                    if size <= BULK_BYTES_MAX or not any(oid in each.reserved for each in beside)
+                }
                 needed = await asyncio.to_thread(self._need, version, own)
                 room = await self._room_beside(version.directory, beside, needed)
                 try:
@@ -807,7 +826,7 @@ class Keeper:
     async def _let_go(self, version: Version) -> bool:
         """Removes an unneeded version. Returns False while its name links to it or a program has it open."""
         if (fetch := self._fetches.get(version.path)) is not None:
-            fetch.stop()
+            self._stop(fetch)
             return False
         if self._linked is None or version.path in self._linked.values() or self._hangs(version):
             return False  # the next pass switches the link

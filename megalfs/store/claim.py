@@ -131,6 +131,13 @@ def _sidecars_of(stem: str, directory: Path, directory_fd: int) -> list[str]:
     return [name for name in names if name.startswith(stem)]
 
 
+def has_partial(target: Path, oid: Oid) -> bool:
+    """Whether a download of this blob to this target has begun."""
+    with suppress(OSError):
+        return _stem(target, oid) in map(_stem_of, _sidecars(target.parent)[0])
+    return False
+
+
 def claim_abandoned(target: Path, directory_fd: int, wanted: PartialState) -> Claim | None:
     """Takes over the fullest abandoned partial of this target and blob."""
     for path, found in _abandoned(target, directory_fd, wanted):

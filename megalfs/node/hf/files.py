@@ -45,6 +45,7 @@ from megalfs.node.pull.blob import joinable_pulls
 from megalfs.node.pull.reading import Coming, Reading
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.threads import StopSignal, for_asker, in_daemon_thread
+from megalfs.store.claim import has_partial
 from megalfs.store.files import real_path, sync_or_remove
 from megalfs.store.hf_found import is_foreign, is_in_cache, is_users_blob
 from megalfs.store.hf_links import drop_broken_links
@@ -94,7 +95,7 @@ class FileBlock(Struct, frozen=True):
 class _Download(Struct, eq=False):
     reading: Coming
     size: int
-    has_turn: asyncio.Event  # see `Swarms.turn`
+    has_turn: asyncio.Event  # it waits for no other pull; see `Swarms.turn`
     is_finished: asyncio.Event = field(default_factory=asyncio.Event)
     readers: int = 0
     refutations: int = 0  # the refutations noticed so far
@@ -167,7 +168,6 @@ class HubFiles:
         for oid, download in list(self._coming.items()):
             self.is_spoiled(oid)  # records a refutation that no client saw
             await download.reading.close()
-            self._note_refutations(oid, download)
         while self._failed:
             await self._failed.pop().reading.close()
 
@@ -218,8 +218,11 @@ class HubFiles:
         """
         if (held := await self.held(wanted)) is not None:
             with held:
-                for at in range(start, stop, BLOCK_BYTES):
-                    yield await for_asker(held.read, min(BLOCK_BYTES, stop - at), at)
+                if is_last := stop == held.size:
+                    await for_asker(self.link_into_cache, wanted)
+                async with self.one_copy(wanted, held.fileno(), is_last=is_last):
+                    for at in range(start, stop, BLOCK_BYTES):
+                        yield await for_asker(held.read, min(BLOCK_BYTES, stop - at), at)
             return
         offset = start
         try:
@@ -398,8 +401,14 @@ class HubFiles:
         if oid not in self._coming:
             request = await self._request(wanted, oid)
             free = (await asyncio.to_thread(shutil.disk_usage, request.target.parent)).free
+            had_pull = oid in joinable_pulls(self._node)
+            is_begun = had_pull and await asyncio.to_thread(has_partial, request.target, oid)
+            # A kept model may have got the file since `held`.
+            is_near = had_pull or await for_asker(partial(self._node.store.holds, oid, may_wait=False))
             if oid not in self._coming:
-                self._coming[oid] = self._download(wanted, request, free)
+                # With a partial, a client may resume far ahead of the pull.
+                joins = (is_near or self._node.swarms.turn(oid).locked()) and not is_begun
+                self._coming[oid] = self._download(wanted, request, free, joins=joins)
         download = self._coming[oid]
         download.readers += 1
         try:
@@ -409,19 +418,33 @@ class HubFiles:
             if not download.readers:
                 self._tasks.start(self._let_go(wanted, download))
 
-    def _download(self, wanted: WantedFile, request: PullRequest, free: int) -> _Download:
+    def _download(self, wanted: WantedFile, request: PullRequest, free: int, *, joins: bool) -> _Download:
         """Starts a download, or joins the pull of a kept model."""
         has_turn, begin = asyncio.Event(), partial(self._begin, wanted, request)
-        if wanted.oid not in joinable_pulls(self._node):
+        turn, pull = self._node.swarms.turn(wanted.oid), joinable_pulls(self._node).get(wanted.oid)
+        joins = joins and not (pull is not None and pull.would_starve_reader)
+        if pull is None or not joins:
             self._check_room(wanted, free)
-        if (turn := self._node.swarms.turn(wanted.oid)).locked():
-            link = partial(self.link_into_cache, wanted)
-            reading: Coming = JoinedPull(self._node, wanted, has_turn, link=link, begin=begin)
+        if joins:
+            link, doubt = partial(self.link_into_cache, wanted), partial(self._spoiled.doubt, wanted.oid)
+            reading: Coming = JoinedPull(self._node, wanted, has_turn, link=link, begin=begin, doubt=doubt)
         else:
             reading = begin()
+            has_turn.set()
         download = _Download(reading, wanted.file.size, has_turn)
-        self._tasks.start(_hold(turn, download))
+        self._tasks.start(self._hold(turn, wanted.oid, download))
         return download
+
+    async def _hold(self, turn: asyncio.Lock, oid: Oid, download: _Download) -> None:
+        """Makes a kept model wait for a download. At its end, a client's copy may have the blob's name for a moment."""
+        async with turn:
+            download.has_turn.set()
+            await download.reading.ended()
+            if isinstance(download.reading, JoinedPull):
+                self._note_refutations(oid, download)
+                self._spoiled.acquit(oid)
+            if not download.reading.has_failed:
+                await wait_at_most(FINISH_S, download.is_finished)
 
     def _check_room(self, wanted: WantedFile, free: int) -> None:
         """Raises SpaceError if the node's copy would take the room that the client needs for its own."""
@@ -448,7 +471,6 @@ class HubFiles:
             self.is_spoiled(wanted.oid)  # records a refutation that no client saw
             del self._coming[wanted.oid]
             await download.reading.close()
-            self._note_refutations(wanted.oid, download)
             await asyncio.to_thread(self._finish, wanted)
             download.is_finished.set()
 
@@ -513,15 +535,6 @@ class HubFiles:
         with contextlib.suppress(MegalfsError, OSError):
             if self._cache.blob(wanted.repo, wanted.file).exists():  # its name may be free
                 self._cache.show(wanted.repo, wanted.commit.id, wanted.file)
-
-
-async def _hold(turn: asyncio.Lock, download: _Download) -> None:
-    """Makes a kept model wait for a download. At its end, a client's copy may have the blob's name for a moment."""
-    async with turn:
-        download.has_turn.set()
-        await download.reading.ended()
-        if not download.reading.has_failed:
-            await wait_at_most(FINISH_S, download.is_finished)
 
 
 async def _first_of(*tasks: asyncio.Task[object]) -> None:

@@ -66,13 +66,16 @@ class JoinedPull:
         *,
         link: Callable[[], None],
         begin: Callable[[], Coming],
+        doubt: Callable[[], None],
     ) -> None:
         """
         Args:
             has_turn: set when the earlier pulls of the blob have ended.
             link: links a read-only file into the cache. Blocks.
             begin: starts the node's own download.
+            doubt: called before bytes of a pull are sent. After a restart, nothing could check them.
         """
+        self._doubt = doubt
         self._node = node
         self._wanted = wanted
         self._fd = -1
@@ -95,8 +98,6 @@ class JoinedPull:
         if self._whole is not None:
             self._wanted.check_size(self._whole.size)
             proven = self._whole.fileno()
-            if self._pull is not None:
-                await self._stop.run(_protect, proven, self._pull)
             await for_asker(link)
         else:
             self._own = begin()
@@ -133,6 +134,7 @@ class JoinedPull:
         if size := pull.readable(offset):
             manifest, fd = pull.read_from()
             if (sent := self._sent.get((pull, manifest))) is None:
+                self._doubt()
                 sent = self._sent[pull, manifest] = _Sent(os.dup(fd))
             sent.add(offset, offset + size)
             self._fd = sent.fd
@@ -175,10 +177,3 @@ class JoinedPull:
             self._whole.close()
         for sent in self._sent.values():
             os.close(sent.fd)
-
-
-def _protect(fd: int, pull: Pull) -> None:
-    """Write-protects the kept file before its version is complete. The cache gets links only to such files."""
-    with suppress(OSError):
-        if os.path.samestat(found := os.fstat(fd), pull.request.target.stat()) and found.st_nlink == 1:
-            os.fchmod(fd, found.st_mode & 0o555 | 0o444)

@@ -65,11 +65,21 @@ class SpoiledFiles:
     def note(self, oid: Oid) -> None:
         """Marks a file. This is rare, so it writes at once: the mark must exist before a client learns of the fault."""
         self._noted_at[oid] = self._now()
+        self.doubt(oid)
+
+    def doubt(self, oid: Oid) -> None:
+        """Marks a file for later runs only, in case this one ends before it has checked the sent bytes."""
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._directory / str(oid)).touch()
         except OSError as error:
-            log.warning("cannot record that a client got wrong bytes of %s: %s", oid, error)
+            log.warning("cannot record that a client may have wrong bytes of %s: %s", oid, error)
+
+    def acquit(self, oid: Oid) -> None:
+        """Undoes `doubt`."""
+        if not self.has(oid):
+            with suppress(OSError):
+                (self._directory / str(oid)).unlink()
 
     def has(self, oid: Oid, *, since: float = -math.inf) -> bool:
         """Whether a file is marked. With `since`, only later marks of this run count."""

@@ -78,7 +78,7 @@ class Pull:
         """
         self.request = request
         self.came = asyncio.Event()
-        self._is_read = is_read
+        self.is_read = is_read
         self._node = node
         self._wake = asyncio.Event()
         self._sources = BlobSources(node, request, self._wake.set)
@@ -128,11 +128,16 @@ class Pull:
         self._sources.callers.add(caller)
         self._wake.set()
 
+    @property
+    def would_starve_reader(self) -> bool:
+        """Whether the pull streams, or sits out a rate limit. It then has no readable bytes for a long time."""
+        return self._plain is not None or (self._attempt is not None and self._attempt.waits_for_origin())
+
     def read_along(self, url: str, headers: Mapping[str, str]) -> None:
-        """Admits a client that reads the file from now on, and adds that client's origin."""
-        if not self._is_read:
-            self._is_read = True
-            self._sources.origins = {url: headers} | self._sources.origins
+        """Admits a client that reads the file from now on. A pull without an origin gets that client's."""
+        if not self.is_read:
+            self.is_read = True
+            self._sources.origins = self._sources.origins or {url: headers}
             if self._attempt is not None:
                 self._attempt.read_along()
             self._wake.set()
@@ -194,7 +199,7 @@ class Pull:
             ranked=ranked,
             compared=manifests.compared,
             local=local,
-            growing=manifests.growing() if self._is_read or not (ranked or local) else None,
+            growing=manifests.growing() if self.is_read or not (ranked or local) else None,
             awaits_answer=sources.patience_s() > 0,
             has_origins=bool(sources.origins),
             has_trackers=bool(request.sources.trackers),
@@ -202,7 +207,7 @@ class Pull:
             uses_lan=request.uses_lan,
             is_locating=sources.is_locating,
             has_failed=bool(manifests.refuted or manifests.starved or sources.bucket_error),
-            is_read=self._is_read,
+            is_read=self.is_read,
             size=request.size or 0,
         )
 
@@ -260,7 +265,7 @@ class Pull:
             changed=self._wake.set,
             came=self.came.set,
         )
-        if self._is_read:
+        if self.is_read:
             attempt.read_along()
         elif isinstance(manifest, Growing) and not self.request.sources.trackers:
             attempt.end_search_on_time()  # otherwise the trackers' next answer ends it
@@ -405,7 +410,7 @@ class Pull:
             self._tally,
             patient_until=self._sources.started_at + self.request.wait_peers_s,
             # The client waits and retries, which restarts the swarm. With streams, each node would take a copy.
-            may_pause=not (self._is_read and self._manifests.has_starved),
+            may_pause=not (self.is_read and self._manifests.has_starved),
             restricted=lambda keys: self._node.inherit_readers(map(NodeKey.parse, keys), self.request.oid),
         )
         try:

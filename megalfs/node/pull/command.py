@@ -427,7 +427,9 @@ class PullSet:
                 if job.pull is None:
                     if await self._stop.run(self._disk.settle, job):
                         return
-                    job.pull = joinable[oid] = Pull(self._node, self._request_of(job))
+                    job.pull = joinable[oid] = Pull(
+                        self._node, self._request_of(job), named=partial(self._protect, job)
+                    )
                     self._jobs.watch(job)
                 await job.pull.run()
                 job.done(await look_at(os.path.getsize, job.target), job.pull.tally())
@@ -438,6 +440,12 @@ class PullSet:
                 self._has_waited_in_vain |= isinstance(error, NotFoundError | TemporaryError)
             finally:
                 joinable.pop(oid, None)
+
+    def _protect(self, job: Job) -> None:
+        """Write-protects a new kept file before clients find it. The Hub's cache links only to such files. Blocks."""
+        if self._options.unedited is not None and not is_small(job):
+            with suppress(OSError):
+                job.target.chmod(job.target.stat().st_mode & 0o555 | 0o444)
 
     def _is_short_download(self, job: Job) -> bool:
         """Whether a file is short, and has its own URL at the Hub. For a kept model, the options have that URL."""

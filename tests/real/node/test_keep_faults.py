@@ -441,3 +441,32 @@ async def test_an_open_damaged_version_is_repaired_if_the_next_has_no_room(site,
             await until(lambda: site.kept.state == "failed")
             (path / "lost").unlink()
             await until(Path("kept/m/lost").exists)
+
+
+@with_site
+async def test_pinned_job_gets_no_damaged_path(site):
+    async with site.gpu():
+        path = await site.release("one")
+        await site.post("keep", who="job")
+        await site.release("two")
+        (path / "weights").unlink()
+        [kept] = (await site.post("keep", who="job"))["kept"]
+        assert kept["state"] != "ready" or Path(kept["path"], "weights").exists(), kept
+
+
+@pytest.mark.parametrize("count", [2, 100])
+@with_site
+async def test_quota_holds_with_common_files(site, count):
+    for name in "mn":
+        Path(f"source-{name}").mkdir()
+        for i in range(count):
+            Path(f"source-{name}/f{i}").write_bytes(Random(i).randbytes(12_000_000 // count))
+        site.publish(name, name=name)
+    async with site.gpu(keep=("m", "n"), keep_quota=18_000_000, limit_down=8_000_000):
+        await until(lambda: all(k.state != "fetching" for k in site.node.keeping().kept))
+        used = sum(
+            {
+                f.stat().st_ino: f.stat().st_size for f in Path("kept/.versions").rglob("*") if f.is_file()
+            }.values()
+        )
+        assert used <= 18_000_000, [k.state for k in site.node.keeping().kept]

@@ -1,8 +1,10 @@
 """`keep` and a Hub client that need a file at the same time share one download."""
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from http.client import IncompleteRead
 from random import Random
+from threading import Event
 from urllib.request import Request, urlopen
 
 import pytest
@@ -10,6 +12,7 @@ from hf_clients import hf_client
 from processes import wait_until
 from real.node import test_users_files
 from real.node.test_users_files import LARGE, MODEL, NAME, start
+from stand_in_hub import READER
 
 from megalfs.net.limiter import RateLimiter
 
@@ -25,9 +28,11 @@ def node(ann, hub):
     return start(ann)
 
 
-def get(node, offset=0):
+def get(node, offset=0, **headers):
     url = f"http://{node.address}/{NAME}/resolve/main/{LARGE}"
-    return urlopen(Request(url, headers={"Range": f"bytes={offset}-"} if offset else {}), timeout=30)
+    return urlopen(
+        Request(url, headers=headers | ({"Range": f"bytes={offset}-"} if offset else {})), timeout=30
+    )
 
 
 def begin_keep(ann, hub):
@@ -67,18 +72,70 @@ def test_a_client_goes_on_after_a_drop(ann, hub, node):
         head = response.read(1 << 20)
         ann.ok("drop", MODEL)
         assert head + response.read() == WEIGHTS
+    assert hub.bytes_sent < 1.1 * len(WEIGHTS)
+    wait_until(lambda: not any((ann.directory / "models").glob(f".versions/hf/{NAME}/*")), "the removal")
 
 
-@pytest.mark.parametrize("is_dropped", [False, True])
-def test_wrong_bytes_of_the_kept_pull_never_complete(ann, hub, node, is_dropped):
+@pytest.mark.parametrize("fails", [False, True])
+def test_wrong_bytes_of_the_kept_pull_never_complete(ann, hub, node, fails):
     hub.flips = EARLY
     begin_keep(ann, hub)
     with get(node) as response:
         assert response.read(1 << 20)[EARLY] != WEIGHTS[EARLY]
-        if is_dropped:
-            ann.ok("drop", MODEL)
+        if fails:
+            shutil.rmtree(ann.directory / "models")
+        hub.limiter = RateLimiter(None)
         with pytest.raises((IncompleteRead, ConnectionError)):
             response.read()
-    hub.limiter = RateLimiter(None)
     with get(node, 1 << 20) as response:
         assert (response.status, response.read() == WEIGHTS) == (200, True)
+
+
+def test_a_client_goes_on_if_the_kept_pull_fails(ann, hub, node):
+    begin_keep(ann, hub)
+    with get(node) as response:
+        head = response.read(1 << 20)
+        shutil.rmtree(ann.directory / "models")
+        hub.limiter = RateLimiter(None)
+        assert head + response.read() == WEIGHTS
+
+
+@pytest.mark.parametrize(("is_checked", "status"), [(False, 200), (True, 206)])
+def test_only_checked_bytes_are_resumed_after_a_crash(ann, hub, node, is_checked, status):
+    begin_keep(ann, hub)
+    with get(node) as response:
+        response.read(1 << 20)
+        if is_checked:
+            hub.limiter = RateLimiter(None)
+            response.read()
+            ann.ok("keep", MODEL)
+        node.kill()
+    with get(start(ann), 1 << 20) as response:
+        assert response.status == status
+
+
+def test_a_client_does_not_wait_for_the_rate_limit_of_keep(ann, hub, node):
+    hub.refuses_below, hub.spares_tokens, hub.refuses = f"/{NAME}/resolve", True, 1000
+    hub.limiter, hub.limit_headers = RateLimiter(None), {"RateLimit": '"resolvers";r=0;t=290'}
+    ann.ok("keep", MODEL, "--wait", "0")
+    wait_until(lambda: hub.refuses < 1000, "the refusal")
+    ann.run("keep", MODEL, "--wait", "2s")
+    with get(node, Authorization=f"Bearer {READER}") as response:
+        assert response.read(1 << 20) == WEIGHTS[: 1 << 20]
+        wait_until(lambda: hub.bytes_sent >= len(WEIGHTS), "the client's own download")
+
+
+def test_a_finished_shard_is_linked_into_the_cache(ann, hub, node):
+    hub.add(NAME, {LARGE: WEIGHTS[:5_000_000], "z.safetensors": WEIGHTS})
+    go = Event()
+    hub.before_block = lambda offset: offset > 5_000_000 and go.wait(60)
+    begin_keep(ann, hub)
+    try:
+        wait_until(lambda: any((ann.directory / "models").rglob(LARGE)), "the shard")
+        [kept] = (ann.directory / "models").rglob(LARGE)
+        wait_until(lambda: not kept.stat().st_mode & 0o222, "its protection")
+        with get(node) as response:
+            response.read()
+        assert next((ann.directory / "hub").rglob(LARGE)).samefile(kept)
+    finally:
+        go.set()
