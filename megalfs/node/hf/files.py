@@ -311,6 +311,8 @@ class HubFiles:
                     if isinstance(block, FileBlock) and writes.applies_to(block.fd):
                         await in_daemon_thread(writes.wait, block.fd, block.offset, block.size)
                 except (MegalfsError, OSError) as error:
+                    if self.is_spoiled(oid, since=began_at) and not isinstance(error, _NOT_OF_THE_DISK):
+                        raise IntegrityError(f"sent bytes of {wanted.file.path!r} may be wrong") from error
                     if offset and stored_to == offset and not isinstance(error, _NOT_OF_THE_DISK):
                         await self._passing.take_over(wanted, reading.fileno(), offset)
                     raise

@@ -155,7 +155,8 @@ class JoinedPull:
     def refutations(self) -> int:
         """See `Coming`. Bytes that can no longer be compared count as wrong."""
         refuted = len(self._sent) - len(self._unrefuted())
-        is_unproven = self._task.done() and refuted < len(self._sent) and not self._is_sent_right
+        is_over = self._task.done() or (self._own is not None and self._own.has_failed)
+        is_unproven = is_over and refuted < len(self._sent) and not self._is_sent_right
         return refuted + is_unproven + (0 if self._own is None else self._own.refutations)
 
     @property

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from megalfs.core.bitfield import Bitfield
 from megalfs.core.growing import Growing
 from megalfs.core.manifest import Manifest
 from megalfs.core.node_key import NodeKey
@@ -35,7 +36,9 @@ from megalfs.node.pull.placing import Placement
 from megalfs.node.pull.request import PullRequest
 from megalfs.node.pull.sources import BlobSources
 from megalfs.node.pull.stream import PlainPull, PlainSource
+from megalfs.store.files import map_os_errors
 from megalfs.store.partial import Partial
+from megalfs.store.verify import ChunkReader
 
 if TYPE_CHECKING:
     from megalfs.core.signing import ManifestSignature
@@ -61,6 +64,7 @@ class Pull:
 
     Attributes:
         came: set when more bytes may be readable.
+        unchecked: the chunks of starved attempts that a client may have read. Later attempts overwrite wrong ones.
     """
 
     def __init__(
@@ -79,6 +83,7 @@ class Pull:
         self.request = request
         self.came = asyncio.Event()
         self.is_read = is_read
+        self.unchecked: list[tuple[Manifest, Bitfield]] = []
         self._node = node
         self._wake = asyncio.Event()
         self._sources = BlobSources(node, request, self._wake.set)
@@ -169,12 +174,28 @@ class Pull:
             if not (self._is_small and await self._stream_small()):
                 while not await self._step():
                     pass
+            if self.unchecked:
+                self.refuted.update(await self._file.stop.run(self._contradicted))
             return self.request.target
         except MegalfsError as error:
             self._node.swarms.totals.failed(error.exit_code)
             raise
         finally:
             await to_the_end(self._close())
+
+    def _contradicted(self) -> list[ManifestId]:
+        """The manifests in `unchecked` that differ from the proven file. Blocks."""
+        target, should_stop, found = self.request.target, self._file.stop.is_set, []
+        with map_os_errors(f"cannot read {str(target)!r}"), target.open("rb") as file:
+            for manifest, chunks in self.unchecked:
+                reader = ChunkReader(file.fileno(), manifest)
+                if not all(
+                    is_good
+                    for run in chunks.runs()
+                    for _, is_good in reader.check(run, should_stop=should_stop)
+                ):
+                    found.append(manifest.id)
+        return found
 
     async def _close(self) -> None:
         self._file.stop.set()
@@ -290,6 +311,8 @@ class Pull:
             self._latest, self._tally, self._attempt = self.snapshot(), self.tally(), None
             self._progress_at = _now() - attempt.idle_s
             self._file.remember(manifest, partial)
+            if self.is_read and outcome is Outcome.STARVED and partial.have.count:
+                self.unchecked.append((manifest, partial.have.copy()))
             self._node.peer_listeners.pop(manifest.id, None)
             is_over = outcome is not Outcome.PROVEN
             if is_over:

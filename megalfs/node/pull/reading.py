@@ -79,12 +79,16 @@ class Reading:
 
     def __init__(self, node: PeerNode, request: PullRequest) -> None:
         self._last = LastByte(request.size or 0, self._wake)
-        self._pull = Pull(node, request, is_read=True, named=self._last.named)
+        self._pull = Pull(node, request, is_read=True, named=self._named)
         self._task = asyncio.create_task(self._pull.run())
         self._task.add_done_callback(lambda _: self._wake())
         self._size = request.size
         self._fds: dict[ManifestId | None, int] = {}  # by attempt; None: the finished file
         self._fd = -1
+
+    def _named(self) -> None:
+        if not self._pull.unchecked:  # otherwise the last byte waits for the pull's end
+            self._last.named()
 
     def _wake(self) -> None:
         self._pull.came.set()

@@ -12,20 +12,26 @@ from hf_clients import hf_client
 from processes import wait_until
 from real.node import test_users_files
 from real.node.test_users_files import LARGE, MODEL, NAME, start
-from stand_in_hub import READER
+from stand_in_hub import BLOCK_BYTES, READER
 
 from megalfs.net.limiter import RateLimiter
 
 ann, hub = test_users_files.ann, test_users_files.hub
 WEIGHTS = Random(1).randbytes(48_000_000)
+SLOW = RateLimiter(500_000)
 EARLY = 1000  # an offset
 
 
 @pytest.fixture
 def node(ann, hub):
+    """The Hub is slow after the first megabytes, until a test calls `hurry`."""
     hub.add(NAME, {LARGE: WEIGHTS})
-    hub.limiter = RateLimiter(8_000_000)
+    hub.before_block = lambda offset: offset > 8_000_000 and SLOW.wait(BLOCK_BYTES, Event())
     return start(ann)
+
+
+def hurry(hub):
+    hub.before_block = lambda _: None
 
 
 def get(node, offset=0, **headers):
@@ -37,11 +43,13 @@ def get(node, offset=0, **headers):
 
 def begin_keep(ann, hub):
     ann.ok("keep", MODEL, "--wait", "0")
-    wait_until(lambda: hub.bytes_sent, "the download")
+    wait_until(lambda: hub.bytes_sent > 4_000_000, "the download")
 
 
 @pytest.mark.parametrize("first", ["keep", "client"])
 def test_one_download_and_one_copy(ann, hub, node, first):
+    hurry(hub)
+    hub.limiter = RateLimiter(8_000_000)
     cache = ann.directory / "hub"
     client = hf_client(ann.directory / "c", f"http://{node.address}", environ={"HF_HUB_CACHE": str(cache)})
     steps = {"keep": lambda: ann.ok("keep", MODEL), "client": lambda: client.ok("hf", "download", NAME)}
@@ -61,7 +69,7 @@ def test_a_client_gets_bytes_while_they_arrive(ann, hub, node):
     with get(node) as response:
         head = response.read(1 << 20)
         assert hub.bytes_sent < len(WEIGHTS)
-        hub.limiter = RateLimiter(None)
+        hurry(hub)
         assert head + response.read() == WEIGHTS
     assert hub.bytes_sent < 1.1 * len(WEIGHTS)
 
@@ -71,6 +79,7 @@ def test_a_client_goes_on_after_a_drop(ann, hub, node):
     with get(node) as response:
         head = response.read(1 << 20)
         ann.ok("drop", MODEL)
+        hurry(hub)
         assert head + response.read() == WEIGHTS
     assert hub.bytes_sent < 1.1 * len(WEIGHTS)
     wait_until(lambda: not any((ann.directory / "models").glob(f".versions/hf/{NAME}/*")), "the removal")
@@ -84,7 +93,7 @@ def test_wrong_bytes_of_the_kept_pull_never_complete(ann, hub, node, fails):
         assert response.read(1 << 20)[EARLY] != WEIGHTS[EARLY]
         if fails:
             shutil.rmtree(ann.directory / "models")
-        hub.limiter = RateLimiter(None)
+        hurry(hub)
         with pytest.raises((IncompleteRead, ConnectionError)):
             response.read()
     with get(node, 1 << 20) as response:
@@ -96,7 +105,7 @@ def test_a_client_goes_on_if_the_kept_pull_fails(ann, hub, node):
     with get(node) as response:
         head = response.read(1 << 20)
         shutil.rmtree(ann.directory / "models")
-        hub.limiter = RateLimiter(None)
+        hurry(hub)
         assert head + response.read() == WEIGHTS
 
 
@@ -106,7 +115,7 @@ def test_only_checked_bytes_are_resumed_after_a_crash(ann, hub, node, is_checked
     with get(node) as response:
         response.read(1 << 20)
         if is_checked:
-            hub.limiter = RateLimiter(None)
+            hurry(hub)
             response.read()
             ann.ok("keep", MODEL)
         node.kill()
@@ -116,7 +125,8 @@ def test_only_checked_bytes_are_resumed_after_a_crash(ann, hub, node, is_checked
 
 def test_a_client_does_not_wait_for_the_rate_limit_of_keep(ann, hub, node):
     hub.refuses_below, hub.spares_tokens, hub.refuses = f"/{NAME}/resolve", True, 1000
-    hub.limiter, hub.limit_headers = RateLimiter(None), {"RateLimit": '"resolvers";r=0;t=290'}
+    hurry(hub)
+    hub.limit_headers = {"RateLimit": '"resolvers";r=0;t=290'}
     ann.ok("keep", MODEL, "--wait", "0")
     wait_until(lambda: hub.refuses < 1000, "the refusal")
     ann.run("keep", MODEL, "--wait", "2s")

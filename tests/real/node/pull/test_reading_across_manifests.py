@@ -1,0 +1,53 @@
+"""A reader learns of wrong bytes that a later attempt has replaced in the same file."""
+
+import asyncio
+from random import Random
+
+import pytest
+from adversaries import plain_origin
+from hub_nodes import oid_of
+from nodes import place, publish, running
+
+from megalfs.core.pull import plan
+from megalfs.core.sources import Sources
+from megalfs.net import reach
+from megalfs.net.limiter import RateLimiter
+from megalfs.node.pull.reading import Reading
+from megalfs.node.pull.request import PullRequest
+
+CONTENT = Random(1).randbytes(24 << 20)
+
+
+@pytest.mark.parametrize("head", [CONTENT[:5], b"wrong"], ids=["right", "wrong"])
+def test_a_starved_attempt_is_checked_at_the_end(tmp_path, monkeypatch, head):
+    watch = plan.watch
+
+    def leave_growing(view, attempt):
+        return plan.GiveUp() if attempt.is_growing and view.ranked else watch(view, attempt)
+
+    monkeypatch.setattr(plan, "watch", leave_growing)
+    monkeypatch.setattr(
+        "megalfs.core.growing.Growing.named", lambda *_, **__: None
+    )  # ann joins no growing swarm
+
+    async def run(url):
+        async with running(tmp_path / "ann") as ann, running(tmp_path / "bob") as bob:
+            publish(ann, tmp_path / "source", CONTENT)
+            sources = Sources(origins=(url,), keys=frozenset({ann.key.public}))
+            request = PullRequest(
+                oid=oid_of(CONTENT), target=tmp_path / "got", name="got", size=len(CONTENT), sources=sources
+            )
+            reading = Reading(bob, request)
+            await reading.wait(0)
+            assert reading.read(0, len(head)) == head
+            reading._pull._sources.offers.add([place(ann)])
+            await reading.wait(len(CONTENT) - 1)
+            refutations = reading.refutations
+            await reading.close()
+            return refutations
+
+    with plain_origin({"/model": head + CONTENT[len(head) :]}) as origin:
+        origin.limiter = RateLimiter(1 << 20)
+        reach.name([origin.url("/model")])
+        assert asyncio.run(run(origin.url("/model"))) == (head == b"wrong")
+    assert (tmp_path / "got").read_bytes() == CONTENT
