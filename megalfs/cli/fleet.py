@@ -223,7 +223,7 @@ def _with_own_versions(context: Context, document: dict[str, Any]) -> dict[str, 
 
     with suppress(MegalfsError), context.store(create=False) as store:
         names = store.names()
-        key = store.root.public_key() if names else None  # which would create a key
+        key = store.root.public_key() if names else None  # the call would create a missing key
         own = {
             each.record.name: each.record
             for each in names

@@ -488,6 +488,11 @@ def check_regular(path: Path) -> os.stat_result:
     raise UsageError(f"not a regular file: {str(path)!r} is a {kind_of(found.st_mode)}")
 
 
+def read_only_mode(mode: int) -> int:
+    """Clears all w bits, and sets all r bits."""
+    return mode & 0o555 | 0o444
+
+
 def mode_with_x(mode: int, *, is_executable: bool) -> int:
     """Sets the x bit wherever the r bit is set, or clears all x bits."""
     return mode & ~0o111 | ((mode & 0o444) >> 2 if is_executable else 0)

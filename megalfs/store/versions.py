@@ -45,6 +45,7 @@ from megalfs.store.files import (
     map_os_errors,
     nonce,
     one_spelling,
+    read_only_mode,
     real_path,
     write_atomic,
 )
@@ -317,7 +318,7 @@ def make_read_only(store: Store, version: Version) -> None:
         for path, found in files:
             # A file with a hard link elsewhere existed before, so it keeps the mode that the user chose.
             if found.st_mode & 0o222 and found.st_nlink == names[_inode(found)]:
-                path.chmod(found.st_mode & 0o555 | 0o444)
+                path.chmod(read_only_mode(found.st_mode))
 
 
 def _stats(path: Path) -> Iterator[tuple[Path, os.stat_result]]:

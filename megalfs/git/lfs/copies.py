@@ -133,6 +133,7 @@ class CopyLfs:
     def _release_unused(self, repo: RepoId, wanted: list[Pointer]) -> None:
         """Releases objects that were fetched for this copy and that no copy references any more. Blocks."""
         unused = self._repos.large_files(repo) - {each.oid for each in wanted}
+        # Other copies take over the objects that they reference.
         for other in self._repos.all() if unused else ():
             if other.is_external and other.path and other.id != repo:
                 with suppress(MegalfsError):

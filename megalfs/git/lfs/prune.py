@@ -103,17 +103,17 @@ class Prune:
         path = object_path(self._request.storage, oid)
         async with self._slots:
             size = path.stat().st_size if path.is_file() else 0
-            is_served = await asyncio.to_thread(self._objects.is_pushed, oid)
+            is_pushed = await asyncio.to_thread(self._objects.is_pushed, oid)
             holders = await self.holders(oid)
             copies, enough = len(holders), self._request.min_copies
             if copies >= enough and not self._request.is_dry:
-                # Only now: a tracker sends no plain client to a leaving copy, and this one may have been the last.
+                # Count again, since the holders may be pruning too. The first count keeps a last copy on offer.
                 with self._node.swarms.leaving(oid):
                     copies = sum(await asyncio.gather(*(self._is_offered(peer, oid) for peer in holders)))
                     if copies >= enough:
                         await asyncio.to_thread(self._objects.remove, oid, path)
         result = {"oid": str(oid), "size": size, "copies": copies, "removed": copies >= enough}
-        return result | {"pushed_here": True} if is_served else result
+        return result | {"pushed_here": True} if is_pushed else result
 
     async def holders(self, oid: Oid) -> list[HostPort]:
         """The other nodes that have shown that they have an object."""

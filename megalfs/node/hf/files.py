@@ -406,10 +406,10 @@ class HubFiles:
             had_pull = oid in joinable_pulls(self._node)
             is_begun = had_pull and await asyncio.to_thread(has_partial, request.target, oid)
             # A kept model may have got the file since `held`.
-            is_near = had_pull or await for_asker(partial(self._node.store.holds, oid, may_wait=False))
+            may_be_kept = had_pull or await for_asker(partial(self._node.store.holds, oid, may_wait=False))
             if oid not in self._coming:
                 # With a partial, a client may resume far ahead of the pull.
-                joins = (is_near or self._node.swarms.turn(oid).locked()) and not is_begun
+                joins = (may_be_kept or self._node.swarms.turn(oid).locked()) and not is_begun
                 self._coming[oid] = self._download(wanted, request, free, joins=joins)
         download = self._coming[oid]
         download.readers += 1

@@ -41,7 +41,7 @@ from megalfs.node.pull.request import Located, PulledFile, PullOptions, PullRequ
 from megalfs.node.pull.small import SmallJobs
 from megalfs.node.pull.targets import Wanted
 from megalfs.node.threads import StopSignal, in_daemon_thread, look_at
-from megalfs.store.files import map_os_errors, one_spelling, real_path
+from megalfs.store.files import map_os_errors, one_spelling, read_only_mode, real_path
 from megalfs.store.ingest import publish_bytes
 from megalfs.store.journal import remove_left_behind
 from megalfs.store.moves import follow_move
@@ -445,7 +445,7 @@ class PullSet:
         """Write-protects a new kept file before clients find it. The Hub's cache links only to such files. Blocks."""
         if self._options.unedited is not None and not is_small(job):
             with suppress(OSError):
-                job.target.chmod(job.target.stat().st_mode & 0o555 | 0o444)
+                job.target.chmod(read_only_mode(job.target.stat().st_mode))
 
     def _is_short_download(self, job: Job) -> bool:
         """Whether a file is short, and has its own URL at the Hub. For a kept model, the options have that URL."""
