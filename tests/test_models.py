@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import io
+import itertools
 import pickle
 import re
 import shutil
 import subprocess
 import sys
+import threading
 import traceback
 from collections.abc import Iterator
 from functools import partial
@@ -27,7 +29,6 @@ from tqdm import tqdm
 import megalfs
 from megalfs.errors import SpaceError
 from megalfs.net.hf import Hub
-from megalfs.net.limiter import RateLimiter
 from megalfs.store.hf_cache import HfCache
 
 WEIGHTS = model_bytes(3 * MIB)
@@ -360,14 +361,17 @@ def test_a_refused_name_is_reported_and_the_rest_arrives(hub: StandInHub, tmp_pa
     assert (tmp_path / "odd/a\u200cb.txt").read_bytes() == b"1"
 
 
-def test_an_interrupted_pull_leaves_a_snapshot_for_hf_cache_rm(hub: StandInHub, tmp_path: Path) -> None:
+@pytest.mark.parametrize("patterns", [None, ["*.safetensors"]], ids=["small files", "large file"])
+def test_an_interrupted_pull_leaves_a_snapshot_for_hf_cache_rm(hub, tmp_path, patterns) -> None:
     def stop(now: megalfs.Snapshot) -> None:
         if now.bytes_total:
             raise InterruptedError
 
-    hub.limiter = RateLimiter(MIB)
+    is_over, blocks = threading.Event(), itertools.count()
+    hub.before_block = lambda _: next(blocks) and is_over.wait(30)  # only the first block arrives
     with pytest.raises(InterruptedError):
-        megalfs.snapshot_download("acme/minilm", on_progress=stop)
+        megalfs.snapshot_download("acme/minilm", allow_patterns=patterns, on_progress=stop)
+    is_over.set()
     commit = hub.repositories["models/acme/minilm"].commit
     assert (tmp_path / "hf/hub/models--acme--minilm/snapshots" / commit).is_dir()
     assert (tmp_path / "hf/hub/models--acme--minilm/trees" / f"{commit}.json").is_file()

@@ -140,10 +140,14 @@ class HfCache(Struct, frozen=True):
             drop_link(blob)
         return blob
 
-    def begin_blob(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
-        """As `make_blob`, for a download that may be interrupted. `hf cache rm` needs a snapshot to remove it."""
+    def begin_snapshot(self, repo: HfRepo, commit: str) -> None:
+        """Makes a snapshot's directory. `hf cache rm` needs it to remove an interrupted download."""
         with suppress(MegalfsError):
             self._make(repo, f"snapshots/{commit}")
+
+    def begin_blob(self, repo: HfRepo, commit: str, file: HfFile) -> Path:
+        """As `make_blob`, for a download that may be interrupted."""
+        self.begin_snapshot(repo, commit)
         return self.make_blob(repo, file)
 
     def make_shown(self, repo: HfRepo, commit: str, file: HfFile) -> Path:

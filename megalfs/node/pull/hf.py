@@ -153,16 +153,15 @@ class HfPull:
             if not (is_single or is_provisional(listing.all_files)):
                 whole, root = CachedCommit(commit.id, listing.all_files), self._node.store.root.path
                 record_list(root, self._directory, self._target.repo, self._target.revision, whole)
+        # Clients store no list for a single file.
+        if self._directory is None and [file.path for file in files] not in ([], [self._target.pattern]):
+            self._store_list(listing)
         self.bytes_total = sum(file.size for file in files)
         # Only missing small files need the network now. For the others, threads would compete for the interpreter.
         missing = [file for file in files if file.oid is None and not self._is_cached(file)]
         jobs = each_in_daemon_thread(self._counted_job, missing, at_once=READ_AT_ONCE)
         read = dict(zip(missing, jobs, strict=True))
         self._jobs = [(file, read.get(file) or self._job_or_fault(file)) for file in files]
-        # By the list, clients see that an interrupted pull has left files out. They store none for a single file.
-        if self._directory is None and [file.path for file in files] not in ([], [self._target.pattern]):
-            with suppress(MegalfsError):  # a read-only cache works without it
-                self._access.cache.set_files(self._target.repo, commit.id, listing.all_files)
         if not commit.is_restricted and self._may_give_out:
             self._node.give_out([file.oid for file in files if file.oid is not None])
         jobs = [job for _, job in self._jobs]
@@ -175,6 +174,14 @@ class HfPull:
             for job in (each for each in jobs + made if each.error is None):
                 job.typed = self._typed / job.path.relative_to(self._directory)
         return jobs + made
+
+    def _store_list(self, listing: HfListing) -> None:
+        """Puts the list of files into the cache. By it, clients see that an interrupted pull has left files out."""
+        cache, repo, commit = self._access.cache, self._target.repo, listing.commit.id
+        if not self._access.is_offline:
+            cache.begin_snapshot(repo, commit)
+        with suppress(MegalfsError):  # a read-only cache works without it
+            cache.set_files(repo, commit, listing.all_files)
 
     def _check_version(self, directory: Path, files: Iterable[HfFile]) -> None:
         """Raises OtherVersionError if a stored list would replace a file, since that file may be newer."""
