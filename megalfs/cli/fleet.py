@@ -101,6 +101,8 @@ def _forget(context: Context) -> int:
 
 
 def _fleet(context: Context) -> int:
+    from megalfs.core.fleet import SILENT_S
+
     if context.args.forget is not None:
         return _forget(context)
     names, ui = set(context.args.names), context.ui
@@ -113,7 +115,9 @@ def _fleet(context: Context) -> int:
         states: dict[str, list[str]] = {}
         for node in document["nodes"]:
             for kept in node["kept"]:
-                states.setdefault(kept["name"], []).append(kept["state"])
+                states.setdefault(kept["name"], []).append(
+                    kept["state"] if node["seen"] < SILENT_S else "silent"
+                )
         for model in document["models"]:
             if _is_wanted(names, model["name"]):
                 ui.result(_model_line(model, states[model["name"]]))

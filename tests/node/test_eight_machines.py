@@ -76,7 +76,7 @@ def test_fleet_reports_a_silent_and_a_slow_machine(lan: Lan) -> None:
 
     def found() -> bool:
         said = head.run("megalfs fleet").out
-        return "gpu1  not heard of" in said and "gpu2  m: 0.0 MB/s, the others get" in said
+        return "gpu1  no report for" in said and "gpu2  m: 0.0 MB/s, the others get" in said
 
     wait_until(found, "both are named", timeout_s=330)
     assert head.run("megalfs fleet").code == 9

@@ -11,7 +11,7 @@ from nodes import place, running, url
 
 from megalfs.cli.fleet import _fetch_fleet
 from megalfs.config import Settings
-from megalfs.core.fleet import STOPPED, MachineState
+from megalfs.core.fleet import SILENT_S, STOPPED, MachineState
 from megalfs.core.keep import Disk, Kept
 from megalfs.core.signing import SigningKey
 from megalfs.errors import TemporaryError
@@ -61,6 +61,19 @@ def test_the_second_tracker_forgets_while_the_first_is_down(tmp_path: Path) -> N
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         asyncio.run(run(f"http://127.0.0.1:{closed.getsockname()[1]}"))
+
+
+def test_a_silent_machine_does_not_count_for_a_model(tmp_path: Path, new_node) -> None:
+    async def run() -> None:
+        async with running(tmp_path / "t", services=[FleetService], is_tracker=True) as tracker:
+            kept, disk = Kept(name="m", path="/m", state="ready"), Disk(path="/", total=0, free=0, ours=0)
+            for name, age_s in (("gpu1", 0), ("gpu2", SILENT_S + 1)):
+                state = MachineState(name=name, at=name, kept=(kept,), disk=disk)
+                tracker.services[0]._fleet.put(SigningKey(bytes(32)).public, state, now=tracker.now() - age_s)
+            done = await in_daemon_thread(new_node("ann").run, "fleet", "--tracker", url(tracker))
+            assert "m  1 of 2" in done.out
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
