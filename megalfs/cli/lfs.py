@@ -208,6 +208,8 @@ def _prune(context: Context) -> int:
         ui.note(
             f"the node keeps {pushed} of them, since they were pushed to it; megalfs rm SHA256 removes one"
         )
+    if in_copy := sum("in_copy" in each for each in removed):
+        ui.note(f"the node keeps {in_copy} of them for the copies in megalfs repo list")
     if removed:
         ui.note(f"each copy elsewhere was checked by up to {CHUNKS_SHOWN} random chunks, not read in full")
     return 0

@@ -15,7 +15,7 @@ machine that created the root, so that process records stay comparable.
     places/<oid>.json names/      per host: the files of each blob, signed names and the highest seq seen
     places/small-1.log            per host: files and manifests of all small blobs
     found/ found-1.log            per host: the files that were there before megalfs
-    pushed-1.log                  per host: the objects that clients have pushed to its node
+    pushed-1.log                  per host: the objects that must stay, since they were pushed to or from its node
     hub-lists/                    per host: the large files of each Hub commit that a client has loaded
     hub-directories/              the commit and files of each `pull hf://... -o DIR`; shared by all hosts
     index.sqlite                  per host, local; may be deleted and rebuilt at any time

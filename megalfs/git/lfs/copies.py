@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from megalfs.errors import MegalfsError, NotFoundError, PolicyError, SpaceError
+from megalfs.formats.ids import Oid
 from megalfs.git.lfs.pointers import pointers_of
 from megalfs.git.lfs.transfer import Transfer
 from megalfs.git.repos.repo_queue import RepoQueue
@@ -133,17 +135,28 @@ class CopyLfs:
     def _release_unused(self, repo: RepoId, wanted: list[Pointer]) -> None:
         """Releases objects that were fetched for this copy and that no copy references any more. Blocks."""
         unused = self._repos.large_files(repo) - {each.oid for each in wanted}
-        # Other copies take over the objects that they reference.
-        for other in self._repos.all() if unused else ():
-            if other.is_external and other.path and other.id != repo:
-                with suppress(MegalfsError):
-                    for each in tip_pointers(Path(other.path), self._repos.refs(other.id)):
-                        if each.oid in unused:
-                            self._repos.put_large_file(other.id, each.oid)
+        for other, oid in used_by_copies(self._repos, unused):
+            self._repos.put_large_file(other, oid)
         for oid in self._repos.forget_large_files(repo, unused):
             self._objects.release(oid)
             if not self._node.store.holds(oid):
                 self._repos.access.release_pending(repo, oid, is_here=False)
+
+
+def used_by_copies(repos: Repos, oids: set[Oid], bytes_max: float = math.inf) -> list[tuple[RepoId, Oid]]:
+    """The copies whose branches reference some objects. Blocks.
+
+    Args:
+        bytes_max: skips copies with more large files, unless the user asked to keep those.
+    """
+    found = []
+    for repo in repos.all() if oids else ():
+        if repo.is_external and repo.path:
+            with suppress(MegalfsError):
+                wanted = tip_pointers(Path(repo.path), repos.refs(repo.id))
+                if sum(each.size for each in wanted) <= bytes_max or repos.keeps_lfs(repo.id):
+                    found += [(repo.id, each.oid) for each in wanted if each.oid in oids]
+    return found
 
 
 def leaves_room(size: int, *, free: int, total: int) -> bool:

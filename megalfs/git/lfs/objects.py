@@ -32,6 +32,7 @@ HASHED_AT_ONCE = 2  # for large objects; each one occupies a core
 GATHER_S = 0.003  # the wait for more objects from the agents of one git-lfs run
 OUT_SUFFIX = ".out"
 OUT_AGE_S_MAX = 3600.0  # a hand-over file that git-lfs has not taken by then is abandoned
+_PUSHED, _IMPORTED = "1", "imported"  # the words of the log; see `note_pushed` and `claim`
 
 
 class Objects:
@@ -130,6 +131,15 @@ class Objects:
         blob = self._store.find(oid) if own.exists() else None
         return blob is not None and bool(blob.manifests) and self._store.holds(oid, at=own)
 
+    def claim(self, oid: Oid) -> bool:
+        """As `is_kept`, before an import. If a copy has fetched the object, it can no longer release it."""
+        if not self.is_kept(oid):
+            return False
+        with self._releasing, suppress(OSError):
+            if not self.is_pushed(oid):
+                self._pushed.put(str(oid), _IMPORTED)
+        return (self.directory / str(oid)).exists()
+
     def take_in(self, path: Path, oid: Oid, *, progress: Callable[[int], None] | None = None) -> None:
         """Publishes a git-lfs object under a path in this directory, which outlives the clone.
 
@@ -147,7 +157,7 @@ class Objects:
         fresh: list[Path] = []
         for oid, path in files.items():
             own = self.directory / str(oid)
-            if self.is_kept(oid):
+            if self.claim(oid):
                 continue
             try:
                 if path.parent == self.directory:  # an upload
@@ -187,25 +197,30 @@ class Objects:
                 errors[Oid.parse(path.name)] = error
         return done
 
-    def remove(self, oid: Oid, path: Path) -> None:
-        """Removes an object from git-lfs's storage. Also removes our link, which would keep the bytes on disk."""
-        self.release(oid)
+    def remove(self, oid: Oid, path: Path, *, is_in_copy: bool = False) -> None:
+        """Removes an object from git-lfs's storage. Our link goes too, unless a client or a copy relies on it."""
+        with self._releasing:
+            if not self.is_pushed(oid):
+                if not is_in_copy:
+                    self._remove(oid, self.directory / str(oid))
+                with suppress(OSError):
+                    self._pushed.put(str(oid), "")
         self._remove(oid, path)
 
     def release(self, oid: Oid) -> None:
-        """Removes our link to an object, unless it was pushed here. git-lfs keeps its own."""
+        """Removes our link to an object, unless it was pushed to or from this node. git-lfs keeps its own."""
         with self._releasing:
-            if not self.is_pushed(oid):
+            if str(oid) not in self._pushed.read():
                 self._remove(oid, self.directory / str(oid))
 
     def note_pushed(self, oid: Oid) -> None:
         """Records that a client relies on this node as the server of an object. Blocks."""
         with self._releasing, suppress(OSError):
-            self._pushed.put(str(oid), "1")
+            self._pushed.put(str(oid), _PUSHED)
 
     def is_pushed(self, oid: Oid) -> bool:
         """See `note_pushed`."""
-        return str(oid) in self._pushed.read()
+        return self._pushed.read().get(str(oid)) == _PUSHED
 
     def _remove(self, oid: Oid, path: Path) -> None:
         blob = self._store.find(oid)
@@ -246,7 +261,7 @@ class Intake:
         self, path: Path, oid: Oid, *, size: int, progress: Callable[[int], None] | None = None
     ) -> None:
         """As `Objects.take_in`."""
-        if await asyncio.to_thread(self._objects.is_kept, oid):
+        if await asyncio.to_thread(self._objects.claim, oid):
             return
         if size > BULK_BYTES_MAX:
             async with self._slots:

@@ -26,6 +26,7 @@ from megalfs.core.sources import Sources
 from megalfs.errors import MegalfsError, NotFoundError, UsageError
 from megalfs.formats.hostport import HostPort
 from megalfs.formats.ids import Oid
+from megalfs.git.lfs.copies import used_by_copies
 from megalfs.git.lfs.objects import object_path, storage_of
 from megalfs.git.lfs.origins import ask_server
 from megalfs.git.lfs.shared_objects import expect_from
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from megalfs.git.lfs.remote import Remotes
     from megalfs.git.lfs.transfer import Transfer
     from megalfs.node.node import PeerNode
+    from megalfs.store.repos import Repos
 
 # The sample size per object. It detects a peer that lacks a quarter of the chunks 99 times in 100.
 CHUNKS_SHOWN = 16
@@ -95,11 +97,24 @@ class Prune:
         self._request = request
         self._slots = asyncio.Semaphore(OBJECTS_AT_ONCE)
 
-    async def run(self) -> list[dict[str, object]]:
-        """For every object: its size, how many copies were proven, and whether it was (or would be) removed."""
-        return list(await asyncio.gather(*(self._one(oid) for oid in self._request.oids)))
+    async def run(self, repos: Repos) -> list[dict[str, object]]:
+        """For every object: its size, how many copies were proven, and whether it was (or would be) removed.
 
-    async def _one(self, oid: Oid) -> dict[str, object]:
+        Args:
+            repos: their copies take over the removed objects that they reference.
+        """
+        oids, bytes_max = self._request.oids, self._node.settings.sync_lfs_bytes_max
+        used = await asyncio.to_thread(used_by_copies, repos, set(oids), bytes_max)
+        in_copy = {oid for _, oid in used}
+        results = await asyncio.gather(*(self._one(oid, is_in_copy=oid in in_copy) for oid in oids))
+        if not self._request.is_dry:
+            removed = {each["oid"] for each in results if each["removed"]}
+            for repo, oid in used:
+                if str(oid) in removed:
+                    await asyncio.to_thread(repos.put_large_file, repo, oid)
+        return results
+
+    async def _one(self, oid: Oid, *, is_in_copy: bool) -> dict[str, object]:
         path = object_path(self._request.storage, oid)
         async with self._slots:
             size = path.stat().st_size if path.is_file() else 0
@@ -111,8 +126,10 @@ class Prune:
                 with self._node.swarms.leaving(oid):
                     copies = sum(await asyncio.gather(*(self._is_offered(peer, oid) for peer in holders)))
                     if copies >= enough:
-                        await asyncio.to_thread(self._objects.remove, oid, path)
+                        await asyncio.to_thread(self._objects.remove, oid, path, is_in_copy=is_in_copy)
         result = {"oid": str(oid), "size": size, "copies": copies, "removed": copies >= enough}
+        if is_in_copy:
+            result["in_copy"] = True
         return result | {"pushed_here": True} if is_pushed else result
 
     async def holders(self, oid: Oid) -> list[HostPort]:

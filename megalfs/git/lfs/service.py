@@ -68,6 +68,7 @@ class LfsService:
         self._own_repos = Repos(node.store.root, is_ours=node.cluster.has) if repos is None else None
         repos = repos or self._own_repos
         assert repos is not None
+        self._repos = repos
         self.objects = Objects(node.store)
         self.shared = SharedLfs(node.store, repos, self.objects)
         self._client = LfsClient(self._log_in)
@@ -248,7 +249,7 @@ class LfsService:
 
     async def _prune(self, request: web.Request) -> web.StreamResponse:
         prune = Prune(self._node, self.objects, PruneRequest.parse(await self._body(request)))
-        return web.json_response({"objects": await prune.run()})
+        return web.json_response({"objects": await prune.run(self._repos)})
 
     async def _holders(self, request: web.Request) -> web.Response:
         """Tells a command which peers have objects of a p2p:// remote's repository."""

@@ -71,11 +71,13 @@ def move_on(ann, work, store, data=NEWER, name="work"):
     store.ok("repo", "sync", name, "--lfs")
 
 
-@pytest.mark.parametrize("way", ["http", "p2p"])
+@pytest.mark.parametrize("way", ["http", "p2p", "own"])
 def test_a_copy_does_not_release_a_pushed_object(new, way):
     (ann, work, store), bob = copy_of(new), new("bob")
     if way == "http":
         clone = bob.new_repository(home=url_of(store.node_running))
+    elif way == "own":
+        bob, clone = store, store.new_repository("mine", peer=store.address)
     else:
         bare, clone = store.directory / "team.git", bob.directory / "clone"
         store.git("clone", "-q", "--bare", store.repository({"x.txt": b"x"}, name="seed"), bare)
@@ -94,6 +96,18 @@ def test_object_goes_when_both_copies_drop_it(new):
     move_on(ann, work, store)
     assert has(store.address)
     move_on(ann, second, store, content(4, 100_000), "second")
+    assert not has(store.address)
+
+
+def test_a_prune_leaves_the_current_object_of_a_copy(new):
+    ann, work, store = copy_of(new)
+    mine = store.new_repository("mine", peer=ann.address)
+    for data in (DATA, content(3, 100_000)):
+        push(store, mine, {"b.bin": data})
+    said = store.ok("lfs", "prune", "--verify-swarm", "--min-copies", "1", cwd=mine).err
+    assert "keeps 1 of them for the copies" in said
+    assert has(store.address)
+    move_on(ann, work, store)
     assert not has(store.address)
 
 
